@@ -51,15 +51,15 @@ pub struct Cli {
 enum Command {
     /// Run one node.
     Serve(zoo_cfg::ZooCfgArgs),
-    /// Run one node as a drop-in replacement for etcd, with etcd's flags, environment variables and configuration file. A binary
-    /// named `etcd` runs this command.
+    /// Run one node as a drop-in replacement for etcd, with etcd's flags, environment variables and
+    /// configuration file. A binary named `etcd` runs this command.
     #[command(disable_help_flag = true)]
     Etcd {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// `quorate consul agent`: run a server or a client agent as a drop-in replacement for Consul, with Consul's flags and
-    /// configuration files. A binary named `consul` runs this command.
+    /// `quorate consul agent`: run a server or a client agent as a drop-in replacement for Consul,
+    /// with Consul's flags and configuration files. A binary named `consul` runs this command.
     #[command(disable_help_flag = true)]
     Consul {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -79,13 +79,16 @@ enum Command {
     Dev(dev::Args),
     #[command(flatten)]
     Keys(keys::Command),
-    /// Show all members and their problems, as one of them sees the cluster; exit status 3 if there are warnings.
+    /// Show all members and their problems, as one of them sees the cluster; exit status 3 if there
+    /// are warnings.
     Status(status::Args),
     /// Show which disk, node or queue delayed slow writes.
     Trace(trace::Args),
-    /// Show the cluster's status, throughput and latency live. Switches to another member if its node fails.
+    /// Show the cluster's status, throughput and latency live. Switches to another member if its
+    /// node fails.
     Top(top::Args),
-    /// Check that this host can run a node, and suggest remedies. The exit status is the same as for `status`.
+    /// Check that this host can run a node, and suggest remedies. The exit status is the same as
+    /// for `status`.
     Doctor(Box<doctor::Args>),
     /// List, add, promote and remove members.
     Member(member::Args),
@@ -94,9 +97,11 @@ enum Command {
     /// Save, check and restore the whole state; make regular backups.
     #[command(subcommand)]
     Snapshot(snapshot::Action),
-    /// List the keys of which no member has an intact copy, or drop them; exit status 3 if keys are lost.
+    /// List the keys of which no member has an intact copy, or drop them; exit status 3 if keys are
+    /// lost.
     Lost(lost::Args),
-    /// Write a backup of all that is readable in a damaged data directory, and list the rest; exit status 3 if data is missing.
+    /// Write a backup of all that is readable in a damaged data directory, and list the rest; exit
+    /// status 3 if data is missing.
     Salvage(snapshot::salvage::Args),
     /// Examine a node's log.
     #[command(subcommand)]
@@ -133,17 +138,24 @@ impl Cli {
 fn reject_urls(command: clap::Command) -> clap::Command {
     let check_path = |arg: clap::Arg| {
         let is_path = arg.get_value_parser().type_id() == TypeId::of::<PathBuf>();
-        if is_path { arg.value_parser(PathBufValueParser::new().try_map(quorate_base::local_path)) } else { arg }
+        if is_path {
+            arg.value_parser(PathBufValueParser::new().try_map(quorate_base::local_path))
+        } else {
+            arg
+        }
     };
     command.mut_args(check_path).mut_subcommands(reject_urls)
 }
 
-/// Restores the default SIGPIPE action for commands that only print, so that they exit silently when piped into a program such as
-/// `head`. Servers and commands that write to child processes need `EPIPE` instead.
+/// Restores the default SIGPIPE action for commands that only print, so that they exit silently
+/// when piped into a program such as `head`. Servers and commands that write to child processes
+/// need `EPIPE` instead.
 fn restore_sigpipe(command: &Command) {
     use Command::{Completions, Keys, Log, Member, Status, Top, Trace};
-    let is_print_only =
-        matches!(command, Completions(_) | Keys(_) | Log(_) | Member(_) | Status(_) | Top(_) | Trace(_));
+    let is_print_only = matches!(
+        command,
+        Completions(_) | Keys(_) | Log(_) | Member(_) | Status(_) | Top(_) | Trace(_)
+    );
     if is_print_only {
         // SAFETY: no other thread runs yet, and the default action needs no handler.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
@@ -189,7 +201,11 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
 
 /// Prints the error of a failed command, and returns the exit status for it.
 pub fn report_failure(error: anyhow::Error) -> ExitCode {
-    let status = if keys::is_outcome_unknown(&error) { keys::EXIT_UNKNOWN.into() } else { ExitCode::FAILURE };
+    let status = if keys::is_outcome_unknown(&error) {
+        keys::EXIT_UNKNOWN.into()
+    } else {
+        ExitCode::FAILURE
+    };
     eprintln!("quorate: {}", error::message(error));
     status
 }

@@ -1,7 +1,9 @@
-//! Measures the cost of synced direct writes on this machine. The log's write method was chosen from these results.
+//! Measures the cost of synced direct writes on this machine. The log's write method was chosen
+//! from these results.
 //!
-//! The benchmark overwrites a zero-filled file sequentially, as the log overwrites its segments. For each row of the output, it
-//! keeps a fixed number of writes in flight. A write counts as complete once it is durable.
+//! The benchmark overwrites a zero-filled file sequentially, as the log overwrites its segments.
+//! For each row of the output, it keeps a fixed number of writes in flight. A write counts as
+//! complete once it is durable.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -79,8 +81,8 @@ pub fn run(args: Args) -> Result<()> {
     for kib in [4, 64] {
         for mode in [SyncMode::Dsync, SyncMode::DsyncFixed, SyncMode::Linked] {
             for depth in [1, 2, 4, 8] {
-                let measurement =
-                    measure(&file, file_bytes, kib << 10, depth, mode, args.secs).with_context(error_context)?;
+                let measurement = measure(&file, file_bytes, kib << 10, depth, mode, args.secs)
+                    .with_context(error_context)?;
                 let rate = measurement.latency_us.len() as f64 / measurement.secs;
                 println!(
                     "| {} | {kib} | {depth} | {rate:.0} | {:.0} | {} | {} | {:.1} |",
@@ -110,15 +112,23 @@ fn measure(
     mode: SyncMode,
     secs: f64,
 ) -> io::Result<Measurement> {
-    let mut ring: IoUring =
-        IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_coop_taskrun().build(32)?;
-    let blocks: Vec<Block> = (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; write_bytes])).collect();
+    let mut ring: IoUring = IoUring::builder()
+        .setup_single_issuer()
+        .setup_defer_taskrun()
+        .setup_coop_taskrun()
+        .build(32)?;
+    let blocks: Vec<Block> =
+        (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; write_bytes])).collect();
     if mode == SyncMode::DsyncFixed {
         let iovecs: Vec<libc::iovec> = blocks
             .iter()
-            .map(|block| libc::iovec { iov_base: block.padded().as_ptr() as *mut _, iov_len: write_bytes })
+            .map(|block| libc::iovec {
+                iov_base: block.padded().as_ptr() as *mut _,
+                iov_len: write_bytes,
+            })
             .collect();
-        // SAFETY: `blocks` outlives the ring's use of its buffers, because this function waits for every write to complete.
+        // SAFETY: `blocks` outlives the ring's use of its buffers, because this function waits for
+        // every write to complete.
         unsafe { ring.submitter().register_buffers(&iovecs)? };
         ring.submitter().register_files(&[file.as_raw_fd()])?;
     }
@@ -143,7 +153,8 @@ fn measure(
             break;
         }
         ring.submit_and_wait(1)?;
-        let completions: Vec<_> = ring.completion().map(|entry| (entry.user_data(), entry.result())).collect();
+        let completions: Vec<_> =
+            ring.completion().map(|entry| (entry.user_data(), entry.result())).collect();
         for (user_data, result) in completions {
             if result < 0 {
                 return Err(io::Error::from_raw_os_error(-result));
@@ -155,7 +166,8 @@ fn measure(
                 mode == SyncMode::Linked || result as usize == write_bytes,
                 "short write: {result} of {write_bytes}"
             );
-            latency_us.saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
+            latency_us
+                .saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
             free_slots.push(user_data);
             in_flight -= 1;
         }
@@ -164,17 +176,27 @@ fn measure(
     Ok(Measurement { latency_us, secs: start.elapsed().as_secs_f64(), cpu_us })
 }
 
-/// The `user_data` of the write in a linked write-and-sync pair. Only the completion of the sync is counted.
+/// The `user_data` of the write in a linked write-and-sync pair. Only the completion of the sync is
+/// counted.
 const LINKED_WRITE_TOKEN: u64 = u64::MAX;
 
-fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block: &Block, offset: u64) {
+fn push_write(
+    ring: &mut IoUring,
+    mode: SyncMode,
+    slot: u64,
+    file: &File,
+    block: &Block,
+    offset: u64,
+) {
     let fd = types::Fd(file.as_raw_fd());
     let ptr = block.padded().as_ptr();
     let len = block.padded().len() as u32;
     let write_entry = match mode {
-        SyncMode::Dsync => {
-            opcode::Write::new(fd, ptr, len).offset(offset).rw_flags(libc::RWF_DSYNC).build().user_data(slot)
-        }
+        SyncMode::Dsync => opcode::Write::new(fd, ptr, len)
+            .offset(offset)
+            .rw_flags(libc::RWF_DSYNC)
+            .build()
+            .user_data(slot),
         SyncMode::DsyncFixed => opcode::WriteFixed::new(types::Fixed(0), ptr, len, slot as u16)
             .offset(offset)
             .rw_flags(libc::RWF_DSYNC)
@@ -186,7 +208,8 @@ fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block:
             .flags(squeue::Flags::IO_LINK)
             .user_data(LINKED_WRITE_TOKEN),
     };
-    let sync_entry = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(slot);
+    let sync_entry =
+        opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(slot);
     let write_and_sync = [write_entry, sync_entry];
     let entries = if mode == SyncMode::Linked { &write_and_sync[..] } else { &write_and_sync[..1] };
     // SAFETY: `block` and `file` outlive the write, because `measure` waits for every completion.

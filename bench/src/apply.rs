@@ -1,5 +1,6 @@
-//! `bench apply`: measures the cost of a put and the duration of a turn in the state machine alone, without log or sockets. The
-//! workload covers inserts, overwrites, compactions and concurrent snapshots.
+//! `bench apply`: measures the cost of a put and the duration of a turn in the state machine alone,
+//! without log or sockets. The workload covers inserts, overwrites, compactions and concurrent
+//! snapshots.
 
 use anyhow::{Context, Result};
 use quorate_base::{Index, Nanos, Origin, Rng};
@@ -126,11 +127,16 @@ impl ApplyHarness<'_> {
         envelope.write(&payload, body);
     }
 
-    /// Applies as many commands as the server does in one turn. Returns the unapplied rest of `body`.
+    /// Applies as many commands as the server does in one turn. Returns the unapplied rest of
+    /// `body`.
     fn turn<'b>(&mut self, body: &'b [u8]) -> Result<&'b [u8]> {
         self.index += 1;
-        let ctx =
-            ApplyContext { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..ApplyContext::default() };
+        let ctx = ApplyContext {
+            index: Index(self.index),
+            wall_ms: 0,
+            ticks: Nanos(self.index),
+            ..ApplyContext::default()
+        };
         let mut rest = body;
         let mut unprefetched_len = body.len();
         let mut applied_count = 0;
@@ -139,7 +145,9 @@ impl ApplyHarness<'_> {
                 unprefetched_len = rest.len() - self.machine.prefetch(rest);
             }
             let command = Command::decode(&mut rest).context("cannot decode a command")?;
-            while self.machine.apply(&ctx, &command, true, &mut self.effects)? == ApplyResult::Pending {}
+            while self.machine.apply(&ctx, &command, true, &mut self.effects)?
+                == ApplyResult::Pending
+            {}
             applied_count += 1;
         }
         self.machine.end_batch();
@@ -156,11 +164,13 @@ impl ApplyHarness<'_> {
         let turn_cpu_secs = &mut self.turn_cpu_secs;
         let mean_ns = turn_cpu_secs.iter().sum::<f64>() * 1e9 / self.put_count as f64;
         turn_cpu_secs.sort_by(f64::total_cmp);
-        let quantile_us = |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
+        let quantile_us = |quantile: f64| {
+            turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6
+        };
         let (record_count, size_bytes) = self.machine.size();
         println!(
-            "{label}: {mean_ns:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
-             {record_count} records of {size_bytes} bytes in all",
+            "{label}: {mean_ns:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, \
+             longest {:.0}; {record_count} records of {size_bytes} bytes in all",
             quantile_us(0.5),
             quantile_us(0.99),
             quantile_us(0.999),

@@ -1,5 +1,6 @@
-//! `bench core`: sends commands through the stages `order`, `store`, `peer` and `apply`, by default on three nodes. A load
-//! generator replaces the `edge` stage, so the result excludes the cost of doors and clients.
+//! `bench core`: sends commands through the stages `order`, `store`, `peer` and `apply`, by default
+//! on three nodes. A load generator replaces the `edge` stage, so the result excludes the cost of
+//! doors and clients.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -9,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
-use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
+use quorate_base::{
+    BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
+};
 use quorate_journal::{ExpectedOwner, Params, format, open};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
@@ -62,7 +65,8 @@ impl BenchNode {
             }
         }
         while self.channels.from_order.try_recv().is_some() {}
-        let free_slots = self.outstanding_max - (self.sent_count - self.completed_count.load(Ordering::Relaxed));
+        let free_slots =
+            self.outstanding_max - (self.sent_count - self.completed_count.load(Ordering::Relaxed));
         if free_slots == 0 || self.channels.to_order.free_slots() == 0 {
             return;
         }
@@ -79,7 +83,8 @@ impl BenchNode {
             };
             envelope.write(&self.payload, &mut commands);
         }
-        let proposals = Proposals { origin: self.origin, first_sequence, count: free_slots as u32, commands };
+        let proposals =
+            Proposals { origin: self.origin, first_sequence, count: free_slots as u32, commands };
         self.channels.to_order.send(EdgeIn::Proposals(proposals));
     }
 }
@@ -97,7 +102,8 @@ impl StageGroup for BenchNode {
         self.generate_load();
         let turn = self.core.stages(None).run_round(now, ports);
         self.generate_load();
-        self.is_finished = self.stop_flag.load(Ordering::Relaxed) || self.core.order.halt_reason().is_some();
+        self.is_finished =
+            self.stop_flag.load(Ordering::Relaxed) || self.core.order.halt_reason().is_some();
         Turn { deadline: turn.deadline.min(now.plus(Nanos::from_millis(50))), ..turn }
     }
 
@@ -125,7 +131,12 @@ pub fn run(args: Args) -> Result<()> {
         (0..args.nodes).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     let mut members = Vec::new();
     for (id, listener) in (1u8..).zip(&listeners) {
-        members.push(Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, listener.local_addr()?.to_string()));
+        members.push(Member::new(
+            NodeId(id),
+            Incarnation(id.into()),
+            Role::Voter,
+            listener.local_addr()?.to_string(),
+        ));
     }
     let membership = Membership::new(members);
     let stop_flag = Arc::new(AtomicBool::new(false));
@@ -147,16 +158,21 @@ pub fn run(args: Args) -> Result<()> {
             let mut disk = FileDisk::new(dir.clone());
             let params = Params::default();
             let member = MemberId { id, incarnation: Incarnation(id.0.into()) };
-            format(&mut disk, ClusterId(1), member, membership, BootCount(0), &params).expect("format");
+            format(&mut disk, ClusterId(1), member, membership, BootCount(0), &params)
+                .expect("format");
             let journal = open(&mut disk, &params, ExpectedOwner::default(), 0).expect("open");
             let origin = Origin::new(id, 0, journal.hard_state.boot);
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
             let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), journal, &mut disk, &tuning, 1).expect("the stages start");
+                CoreStages::new(runtime::now(), journal, &mut disk, &tuning, 1)
+                    .expect("the stages start");
             let waker = LoopWaker::new().expect("an eventfd");
-            let setup =
-                LoopSetup { listeners: vec![(Listener::PEERS, listener)], dir: Some(dir), ..LoopSetup::new(waker) };
+            let setup = LoopSetup {
+                listeners: vec![(Listener::PEERS, listener)],
+                dir: Some(dir),
+                ..LoopSetup::new(waker)
+            };
             let mut payload = register::encode_write(7, 7);
             payload.resize(payload_bytes, 0);
             let channels = edge_channels.remove(0);
@@ -175,7 +191,8 @@ pub fn run(args: Args) -> Result<()> {
             node.core.order.status(runtime::now())
         }));
     }
-    let total_completed = || completed_counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
+    let total_completed =
+        || completed_counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
     let start = Instant::now();
     while total_completed() == 0 && start.elapsed() < Duration::from_secs(10) {
         std::thread::sleep(Duration::from_millis(10));
@@ -197,7 +214,15 @@ pub fn run(args: Args) -> Result<()> {
             bail!("a node halted: {error}");
         }
     }
-    println!("{:.0} commands/s, {:.2} us CPU each over all nodes", ops as f64 / secs, cpu_secs * 1e6 / ops as f64);
-    println!("{batch_count} batches in all, {:.0} commands each", total_completed() as f64 / batch_count as f64);
-    std::fs::remove_dir_all(&args.data).with_context(|| format!("cannot remove {}", args.data.display()))
+    println!(
+        "{:.0} commands/s, {:.2} us CPU each over all nodes",
+        ops as f64 / secs,
+        cpu_secs * 1e6 / ops as f64
+    );
+    println!(
+        "{batch_count} batches in all, {:.0} commands each",
+        total_completed() as f64 / batch_count as f64
+    );
+    std::fs::remove_dir_all(&args.data)
+        .with_context(|| format!("cannot remove {}", args.data.display()))
 }

@@ -1,4 +1,5 @@
-//! Reads the CPU time of this thread or process. Unlike wall-clock time, it is not affected by other work on the machine.
+//! Reads the CPU time of this thread or process. Unlike wall-clock time, it is not affected by
+//! other work on the machine.
 
 use std::time::Duration;
 

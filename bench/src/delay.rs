@@ -1,7 +1,8 @@
-//! `bench delay`: delays and drops IP packets between network namespaces, for kernels without netem. `scripts/lab` uses it.
+//! `bench delay`: delays and drops IP packets between network namespaces, for kernels without
+//! netem. `scripts/lab` uses it.
 //!
-//! Unlike a relay of TCP connections, it lets the endpoints see the real round trip, so their windows and retransmissions behave as
-//! on a long link.
+//! Unlike a relay of TCP connections, it lets the endpoints see the real round trip, so their
+//! windows and retransmissions behave as on a long link.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -18,7 +19,8 @@ const DESTINATION_OFFSET: usize = 19;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Create the devices delay1 to delayN. Each receives the packets whose destination ends in its number.
+    /// Create the devices delay1 to delayN. Each receives the packets whose destination ends in its
+    /// number.
     #[arg(long)]
     hosts: u8,
     /// The delay in each direction.
@@ -33,7 +35,8 @@ fn create_device(number: u8) -> io::Result<File> {
     let name = format!("delay{number}");
     let mut request = [0u8; size_of::<libc::ifreq>()];
     request[..name.len()].copy_from_slice(name.as_bytes());
-    request[libc::IFNAMSIZ..][..2].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
+    request[libc::IFNAMSIZ..][..2]
+        .copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
     // SAFETY: the kernel reads and writes one `ifreq`, and `request` has that size.
     match unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) } {
         0 => Ok(file),
@@ -43,8 +46,10 @@ fn create_device(number: u8) -> io::Result<File> {
 
 /// Runs until all devices are deleted.
 pub fn run(Args { hosts, delay_us, loss_percent }: Args) -> Result<()> {
-    let devices: Vec<_> =
-        (1..=hosts).map(create_device).collect::<Result<_, _>>().context("cannot create a TUN device")?;
+    let devices: Vec<_> = (1..=hosts)
+        .map(create_device)
+        .collect::<Result<_, _>>()
+        .context("cannot create a TUN device")?;
     _ = std::fs::write("/proc/self/timerslack_ns", "1");
     let (sender, packets) = channel();
     for (seed, device) in (1..).zip(&devices) {
@@ -54,8 +59,12 @@ pub fn run(Args { hosts, delay_us, loss_percent }: Args) -> Result<()> {
         let mut buf = vec![0; 1 << 16];
         thread::spawn(move || {
             while let Ok(len) = device.read(&mut buf) {
-                if buf[0] >> 4 == 4 && len > DESTINATION_OFFSET && !rng.chance(loss_percent / 100.0) {
-                    _ = sender.send((Instant::now() + Duration::from_micros(delay_us), buf[..len].to_vec()));
+                if buf[0] >> 4 == 4 && len > DESTINATION_OFFSET && !rng.chance(loss_percent / 100.0)
+                {
+                    _ = sender.send((
+                        Instant::now() + Duration::from_micros(delay_us),
+                        buf[..len].to_vec(),
+                    ));
                 }
             }
         });
@@ -64,7 +73,9 @@ pub fn run(Args { hosts, delay_us, loss_percent }: Args) -> Result<()> {
     println!("ready");
     for (due_at, packet) in packets {
         thread::sleep(due_at.saturating_duration_since(Instant::now()));
-        if let Some(mut device) = devices.get(usize::from(packet[DESTINATION_OFFSET].wrapping_sub(1))) {
+        if let Some(mut device) =
+            devices.get(usize::from(packet[DESTINATION_OFFSET].wrapping_sub(1)))
+        {
             _ = device.write(&packet);
         }
     }

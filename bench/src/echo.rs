@@ -1,7 +1,9 @@
-//! `bench echo`: measures a lower bound on the cost of any door. A server on quorate's event loop echoes complete frames. The
-//! client runs on its own instance of that loop, and keeps a fixed number of frames outstanding on each connection.
+//! `bench echo`: measures a lower bound on the cost of any door. A server on quorate's event loop
+//! echoes complete frames. The client runs on its own instance of that loop, and keeps a fixed
+//! number of frames outstanding on each connection.
 //!
-//! A frame consists of a 16-byte header and a body. The header begins with the body length (u32, little-endian).
+//! A frame consists of a 16-byte header and a body. The header begins with the body length (u32,
+//! little-endian).
 
 mod client;
 mod server;
@@ -49,7 +51,8 @@ pub fn run(args: Args) -> Result<()> {
         print_report(&args, &stats, None);
         return Ok(());
     }
-    let listener = TcpListener::bind(args.listen.unwrap_or("127.0.0.1:0".parse().expect("an address")));
+    let listener =
+        TcpListener::bind(args.listen.unwrap_or("127.0.0.1:0".parse().expect("an address")));
     let listener = listener.context("cannot bind --listen")?;
     let address = listener.local_addr()?;
     let waker = LoopWaker::new()?;
@@ -96,7 +99,8 @@ fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Duration)
     let count = stats.latency_ns.len();
     let quantile_us = |quantile: f64| stats.latency_ns.value_at_quantile(quantile) as f64 / 1000.0;
     println!(
-        "{:?} {} x {} x {} B: {:.0} frames/s, p50 {:.1} us, p99 {:.1} us, p99.9 {:.1} us, client {:.3} us CPU per frame",
+        "{:?} {} x {} x {} B: {:.0} frames/s, p50 {:.1} us, p99 {:.1} us, p99.9 {:.1} us, client \
+         {:.3} us CPU per frame",
         args.runtime,
         args.conns,
         args.depth,
@@ -142,8 +146,9 @@ impl<T> SlotTable<T> {
     }
 }
 
-/// Appends `bytes` to the incomplete frame in `partial_frame`, passes all frames that are now complete to `on_frames`, and
-/// returns their number. Any remaining bytes are left in `partial_frame`.
+/// Appends `bytes` to the incomplete frame in `partial_frame`, passes all frames that are now
+/// complete to `on_frames`, and returns their number. Any remaining bytes are left in
+/// `partial_frame`.
 fn take_frames(partial_frame: &mut Vec<u8>, bytes: &[u8], on_frames: impl FnOnce(&[u8])) -> u64 {
     if partial_frame.is_empty() {
         let (complete_len, count) = scan_frames(bytes);

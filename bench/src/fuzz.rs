@@ -1,6 +1,6 @@
-//! `bench fuzz NAME`: a seeded in-process fuzzer. Each target corrupts encoded data and passes it to a decoder. The decoder must
-//! not panic or read past the end, and any data that it accepts must re-encode to the same bytes. The seed of a failing round
-//! reproduces the failure.
+//! `bench fuzz NAME`: a seeded in-process fuzzer. Each target corrupts encoded data and passes it
+//! to a decoder. The decoder must not panic or read past the end, and any data that it accepts must
+//! re-encode to the same bytes. The seed of a failing round reproduces the failure.
 
 mod consul;
 mod etcd;
@@ -10,11 +10,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use quorate_base::{
-    Block, BootCount, Build, Chain, ClusterId, Epoch, Index, Membership, Nanos, NodeId, PAGE, Rng, checksum,
+    Block, BootCount, Build, Chain, ClusterId, Epoch, Index, Membership, Nanos, NodeId, PAGE, Rng,
+    checksum,
 };
 use quorate_journal::message::{Base, HardState};
 use quorate_journal::snapshot::Trailer;
-use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, Frame, Kind, Superblock, superblock};
+use quorate_journal::{
+    BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, Frame, Kind, Superblock, superblock,
+};
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -27,14 +30,15 @@ pub struct Args {
     secs: f64,
 }
 
-/// A decoder to fuzz. `round` generates one input, decodes it and returns whether the decoder accepted it.
+/// A decoder to fuzz. `round` generates one input, decodes it and returns whether the decoder
+/// accepted it.
 struct Target {
     name: &'static str,
     round: fn(&mut Rng) -> bool,
 }
 
-/// The decoders to fuzz. The doors and the peer port are covered by `tests/fuzz` instead, and the importers for ZooKeeper and
-/// etcd by their own tests.
+/// The decoders to fuzz. The doors and the peer port are covered by `tests/fuzz` instead, and the
+/// importers for ZooKeeper and etcd by their own tests.
 const TARGETS: &[Target] = &[
     Target { name: "batch", round: fuzz_batch },
     Target { name: "batch-header", round: fuzz_batch_header },
@@ -56,7 +60,8 @@ pub fn run(args: Args) -> Result<()> {
         println!("{}", target_names());
         return Ok(());
     }
-    let mut targets = TARGETS.iter().filter(|target| args.name == "all" || target.name == args.name).peekable();
+    let mut targets =
+        TARGETS.iter().filter(|target| args.name == "all" || target.name == args.name).peekable();
     if targets.peek().is_none() {
         bail!("there is no decoder `{}`; choose one of: all, {}", args.name, target_names());
     }
@@ -74,15 +79,22 @@ pub fn run(args: Args) -> Result<()> {
                 round_count += 1;
             }
         }
-        println!("{:18} {round_count:>10} rounds, {accepted_count} accepted, seed {}", target.name, args.seed);
+        println!(
+            "{:18} {round_count:>10} rounds, {accepted_count} accepted, seed {}",
+            target.name, args.seed
+        );
         if accepted_count == 0 || accepted_count == round_count {
-            bail!("{}: the decoder accepted all inputs or none, so the target is ineffective", target.name);
+            bail!(
+                "{}: the decoder accepted all inputs or none, so the target is ineffective",
+                target.name
+            );
         }
     }
     Ok(())
 }
 
-/// The seed of the current round. The panic hook prints it, because a panic may abort without unwinding.
+/// The seed of the current round. The panic hook prints it, because a panic may abort without
+/// unwinding.
 static ROUND_SEED: AtomicU64 = AtomicU64::new(0);
 
 fn print_seed_on_panic() {
@@ -114,7 +126,8 @@ pub fn corrupt(rng: &mut Rng, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Returns a random number, biased towards boundary values: near zero, near the maximum, or near a power of two.
+/// Returns a random number, biased towards boundary values: near zero, near the maximum, or near a
+/// power of two.
 fn edge_case_u64(rng: &mut Rng) -> u64 {
     match rng.below(4) {
         0 => rng.below(10),
@@ -171,7 +184,8 @@ fn fuzz_batch_header(rng: &mut Rng) -> bool {
     })
 }
 
-/// Corrupts a record. In half of the calls, it then recomputes the checksum in bytes 4..8, which covers all later bytes.
+/// Corrupts a record. In half of the calls, it then recomputes the checksum in bytes 4..8, which
+/// covers all later bytes.
 fn corrupt_checksummed(rng: &mut Rng, bytes: &mut Vec<u8>) {
     corrupt(rng, bytes);
     if rng.chance(0.5) && bytes.len() >= 8 {
@@ -197,7 +211,8 @@ fn fuzz_frame(rng: &mut Rng) -> bool {
         ..Frame::new(kind, Index(edge_case_u64(rng)))
     };
     let location = quorate_journal::BatchLocation { file: 1, slot: 2, page: 3 };
-    let headers = (0..=rng.below(30)).map(|_| quorate_journal::FrameEntry::new(random_batch(rng).header(), location));
+    let headers = (0..=rng.below(30))
+        .map(|_| quorate_journal::FrameEntry::new(random_batch(rng).header(), location));
     let mut bytes = frame.encode(&headers.collect()).to_vec();
     corrupt_checksummed(rng, &mut bytes);
     Frame::decode(&bytes).is_ok_and(|frame| {
@@ -215,7 +230,9 @@ fn fuzz_superblock(rng: &mut Rng) -> bool {
         parent_hash: u128::from(rng.next_u64()),
         era: edge_case_u64(rng),
         era_start: Index(edge_case_u64(rng)),
-        older_eras: (0..rng.below(9)).map(|_| (edge_case_u64(rng), Index(edge_case_u64(rng)))).collect(),
+        older_eras: (0..rng.below(9))
+            .map(|_| (edge_case_u64(rng), Index(edge_case_u64(rng))))
+            .collect(),
         segment_bytes: edge_case_u64(rng),
         header_slots: edge_case_u64(rng) as u32,
         window_batches: edge_case_u64(rng) as u32,
@@ -260,7 +277,10 @@ fn fuzz_trailer(rng: &mut Rng) -> bool {
     Trailer::decode(&bytes).is_ok_and(|decoded| {
         decoded.is_some_and(|trailer| {
             // A huge length must not overflow and yield an offset inside the data.
-            assert!(trailer.offset() >= trailer.length.min(u64::MAX - PAGE as u64) || trailer.length == 0);
+            assert!(
+                trailer.offset() >= trailer.length.min(u64::MAX - PAGE as u64)
+                    || trailer.length == 0
+            );
             true
         })
     })

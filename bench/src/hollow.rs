@@ -1,7 +1,9 @@
-//! `bench hollow`: a baseline that does only the minimum work for a durable write on three nodes. A fixed leader packs commands
-//! into batches in the server's format. Every node runs the server's event loop, and writes each batch and its log frame with
-//! synced direct writes. Two durable copies form a quorum. The nodes parse only the headers of requests, keep no state but the
-//! log, and hold no elections. The difference between this baseline and the server shows what the server's other work costs.
+//! `bench hollow`: a baseline that does only the minimum work for a durable write on three nodes. A
+//! fixed leader packs commands into batches in the server's format. Every node runs the server's
+//! event loop, and writes each batch and its log frame with synced direct writes. Two durable
+//! copies form a quorum. The nodes parse only the headers of requests, keep no state but the log,
+//! and hold no elections. The difference between this baseline and the server shows what the
+//! server's other work costs.
 //!
 //! The nodes use the framing of the native protocol and respond to every read with the same record.
 
@@ -63,7 +65,8 @@ pub fn run(args: Args) -> Result<()> {
     }
 }
 
-/// Starts the nodes and writes their addresses to `cluster.json`. Stops the nodes when SIGINT or SIGTERM arrives.
+/// Starts the nodes and writes their addresses to `cluster.json`. Stops the nodes when SIGINT or
+/// SIGTERM arrives.
 fn run_cluster(args: &Args) -> Result<()> {
     block_stop_signals();
     let cluster_file = args.data.join("cluster.json");
@@ -76,13 +79,15 @@ fn run_cluster(args: &Args) -> Result<()> {
             .with_context(|| format!("cannot create {}", args.dir(node).display()))?;
         let child = spawn_node(args, node).with_context(|| format!("cannot start node {node}"))?;
         let native_address = args.address(NATIVE_PORT, node);
-        entries.push(format!(r#"{{"id":{node},"pid":{},"native":"{native_address}"}}"#, child.id()));
+        entries
+            .push(format!(r#"{{"id":{node},"pid":{},"native":"{native_address}"}}"#, child.id()));
         nodes.push(child);
     }
     let started_at = Instant::now();
     let is_ready = |node| args.dir(node).join("ready").exists();
     while !(1..=NODE_COUNT).all(is_ready) {
-        let has_exited = nodes.iter_mut().any(|node| node.try_wait().is_ok_and(|status| status.is_some()));
+        let has_exited =
+            nodes.iter_mut().any(|node| node.try_wait().is_ok_and(|status| status.is_some()));
         if has_exited || started_at.elapsed() > Duration::from_secs(30) {
             kill_nodes(&mut nodes);
             bail!("a node did not become ready; if a port is in use, pass another --port-offset");
@@ -104,7 +109,11 @@ fn run_cluster(args: &Args) -> Result<()> {
 fn spawn_node(args: &Args, node: u8) -> std::io::Result<Child> {
     let mut command = Command::new("/proc/self/exe");
     command.arg("hollow").arg("--data").arg(&args.data).stdin(Stdio::null()).process_group(0);
-    command.arg("--port-offset").arg(args.port_offset.to_string()).arg("--node").arg(node.to_string());
+    command
+        .arg("--port-offset")
+        .arg(args.port_offset.to_string())
+        .arg("--node")
+        .arg(node.to_string());
     // SAFETY: the closure runs between fork and exec and makes only one system call.
     unsafe {
         command.pre_exec(|| {
@@ -123,11 +132,14 @@ fn kill_nodes(nodes: &mut [Child]) {
 }
 
 fn serve(args: &Args, node: u8) -> Result<()> {
-    let bind = |address: SocketAddr| TcpListener::bind(address).with_context(|| format!("cannot bind {address}"));
+    let bind = |address: SocketAddr| {
+        TcpListener::bind(address).with_context(|| format!("cannot bind {address}"))
+    };
     let dir = Arc::new(DataDir::open(&args.dir(node))?);
     FileDisk::new(dir.clone()).create(log::FILE, log::FILE_BYTES)?;
     let leader_address = args.leader.unwrap_or(args.address(PEER_PORT, LEADER));
-    let mut listeners = vec![(native::LISTENER, bind(args.listen.unwrap_or(args.address(NATIVE_PORT, node)))?)];
+    let mut listeners =
+        vec![(native::LISTENER, bind(args.listen.unwrap_or(args.address(NATIVE_PORT, node)))?)];
     if node == LEADER {
         listeners.push((Listener::PEERS, bind(leader_address)?));
     }
@@ -144,14 +156,19 @@ fn stop_signals() -> libc::sigset_t {
     unsafe {
         let mut set = std::mem::zeroed();
         libc::sigemptyset(&mut set);
-        [libc::SIGTERM, libc::SIGINT].iter().for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
+        [libc::SIGTERM, libc::SIGINT]
+            .iter()
+            .for_each(|signal| assert_eq!(libc::sigaddset(&mut set, *signal), 0));
         set
     }
 }
 
 fn block_stop_signals() {
     // SAFETY: the set outlives the call, which only reads it.
-    assert_eq!(unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &stop_signals(), std::ptr::null_mut()) }, 0);
+    assert_eq!(
+        unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &stop_signals(), std::ptr::null_mut()) },
+        0
+    );
 }
 
 fn wait_for_stop_signal() {

@@ -8,7 +8,8 @@ use anyhow::{Result, bail};
 use quorate_base::channel::channel;
 use quorate_base::ports::{BlockingDisk, Disk, DiskEvent, DiskFault, File};
 use quorate_base::{
-    Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId, PAGE, checksum,
+    Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos,
+    NodeId, PAGE, checksum,
 };
 use quorate_journal::message::{StoreIn, StoreOut};
 use quorate_journal::{self as journal, Batch, BatchBuilder, ExpectedOwner, Params};
@@ -28,7 +29,8 @@ pub struct SealArgs {
     secs: f64,
 }
 
-/// Calls `work` repeatedly for about `secs` seconds, and returns the throughput in bytes per second.
+/// Calls `work` repeatedly for about `secs` seconds, and returns the throughput in bytes per
+/// second.
 fn measure_rate(secs: f64, bytes_per_call: usize, mut work: impl FnMut()) -> f64 {
     (0..50).for_each(|_| work());
     let start = Instant::now();
@@ -40,8 +42,8 @@ fn measure_rate(secs: f64, bytes_per_call: usize, mut work: impl FnMut()) -> f64
     call_count as f64 * bytes_per_call as f64 / start.elapsed().as_secs_f64()
 }
 
-/// Compares the throughput of sealing batches with that of computing only their CRC32C. The two measurements alternate, so that
-/// changes in machine speed affect both.
+/// Compares the throughput of sealing batches with that of computing only their CRC32C. The two
+/// measurements alternate, so that changes in machine speed affect both.
 pub fn seal(args: SealArgs) -> Result<()> {
     let record = vec![7u8; args.record.next_multiple_of(16)];
     let record_count = args.batch / record.len();
@@ -53,7 +55,8 @@ pub fn seal(args: SealArgs) -> Result<()> {
         let mut previous_chain = Chain(1);
         let mut index = Index(1);
         seal_rates.push(measure_rate(args.secs / 10.0, batch_bytes, || {
-            let mut builder = BatchBuilder::with_capacity(batch_bytes + journal::BATCH_HEADER_BYTES);
+            let mut builder =
+                BatchBuilder::with_capacity(batch_bytes + journal::BATCH_HEADER_BYTES);
             for _ in 0..record_count {
                 builder.push(&record, 1);
             }
@@ -101,7 +104,8 @@ struct MemoryDisk {
 impl MemoryDisk {
     fn put(&mut self, file: File, offset: u64, block: &Block) {
         let buf = self.files.get_mut(&file).expect("written after it was created");
-        buf[offset as usize..offset as usize + block.padded().len()].copy_from_slice(block.padded());
+        buf[offset as usize..offset as usize + block.padded().len()]
+            .copy_from_slice(block.padded());
     }
 }
 
@@ -152,7 +156,8 @@ impl Disk for MemoryDisk {
     }
 }
 
-/// Writes a log to an in-memory disk through the `store` stage, then measures how long it takes to recover that log.
+/// Writes a log to an in-memory disk through the `store` stage, then measures how long it takes to
+/// recover that log.
 pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
     let mut disk = MemoryDisk::default();
@@ -166,12 +171,14 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let mut previous_chain = Chain(0);
     let mut index = Index(1);
     let mut durable_index = Index(0);
-    let batch_count = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
+    let batch_count =
+        (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
     while durable_index.0 < batch_count as u64 {
         while to_store.free_slots() > 1 && index.0 <= batch_count as u64 {
             let mut builder = BatchBuilder::with_capacity(args.batch);
             builder.push(&body, 1);
-            let batch: Batch = builder.seal(CLUSTER, Epoch(1), index, previous_chain, 0, 1, Nanos(1));
+            let batch: Batch =
+                builder.seal(CLUSTER, Epoch(1), index, previous_chain, 0, 1, Nanos(1));
             previous_chain = batch.chain();
             index = index.next();
             to_store.send(StoreIn::Append { epoch: Epoch(1), batch });
@@ -195,13 +202,18 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
         let start = Instant::now();
         let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
         recovery_secs.push(start.elapsed().as_secs_f64());
-        if opened_journal.report.present_slots != batch_count as u64 || !opened_journal.report.unknown_slots.is_empty()
+        if opened_journal.report.present_slots != batch_count as u64
+            || !opened_journal.report.unknown_slots.is_empty()
         {
             bail!("{batch_count} batches were written, recovery found {:?}", opened_journal.report);
         }
     }
     recovery_secs.sort_by(f64::total_cmp);
-    println!("{batch_count} batches of {} bytes, {} MiB of segments in memory", args.batch, image_bytes >> 20);
+    println!(
+        "{batch_count} batches of {} bytes, {} MiB of segments in memory",
+        args.batch,
+        image_bytes >> 20
+    );
     println!("opened in {:.3} s (median of 3, worst {:.3} s)", recovery_secs[1], recovery_secs[2]);
     Ok(())
 }

@@ -15,7 +15,10 @@ mod views;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "bench", about = "Benchmarks of the machine's limits and of single components of quorate")]
+#[command(
+    name = "bench",
+    about = "Benchmarks of the machine's limits and of single components of quorate"
+)]
 struct Args {
     #[command(subcommand)]
     command: Command,
@@ -25,7 +28,8 @@ struct Args {
 enum Command {
     /// Measure the ordered store and the kv realm without a server.
     Table(table::Args),
-    /// Measure synced direct writes for each sync method, with two sizes and one to eight writes in flight.
+    /// Measure synced direct writes for each sync method, with two sizes and one to eight writes in
+    /// flight.
     Append(append::Args),
     /// Echo frames on the server's event loop, as a lower bound on the cost of any door.
     Echo(echo::Args),
@@ -35,7 +39,8 @@ enum Command {
     Views(views::Args),
     /// Run three nodes that do the minimum work for a durable write, as a baseline for the server.
     Hollow(hollow::Args),
-    /// Send commands through three nodes without doors, to measure the cost of consensus, log and state machine.
+    /// Send commands through three nodes without doors, to measure the cost of consensus, log and
+    /// state machine.
     Core(core::Args),
     /// Seal batches of small records, and compare that with plain CRC32C.
     Seal(journal::SealArgs),

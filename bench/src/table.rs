@@ -33,7 +33,8 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns a key of 32 bytes. All keys share a 16-byte prefix, as real keys tend to, which is followed by a hash of `index`.
+/// Returns a key of 32 bytes. All keys share a 16-byte prefix, as real keys tend to, which is
+/// followed by a hash of `index`.
 fn key(index: u64) -> [u8; 32] {
     let hash = index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut key = *b"/bench/records/-0000000000000000";
@@ -58,13 +59,21 @@ fn bench_table(args: &Args) {
     let key_count = args.keys;
     let value = vec![7; args.value];
     let mut table = Table::new();
-    time_each("table: put, new, random keys", key_count, |index| _ = table.put(&key(index), &value));
+    time_each("table: put, new, random keys", key_count, |index| {
+        _ = table.put(&key(index), &value)
+    });
     let mut rng = Rng::new(1);
-    time_each("table: get, random keys", key_count, |_| _ = black_box(table.get(&key(rng.below(key_count)))));
-    time_each("table: put, replacing, random keys", key_count, |_| _ = table.put(&key(rng.below(key_count)), &value));
+    time_each("table: get, random keys", key_count, |_| {
+        _ = black_box(table.get(&key(rng.below(key_count))))
+    });
+    time_each("table: put, replacing, random keys", key_count, |_| {
+        _ = table.put(&key(rng.below(key_count)), &value)
+    });
     time_total("table: ascend, per record", key_count, || {
-        let total_bytes: usize =
-            table.ascend(std::ops::Bound::Unbounded).map(|(key, value)| key.len() + value.len()).sum();
+        let total_bytes: usize = table
+            .ascend(std::ops::Bound::Unbounded)
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
         black_box(total_bytes);
     });
     let mut max_us = 0;
@@ -93,7 +102,9 @@ fn bench_table(args: &Args) {
             loader.feed(block.padded()).expect("just written");
         }
     });
-    let LoadedPart::Table(loaded_table) = &loader.finish().expect("complete")[0].2 else { unreachable!("a table") };
+    let LoadedPart::Table(loaded_table) = &loader.finish().expect("complete")[0].2 else {
+        unreachable!("a table")
+    };
     assert_eq!(loaded_table.digest(), table.digest());
     let mut ascending_table = Table::new();
     time_each("table: put, new, ascending keys", key_count, |index| {
@@ -105,8 +116,15 @@ fn payload(index: u64, value: &[u8]) -> Vec<u8> {
     Op::Put(Put { key: key(index).into(), value: value.into(), ..Put::default() }).encode()
 }
 
-/// Measures puts of the keys with the given indexes. The payloads are encoded in groups, outside the timed section.
-fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item = u64>, wants_reply: bool) {
+/// Measures puts of the keys with the given indexes. The payloads are encoded in groups, outside
+/// the timed section.
+fn bench_puts(
+    kv: &mut Kv,
+    label: &str,
+    value: &[u8],
+    keys: impl Iterator<Item = u64>,
+    wants_reply: bool,
+) {
     let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
     let ctx = ApplyContext { ticks: Nanos(1), ..ApplyContext::default() };
     let mut effects = Effects::new(wants_reply);
@@ -119,7 +137,9 @@ fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item =
         let start = Instant::now();
         for payload in &batch {
             let put_start = Instant::now();
-            while kv.apply(&ctx, &Command { envelope, payload }, &mut effects) == Progress::Pending {}
+            while kv.apply(&ctx, &Command { envelope, payload }, &mut effects) == Progress::Pending
+            {
+            }
             max_us = max_us.max(put_start.elapsed().as_micros());
         }
         total_ns += start.elapsed().as_nanos();
@@ -141,7 +161,10 @@ fn bench_kv(args: &Args) {
     let random_keys = random_keys.into_iter().take(500_000);
     bench_puts(&mut kv, "kv: apply put, replacing, reply not wanted", &value, random_keys, false);
     let queries: Vec<_> = (0..key_count.min(500_000))
-        .map(|_| Query::Range(Range { key: key(rng.below(key_count)).into(), ..Range::default() }).encode())
+        .map(|_| {
+            Query::Range(Range { key: key(rng.below(key_count)).into(), ..Range::default() })
+                .encode()
+        })
         .collect();
     let mut out = Vec::new();
     time_total("kv: read one key", queries.len() as u64, || {
@@ -165,7 +188,13 @@ fn bench_kv(args: &Args) {
             apply(&mut kv, ops::COMPACT_STEP, &[], &mut effects);
         }
     });
-    bench_puts(&mut kv, "kv: apply put, replacing, no history", &value, 0..key_count.min(200_000), true);
+    bench_puts(
+        &mut kv,
+        "kv: apply put, replacing, no history",
+        &value,
+        0..key_count.min(200_000),
+        true,
+    );
 }
 
 /// Fills the `kv` realm as the server would, and prints the memory used per key.
@@ -174,17 +203,25 @@ fn bench_memory(args: &Args) -> Result<()> {
     let rss_before = resident_bytes()?;
     let mut kv = Kv::new();
     bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..args.keys, false);
-    let table_bytes =
-        kv.tables().iter().map(Table::size_bytes).sum::<u64>() + kv.history().map_or(0, History::size_bytes);
+    let table_bytes = kv.tables().iter().map(Table::size_bytes).sum::<u64>()
+        + kv.history().map_or(0, History::size_bytes);
     let rss_growth = resident_bytes()? - rss_before;
     let per_key = |bytes: u64| bytes as f64 / args.keys as f64;
     println!("{:44} {:8.1} bytes per key", "records in the tables", per_key(table_bytes));
-    println!("{:44} {:8.1} bytes per key, {} MiB", "resident memory", per_key(rss_growth), rss_growth >> 20);
+    println!(
+        "{:44} {:8.1} bytes per key, {} MiB",
+        "resident memory",
+        per_key(rss_growth),
+        rss_growth >> 20
+    );
     Ok(())
 }
 
 fn resident_bytes() -> Result<u64> {
-    let text = std::fs::read_to_string("/proc/self/statm").context("cannot read /proc/self/statm")?;
+    let text =
+        std::fs::read_to_string("/proc/self/statm").context("cannot read /proc/self/statm")?;
     let pages = text.split(' ').nth(1).and_then(|field| field.parse::<u64>().ok());
-    pages.map(|pages| pages * 4096).with_context(|| format!("/proc/self/statm has no second field: {text}"))
+    pages
+        .map(|pages| pages * 4096)
+        .with_context(|| format!("/proc/self/statm has no second field: {text}"))
 }

@@ -1,8 +1,10 @@
-//! `bench views`: measures whether another core can serve reads from a view that is open only between batches.
+//! `bench views`: measures whether another core can serve reads from a view that is open only
+//! between batches.
 //!
-//! One pinned thread applies batches of puts, and opens a view of the keys while it is idle. It closes the view before each batch,
-//! but never waits for the reader. A second pinned thread serves groups of reads that arrive at a fixed rate. Periods with and
-//! without reads alternate, so that both see the same state and the same host.
+//! One pinned thread applies batches of puts, and opens a view of the keys while it is idle. It
+//! closes the view before each batch, but never waits for the reader. A second pinned thread serves
+//! groups of reads that arrive at a fixed rate. Periods with and without reads alternate, so that
+//! both see the same state and the same host.
 
 use std::hint::{black_box, spin_loop};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,12 +54,15 @@ struct Shared {
 
 pub fn run(args: Args) -> Result<()> {
     let cores = runtime::detect_topology().physical_cores(2);
-    let [writer_core, reader_core, ..] = &cores[..] else { bail!("this benchmark needs two physical cores") };
+    let [writer_core, reader_core, ..] = &cores[..] else {
+        bail!("this benchmark needs two physical cores")
+    };
     runtime::use_huge_pages();
     runtime::start_prefault_thread()?;
     let mut harness = ApplyHarness::new(&args.writes);
     harness.put_all(0..args.writes.keys)?;
-    let shared = Shared { newest_view: ArrayQueue::new(1), is_reading: false.into(), is_done: false.into() };
+    let shared =
+        Shared { newest_view: ArrayQueue::new(1), is_reading: false.into(), is_done: false.into() };
     let (put_times, served_fraction) = std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             runtime::pin_to_cpu(reader_core[0]);
@@ -77,7 +82,8 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the CPU time of a put in nanoseconds, without and with reads. The latter includes opening and closing the views.
+/// Returns the CPU time of a put in nanoseconds, without and with reads. The latter includes
+/// opening and closing the views.
 fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result<[f64; 2]> {
     let apply::Args { puts, keys, batch, seed, .. } = args.writes;
     let mut rng = Rng::new(seed);
@@ -85,7 +91,9 @@ fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result
     let pair_count = puts.div_ceil(2 * BATCHES_PER_PERIOD * batch);
     for has_reads in (0..pair_count).flat_map(|_| [false, true]) {
         let mut bodies = vec![Vec::new(); BATCHES_PER_PERIOD as usize];
-        bodies.iter_mut().for_each(|body| (0..batch).for_each(|_| harness.push_put(rng.below(keys), body)));
+        bodies
+            .iter_mut()
+            .for_each(|body| (0..batch).for_each(|_| harness.push_put(rng.below(keys), body)));
         let mut open_view: Option<Arc<View>> = None;
         shared.is_reading.store(has_reads, Ordering::Relaxed);
         for body in &mut bodies {
@@ -96,7 +104,10 @@ fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result
             harness.apply_batch(body)?;
             if has_reads {
                 // The first table of the realm holds the current version of each key.
-                let view = Arc::new(View { keys: harness.machine.kv().tables()[0].view(), is_closed: false.into() });
+                let view = Arc::new(View {
+                    keys: harness.machine.kv().tables()[0].view(),
+                    is_closed: false.into(),
+                });
                 shared.newest_view.force_push(Arc::downgrade(open_view.insert(view)));
             }
             let busy_time = cpu_time::thread() - start;
@@ -108,13 +119,15 @@ fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result
         }
         shared.is_reading.store(false, Ordering::Relaxed);
     }
-    Ok(cpu_times.map(|time| time.as_nanos() as f64 / (pair_count * BATCHES_PER_PERIOD * batch) as f64))
+    Ok(cpu_times
+        .map(|time| time.as_nanos() as f64 / (pair_count * BATCHES_PER_PERIOD * batch) as f64))
 }
 
 /// Returns the fraction of the reads that a view has served.
 fn read(args: &Args, shared: &Shared) -> f64 {
     let mut rng = Rng::new(!args.writes.seed);
-    let keys = Vec::from_iter((0..args.group << 14).map(|_| apply::key_name(rng.below(args.writes.keys))));
+    let keys =
+        Vec::from_iter((0..args.group << 14).map(|_| apply::key_name(rng.below(args.writes.keys))));
     let mut groups = keys.chunks(args.group as usize).cycle();
     let interval = Duration::from_secs(1) * args.group / args.rate;
     let mut last_view = Weak::new();
@@ -131,7 +144,9 @@ fn read(args: &Args, shared: &Shared) -> f64 {
             continue;
         }
         last_view = shared.newest_view.pop().unwrap_or(last_view);
-        if let Some(view) = last_view.upgrade().filter(|view| !view.is_closed.load(Ordering::SeqCst)) {
+        if let Some(view) =
+            last_view.upgrade().filter(|view| !view.is_closed.load(Ordering::SeqCst))
+        {
             for key in groups.next().expect("the groups repeat") {
                 response.extend_from_slice(view.keys.get(key).expect("every key exists"));
             }

@@ -33,8 +33,8 @@ impl Clock {
     }
 }
 
-/// Returns an id for this run, which is the Unix time in microseconds. Workloads put it into their key names, because the
-/// sessions of an earlier run may still own that run's keys.
+/// Returns an id for this run, which is the Unix time in microseconds. Workloads put it into their
+/// key names, because the sessions of an earlier run may still own that run's keys.
 pub fn unique_run_id() -> u64 {
     wall_time() / 1_000
 }

@@ -43,18 +43,19 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
         Command::List => print!("{}", crate::plan::workload::list()),
         Command::Env(args) => println!("{:#}", crate::hosts::env::describe(&args.data)),
         Command::Idle(args) => print!("{}", crate::sessions::run(&args).or_exit(Exit::Partial)?),
-        Command::Worker => {
-            child::serve(Link::new(io::stdin(), io::stdout()), &Default::default()).or_exit(Exit::Usage)?
-        }
+        Command::Worker => child::serve(Link::new(io::stdin(), io::stdout()), &Default::default())
+            .or_exit(Exit::Usage)?,
         Command::Agent => crate::hosts::agent::serve(),
     }
     Ok(Exit::Success)
 }
 
-/// Connects to the hosts, and starts the system that the arguments name. That stops when the returned value is dropped.
+/// Connects to the hosts, and starts the system that the arguments name. That stops when the
+/// returned value is dropped.
 fn connect(target: &mut TargetArgs, hosts: &HostArgs) -> Result<Option<Deployment>, Failure> {
     let inventory = Inventory::connect(hosts, target.system.is_some())?;
-    let cluster = target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
+    let cluster =
+        target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
     *target = cluster::attach(target, &inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
     Ok(cluster)
 }
@@ -87,7 +88,10 @@ fn verify_command(args: &args::VerifyArgs) -> Result<Exit, Failure> {
     let entries = verify::load(&args.file).or_exit(Exit::Usage)?;
     if let Some(format) = args.export {
         let result = export::write(entries, format, io::BufWriter::new(io::stdout().lock()));
-        return result.context("cannot write the history").map(|()| Exit::Success).or_exit(Exit::Partial);
+        return result
+            .context("cannot write the history")
+            .map(|()| Exit::Success)
+            .or_exit(Exit::Partial);
     }
     let report = verify::verify(entries);
     print_result(args.json, &json!(report), &report.to_text());
@@ -106,10 +110,11 @@ fn null_command(args: &args::NullArgs) -> Result<Exit, Failure> {
     let address = listener.local_addr().or_exit(Exit::Usage)?;
     println!("listening on {address}");
     let _ = std::io::stdout().flush();
-    let stall = args.stall_at.zip(args.stall_ms).map(|(start_secs, duration_ms)| crate::null::Stall {
-        start_after: Duration::from_secs_f64(start_secs),
-        duration: Duration::from_millis(duration_ms),
-    });
+    let stall =
+        args.stall_at.zip(args.stall_ms).map(|(start_secs, duration_ms)| crate::null::Stall {
+            start_after: Duration::from_secs_f64(start_secs),
+            duration: Duration::from_millis(duration_ms),
+        });
     crate::null::serve(args.protocol, listener, args.value_size, stall).or_exit(Exit::Partial)?;
     Ok(Exit::Success)
 }

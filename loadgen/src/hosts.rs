@@ -1,7 +1,8 @@
 //! Runs programs on this machine and on others, over plain `ssh`.
 //!
-//! Each host runs a `loadgen agent` for as long as the command lasts. The agent starts servers and reads their resource usage. When
-//! its input ends, the agent kills the servers, and its shell removes their files.
+//! Each host runs a `loadgen agent` for as long as the command lasts. The agent starts servers and
+//! reads their resource usage. When its input ends, the agent kills the servers, and its shell
+//! removes their files.
 
 pub mod agent;
 pub mod env;

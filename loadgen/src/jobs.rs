@@ -1,5 +1,6 @@
-//! Jobs are scripted workloads that exercise watches, sessions, locks, restarts and the like. Each job returns metrics and a
-//! latency histogram, which are printed and stored like the results of a read/write workload.
+//! Jobs are scripted workloads that exercise watches, sessions, locks, restarts and the like. Each
+//! job returns metrics and a latency histogram, which are printed and stored like the results of a
+//! read/write workload.
 
 mod background;
 mod checks;
@@ -30,14 +31,17 @@ use serde_json::{Map, Value, json};
 
 use crate::clock::{MILLI, SECOND};
 use crate::load::error::RunError;
-use crate::load::pool::{ClientProtocol, consul::ConsulClient, etcd::EtcdClient, native::NativeClient, zk::ZkClient};
+use crate::load::pool::{
+    ClientProtocol, consul::ConsulClient, etcd::EtcdClient, native::NativeClient, zk::ZkClient,
+};
 use crate::plan::Plan;
 use crate::results::output::{format_reasons, histogram_json, round};
 use crate::types::{Job, Protocol};
 
 const CONNECT_TIMEOUT: u64 = 120 * SECOND;
 const SESSION_MS: u32 = 30_000;
-/// ZooKeeper's error code for a znode that already exists. Jobs accept it as a success when they create their keys.
+/// ZooKeeper's error code for a znode that already exists. Jobs accept it as a success when they
+/// create their keys.
 const NODE_EXISTS: i32 = -110;
 
 pub struct JobResult {
@@ -52,7 +56,9 @@ pub fn run(plan: &Plan, job: Job) -> Result<JobResult, RunError> {
         Protocol::Native => run_with::<NativeClient>(plan, job),
         Protocol::Etcd => run_with::<EtcdClient>(plan, job),
         Protocol::Consul => run_with::<ConsulClient>(plan, job),
-        other => Err(RunError::Prepare(format!("{} does not support scripted workloads", other.name()))),
+        other => {
+            Err(RunError::Prepare(format!("{} does not support scripted workloads", other.name())))
+        }
     }
 }
 
@@ -125,9 +131,12 @@ pub fn to_text(plan: &Plan, result: &JobResult) -> String {
             text.push_str(&format!("{name:<28} {value:>14}\n"));
         }
         for (name, op_stats) in object.iter().filter(|(_, value)| value["samples"].is_number()) {
-            let [rate, p50, p99, errors] =
-                ["ops_per_s", "p50_us", "p99_us", "errors"].map(|field| op_stats[field].as_f64().unwrap_or(0.0));
-            text += &format!("{name:<18} {rate:>10.0} ops/s  p50 {p50:>8.0} us  p99 {p99:>8.0} us  {errors} errors\n");
+            let [rate, p50, p99, errors] = ["ops_per_s", "p50_us", "p99_us", "errors"]
+                .map(|field| op_stats[field].as_f64().unwrap_or(0.0));
+            text += &format!(
+                "{name:<18} {rate:>10.0} ops/s  p50 {p50:>8.0} us  p99 {p99:>8.0} us  {errors} \
+                 errors\n"
+            );
         }
     }
     text + &format_reasons("PARTIAL", &result.problems)

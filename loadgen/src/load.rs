@@ -1,4 +1,5 @@
-//! Executes one run. Worker threads generate the load, and their measurements are merged into the result.
+//! Executes one run. Worker threads generate the load, and their measurements are merged into the
+//! result.
 
 pub mod aggregator;
 pub mod ceiling;

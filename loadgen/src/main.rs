@@ -23,7 +23,11 @@ fn main() -> ExitCode {
 fn reject_urls(command: clap::Command) -> clap::Command {
     let check_path = |arg: clap::Arg| {
         let is_path = arg.get_value_parser().type_id() == TypeId::of::<PathBuf>();
-        if is_path { arg.value_parser(PathBufValueParser::new().try_map(quorate_base::local_path)) } else { arg }
+        if is_path {
+            arg.value_parser(PathBufValueParser::new().try_map(quorate_base::local_path))
+        } else {
+            arg
+        }
     };
     command.mut_args(check_path).mut_subcommands(reject_urls)
 }

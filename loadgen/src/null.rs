@@ -1,4 +1,5 @@
-//! Null servers return constant, valid responses, so that a run against them measures the limits of the client.
+//! Null servers return constant, valid responses, so that a run against them measures the limits of
+//! the client.
 
 mod consul;
 pub mod dns;
@@ -19,7 +20,8 @@ use crate::wire::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 pub trait Responder {
     fn new(value_size: usize) -> Self;
 
-    /// Appends the responses to the requests in `input`. Returns the number of bytes consumed, or `None` to close the connection.
+    /// Appends the responses to the requests in `input`. Returns the number of bytes consumed, or
+    /// `None` to close the connection.
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize>;
 
     /// Whether the connection has received an operation beyond the handshake.
@@ -33,13 +35,20 @@ pub struct Stall {
     pub duration: Duration,
 }
 
-pub fn serve(protocol: Protocol, listener: TcpListener, value_size: usize, stall: Option<Stall>) -> io::Result<()> {
+pub fn serve(
+    protocol: Protocol,
+    listener: TcpListener,
+    value_size: usize,
+    stall: Option<Stall>,
+) -> io::Result<()> {
     match protocol {
         Protocol::Zk => serve_with::<zk::ZkResponder>(listener, value_size, stall),
         Protocol::Native => serve_with::<native::NativeResponder>(listener, value_size, stall),
         Protocol::Etcd => serve_with::<etcd::EtcdResponder>(listener, value_size, stall),
         Protocol::Consul => serve_with::<consul::ConsulResponder>(listener, value_size, stall),
-        Protocol::Nats | Protocol::Frames => Err(io::Error::other("this protocol has no null server")),
+        Protocol::Nats | Protocol::Frames => {
+            Err(io::Error::other("this protocol has no null server"))
+        }
         Protocol::Dns => Err(io::Error::other("DNS is served over datagrams")),
     }
 }
@@ -52,7 +61,11 @@ struct Connection<A> {
 
 const LISTENER_TOKEN: usize = usize::MAX;
 
-fn serve_with<A: Responder>(listener: TcpListener, value_size: usize, stall: Option<Stall>) -> io::Result<()> {
+fn serve_with<A: Responder>(
+    listener: TcpListener,
+    value_size: usize,
+    stall: Option<Stall>,
+) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let mut poll = Poll::open()?;
     poll.add(&listener, LISTENER_TOKEN, false)?;

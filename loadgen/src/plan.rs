@@ -41,7 +41,9 @@ impl FromStr for Phase {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Phase> {
-        let parse = |(secs, rate): (&str, &str)| Some(Phase { secs: secs.parse().ok()?, rate: rate.parse().ok()? });
+        let parse = |(secs, rate): (&str, &str)| {
+            Some(Phase { secs: secs.parse().ok()?, rate: rate.parse().ok()? })
+        };
         let is_valid = |phase: &Phase| phase.secs > 0 && phase.rate > 0.0 && phase.rate.is_finite();
         let phase = text.split_once('@').and_then(parse).filter(is_valid);
         phase.with_context(|| format!("{text:?} is not SECONDS@RATE, such as 10@5000"))
@@ -59,8 +61,8 @@ pub struct Fault {
     pub command: Option<String>,
 }
 
-/// A constant-rate segment of an open-loop schedule. `interval` is the mean time between operations, and `until` is the end time,
-/// both in nanoseconds.
+/// A constant-rate segment of an open-loop schedule. `interval` is the mean time between
+/// operations, and `until` is the end time, both in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct RateSegment {
     pub interval: f64,
@@ -143,8 +145,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Builds a plan from all flags, including those for faults. If `checks_history` is set, it also rejects flags that would
-    /// make the history of the run impossible to check.
+    /// Builds a plan from all flags, including those for faults. If `checks_history` is set, it
+    /// also rejects flags that would make the history of the run impossible to check.
     pub fn from_run_args(
         target_args: &args::TargetArgs,
         load: &args::LoadArgs,
@@ -152,17 +154,26 @@ impl Plan {
         checks_history: bool,
     ) -> Result<Plan> {
         if checks_history && load.value_size < STAMP_LEN {
-            bail!("--check needs --value-size {STAMP_LEN} or more: each value carries a unique number");
+            bail!(
+                "--check needs --value-size {STAMP_LEN} or more: each value carries a unique number"
+            );
         }
         if checks_history && load.batch != 1 {
-            bail!("--check and --batch cannot be combined: the history records one key per operation");
+            bail!(
+                "--check and --batch cannot be combined: the history records one key per operation"
+            );
         }
         if checks_history && load.no_preload {
-            bail!("--check needs the preload: every value must have been written within the history");
+            bail!(
+                "--check needs the preload: every value must have been written within the history"
+            );
         }
         let mut plan = Plan::from_args(target_args, load)?;
         if checks_history && (plan.writes != WriteKind::Update || !plan.target.has_reads()) {
-            bail!("--check supports only plain writes and reads, which this workload or target does not have");
+            bail!(
+                "--check supports only plain writes and reads, which this workload or target does \
+                 not have"
+            );
         }
         if !(0.0..=86_400.0).contains(&fault.pause_secs) {
             bail!("--pause-secs {} is not between 0 and a day", fault.pause_secs);
@@ -185,12 +196,19 @@ impl Plan {
         let can_restart = fault.restart_cmd.is_some() || !target_args.nodes.is_empty();
         let fault_kind = plan.fault.as_ref().and_then(|fault| fault.kind).or(plan.default_fault);
         let nodes_min = if fault_kind == Some(FaultKind::FollowerOutage) { 2 } else { 1 };
-        if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < nodes_min || !can_restart) {
+        if fault_kind.is_some_and(FaultKind::needs_restart)
+            && (plan.nodes.len() < nodes_min || !can_restart)
+        {
             bail!("this fault needs --cluster with several nodes, and --restart-cmd");
         }
         if let (None, Some(fault_kind)) = (&plan.fault, plan.default_fault) {
             let at_secs = plan.secs as f64 / 10.0;
-            plan.fault = Some(Fault { kind: Some(fault_kind), at_secs, pause_secs: fault.pause_secs, command: None });
+            plan.fault = Some(Fault {
+                kind: Some(fault_kind),
+                at_secs,
+                pause_secs: fault.pause_secs,
+                command: None,
+            });
         }
         if plan.workload.as_deref() == Some("compact-load") && fault.fault_cmd.is_none() {
             bail!("this workload needs --fault-at and a --fault-cmd that compacts");
@@ -198,7 +216,8 @@ impl Plan {
         if plan.job == Some(Job::Restart) && (plan.nodes.is_empty() || !can_restart) {
             bail!("this workload needs --cluster and --restart-cmd");
         }
-        if plan.job == Some(Job::ReconnectStorm) && plan.nodes.iter().filter(|node| node.process.is_some()).count() < 2
+        if plan.job == Some(Job::ReconnectStorm)
+            && plan.nodes.iter().filter(|node| node.process.is_some()).count() < 2
         {
             bail!("this workload kills a follower: it needs --cluster with several nodes");
         }
@@ -221,7 +240,13 @@ impl Plan {
         let mut job = None;
         let mut fault_kind = None;
         let mut writes = WriteKind::default();
-        match load_args.workload.as_deref().map(workload::find).transpose()?.map(|workload| workload.kind) {
+        match load_args
+            .workload
+            .as_deref()
+            .map(workload::find)
+            .transpose()?
+            .map(|workload| workload.kind)
+        {
             Some(WorkloadKind::LoadSpec(load)) => {
                 let load = load.scaled(load_args.scale);
                 args.conns = load_args.clients.unwrap_or(load.conns);
@@ -242,7 +267,8 @@ impl Plan {
             }
             Some(WorkloadKind::Job(job_kind, clients)) => {
                 let clients = load_args.clients.unwrap_or(clients);
-                args.conns = load_args.connections.unwrap_or(job_kind.default_connections(clients)).max(1);
+                args.conns =
+                    load_args.connections.unwrap_or(job_kind.default_connections(clients)).max(1);
                 args.depth = clients.div_ceil(args.conns);
                 args.value_size = job_kind.value_size();
                 job = Some(job_kind);
@@ -252,27 +278,31 @@ impl Plan {
         let (nodes, processes) = match &target_args.cluster {
             Some(file) => read_cluster(file, target, &target_args.ssh)?,
             None => {
-                let local = target_args.pids.iter().map(|pid| Process::existing(Host::local(), *pid, None));
+                let local =
+                    target_args.pids.iter().map(|pid| Process::existing(Host::local(), *pid, None));
                 let started = target_args.nodes.iter().filter_map(|node| node.process.clone());
                 (target_args.nodes.clone(), started.chain(local).collect())
             }
         };
         let named_servers = target_args.servers.iter().map(|name| resolve(name));
-        let servers: Vec<SocketAddr> =
-            named_servers.chain(nodes.iter().map(|node| Ok(node.address))).collect::<Result<_>>()?;
+        let servers: Vec<SocketAddr> = named_servers
+            .chain(nodes.iter().map(|node| Ok(node.address)))
+            .collect::<Result<_>>()?;
         let server_names: Vec<(String, SocketAddr)> =
             target_args.servers.iter().cloned().zip(servers.iter().copied()).collect();
         let security = SecurityConfig::load(&target_args.credentials, target, &server_names)?;
         let mut prefix = args.prefix.clone().unwrap_or_else(|| target.default_prefix().into());
         if is_insert_only(writes, args.reads) {
-            // Give each run its own prefix, so that its keys are new. Shorten the run id to whole seconds, because longer keys
-            // would affect the results.
+            // Give each run its own prefix, so that its keys are new. Shorten the run id to whole
+            // seconds, because longer keys would affect the results.
             prefix.push_str(&format!("{}-", unique_run_id() / 1_000_000));
         }
         let min_key_digits = args.keys.saturating_sub(1).max(1).ilog10() as usize + 1;
         let key_size = args.key_size.unwrap_or(prefix.len() + KEY_DIGITS.max(min_key_digits));
-        // A scripted workload runs in this process, and a load with few connections uses only the first hosts.
-        let mut load_hosts = if job.is_some() { LoadHosts::Local } else { target_args.load_hosts.clone() };
+        // A scripted workload runs in this process, and a load with few connections uses only the
+        // first hosts.
+        let mut load_hosts =
+            if job.is_some() { LoadHosts::Local } else { target_args.load_hosts.clone() };
         if let LoadHosts::Listed(hosts) = &mut load_hosts {
             hosts.truncate((args.conns / (args.procs * args.threads).max(1)).max(1));
         }
@@ -293,7 +323,8 @@ impl Plan {
             depth: args.depth,
             watchers: args.watchers.unwrap_or(0),
             threads: args.threads,
-            procs: args.procs * if let LoadHosts::Listed(hosts) = &load_hosts { hosts.len() } else { 1 },
+            procs: args.procs
+                * if let LoadHosts::Listed(hosts) = &load_hosts { hosts.len() } else { 1 },
             load_hosts,
             realtime: args.realtime,
             rate: args.rate,
@@ -312,7 +343,11 @@ impl Plan {
             writes,
             batch: args.batch,
             preload: !args.no_preload,
-            secs: if args.phases.is_empty() { args.secs } else { args.phases.iter().map(|phase| phase.secs).sum() },
+            secs: if args.phases.is_empty() {
+                args.secs
+            } else {
+                args.phases.iter().map(|phase| phase.secs).sum()
+            },
             warmup: args.warmup,
             timeout_ms: args.timeout_ms,
             seed: args.seed,
@@ -335,23 +370,35 @@ impl Plan {
             bail!("--depth {} is not between 1 and {DEPTH_MAX}", self.depth);
         }
         if self.threads == 0 || self.procs == 0 || self.total_threads() > self.conns {
-            bail!("--threads {} in --procs {} are not between 1 and --conns {}", self.threads, self.procs, self.conns);
+            bail!(
+                "--threads {} in --procs {} are not between 1 and --conns {}",
+                self.threads,
+                self.procs,
+                self.conns
+            );
         }
         if self.job.is_some() && (self.total_threads() > 1 || self.is_open_loop()) {
-            bail!("this workload is scripted and accepts no --threads, --procs, --rate or --phases");
+            bail!(
+                "this workload is scripted and accepts no --threads, --procs, --rate or --phases"
+            );
         }
         if self.depth > 1 && self.job.is_some_and(|job| !job.can_share_connections(self.target)) {
             bail!("--connections applies only to etcd watches and leases, and to Consul checks");
         }
-        if self.target == Protocol::Dns && (self.tls || self.job.is_some() || self.writes != WriteKind::Update) {
+        if self.target == Protocol::Dns
+            && (self.tls || self.job.is_some() || self.writes != WriteKind::Update)
+        {
             bail!(
-                "the DNS target only looks up one service without TLS: it supports neither this workload nor --tls-ca"
+                "the DNS target only looks up one service without TLS: it supports neither this \
+                 workload nor --tls-ca"
             );
         }
         if !self.target.has_reads() && (self.reads > 0.0 || self.writes != WriteKind::Update) {
             bail!("--target {} supports only plain writes", self.target.name());
         }
-        if self.target == Protocol::Frames && (self.key_size, self.value_size) != crate::wire::rivals::FRAME_SIZES {
+        if self.target == Protocol::Frames
+            && (self.key_size, self.value_size) != crate::wire::rivals::FRAME_SIZES
+        {
             bail!("--target frames needs --key-size 16 --value-size 100");
         }
         if let Some(error) = self.job.and_then(|job| job.unsupported_reason(self.target)) {
@@ -367,7 +414,9 @@ impl Plan {
             bail!("--poisson and --tick-us need an open loop: pass --rate");
         }
         if self.explain && self.secs > 75 {
-            bail!("--explain needs --secs of at most 75, because the servers keep no longer timeline");
+            bail!(
+                "--explain needs --secs of at most 75, because the servers keep no longer timeline"
+            );
         }
         if self.keys == 0 || self.secs == 0 || self.timeout_ms == 0 {
             bail!("--keys, --secs and --timeout-ms must be at least 1");
@@ -379,33 +428,44 @@ impl Plan {
                 self.prefix
             );
         }
-        if self.batch != 1 && (self.target != Protocol::Native || self.reads > 0.0 || self.batch == 0) {
+        if self.batch != 1
+            && (self.target != Protocol::Native || self.reads > 0.0 || self.batch == 0)
+        {
             bail!("--batch supports only native writes: pass --target native --reads 0");
         }
-        if self.writes == WriteKind::CompareAndSwap && !matches!(self.target, Protocol::Etcd | Protocol::Native) {
+        if self.writes == WriteKind::CompareAndSwap
+            && !matches!(self.target, Protocol::Etcd | Protocol::Native)
+        {
             bail!("this workload compares and writes in one request: --target etcd or native");
         }
         if self.watchers > 0 && !matches!(self.target, Protocol::Etcd | Protocol::Native) {
             bail!("--watchers needs prefix watches: --target etcd or native");
         }
         if self.watchers > 0 && !self.prefix.contains('/') {
-            bail!("--watchers needs a parent directory to watch, but --prefix {:?} contains no /", self.prefix);
+            bail!(
+                "--watchers needs a parent directory to watch, but --prefix {:?} contains no /",
+                self.prefix
+            );
         }
         if self.read_mode == ReadMode::Leased && self.target != Protocol::Consul {
             bail!("--read-mode leased is only for Consul; use local or linearizable");
         }
-        if self.target == Protocol::Zk && (!self.prefix.starts_with('/') || self.prefix.contains("//")) {
+        if self.target == Protocol::Zk
+            && (!self.prefix.starts_with('/') || self.prefix.contains("//"))
+        {
             bail!("--prefix {:?}: a ZooKeeper path begins with one /", self.prefix);
         }
         Ok(())
     }
 
-    /// Returns all servers, from the `--cluster` file if there is one, and otherwise from `self.servers`.
+    /// Returns all servers, from the `--cluster` file if there is one, and otherwise from
+    /// `self.servers`.
     pub fn all_nodes(&self) -> Vec<Node> {
         if !self.nodes.is_empty() {
             return self.nodes.clone();
         }
-        let to_node = |(id, &address)| Node { id, process: None, address, admin: None, agent: None };
+        let to_node =
+            |(id, &address)| Node { id, process: None, address, admin: None, agent: None };
         (1..).zip(&self.servers).map(to_node).collect()
     }
 
@@ -413,7 +473,8 @@ impl Plan {
         self.rate > 0.0 || !self.phases.is_empty()
     }
 
-    /// Whether every operation creates a new key, so that no keys have to be created before the run.
+    /// Whether every operation creates a new key, so that no keys have to be created before the
+    /// run.
     pub fn is_insert_only(&self) -> bool {
         is_insert_only(self.writes, self.reads)
     }
@@ -436,13 +497,16 @@ impl Plan {
         })
     }
 
-    /// Returns the open-loop schedule of one thread, which sends an equal share of the total rate. The warm-up runs at the rate
-    /// of the first phase.
+    /// Returns the open-loop schedule of one thread, which sends an equal share of the total rate.
+    /// The warm-up runs at the rate of the first phase.
     pub fn rate_segments(&self, warmup_start: u64) -> Vec<RateSegment> {
         let interval = |rate: f64| 1e9 * self.total_threads() as f64 / rate;
         let mut until = warmup_start + self.warmup * SECOND;
         if self.phases.is_empty() {
-            return vec![RateSegment { interval: interval(self.rate), until: until + self.secs * SECOND }];
+            return vec![RateSegment {
+                interval: interval(self.rate),
+                until: until + self.secs * SECOND,
+            }];
         }
         let to_segment = |phase: &Phase| {
             until += phase.secs * SECOND;
@@ -511,9 +575,16 @@ pub mod tests {
     #[test]
     fn insert_only_run_has_a_unique_prefix() {
         let insert_plan = plan("--workload dbt-write-1 --prefix /a/k").expect("valid");
-        assert!(insert_plan.is_insert_only() && insert_plan.prefix.len() > "/a/k".len() + 9, "{}", insert_plan.prefix);
+        assert!(
+            insert_plan.is_insert_only() && insert_plan.prefix.len() > "/a/k".len() + 9,
+            "{}",
+            insert_plan.prefix
+        );
         let mixed_plan = plan("--workload ycsb-d --prefix /a/k").expect("valid");
-        assert!(!mixed_plan.is_insert_only() && mixed_plan.prefix == "/a/k", "it reads preloaded keys");
+        assert!(
+            !mixed_plan.is_insert_only() && mixed_plan.prefix == "/a/k",
+            "it reads preloaded keys"
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Writes the results directory of a run: `result.json`, HdrHistogram logs, percentile tables for plotting, and a per-second time
-//! series. Files are written once and never edited.
+//! Writes the results directory of a run: `result.json`, HdrHistogram logs, percentile tables for
+//! plotting, and a per-second time series. Files are written once and never edited.
 
 pub mod output;
 pub mod redact;
@@ -25,7 +25,8 @@ use crate::load::record::unpack_into;
 use crate::plan::Plan;
 use crate::results::redact::PathRedactor;
 
-/// Creates the results directory before the run, and checks that it is writable and holds no result.
+/// Creates the results directory before the run, and checks that it is writable and holds no
+/// result.
 pub fn prepare_dir(dir: &Path) -> Result<()> {
     let dir_name = dir.display();
     if dir.join("result.json").exists() {
@@ -43,8 +44,8 @@ pub fn prepare_dir(dir: &Path) -> Result<()> {
     })
 }
 
-/// Atomically writes `result.json`, with local paths redacted for publication. Callers write this file last, so its presence
-/// marks the directory as complete.
+/// Atomically writes `result.json`, with local paths redacted for publication. Callers write this
+/// file last, so its presence marks the directory as complete.
 pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let temp_path = dir.join(".result.json");
@@ -80,7 +81,10 @@ pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value)
         if histogram.is_empty() {
             continue;
         }
-        let intervals = measurement.histograms.iter().map(|(second, packed)| (*second, select(packed).as_slice()));
+        let intervals = measurement
+            .histograms
+            .iter()
+            .map(|(second, packed)| (*second, select(packed).as_slice()));
         fs::write(dir.join(format!("{name}.hlog")), histogram_log(intervals, plan)?)?;
         fs::write(dir.join(format!("{name}.hgrm")), format_percentiles(histogram))?;
     }
@@ -104,7 +108,8 @@ fn series_csv(measurement: &Measurement) -> String {
         "second,ops,errors,p50_us,p99_us,max_us,server_cpu_us,server_rss_kb,server_disk_bytes,flushes,loopback_bytes,stolen_us\n"
             .to_string();
     let mut previous_usage = Usage::sum(measurement.servers.iter().map(|(_, before, _)| before));
-    let seconds = measurement.series.iter().zip(&measurement.server_series).zip(&measurement.machine_series);
+    let seconds =
+        measurement.series.iter().zip(&measurement.server_series).zip(&measurement.machine_series);
     for ((second, usage), machine) in seconds {
         let _ = writeln!(
             text,
@@ -127,10 +132,14 @@ fn series_csv(measurement: &Measurement) -> String {
     text
 }
 
-/// Formats an HdrHistogram interval log (version 1.3) in nanoseconds, with one line per second. The last line holds the
-/// operations that finished after the window.
-fn histogram_log<'a>(intervals: impl Iterator<Item = (u64, &'a [u8])>, plan: &Plan) -> io::Result<Vec<u8>> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |elapsed| elapsed.as_secs_f64());
+/// Formats an HdrHistogram interval log (version 1.3) in nanoseconds, with one line per second. The
+/// last line holds the operations that finished after the window.
+fn histogram_log<'a>(
+    intervals: impl Iterator<Item = (u64, &'a [u8])>,
+    plan: &Plan,
+) -> io::Result<Vec<u8>> {
+    let now =
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |elapsed| elapsed.as_secs_f64());
     let start = now - plan.secs as f64;
     let mut text = format!(
         "#[Nanoseconds from {} start]\n#[Histogram log format version 1.3]\n\
@@ -140,19 +149,29 @@ fn histogram_log<'a>(intervals: impl Iterator<Item = (u64, &'a [u8])>, plan: &Pl
     );
     let mut serializer = V2DeflateSerializer::new();
     for (second, packed) in intervals.filter(|(_, packed)| !packed.is_empty()) {
-        let histogram: Histogram<u64> =
-            Deserializer::new().deserialize(&mut &packed[..]).map_err(|error| io::Error::other(error.to_string()))?;
+        let histogram: Histogram<u64> = Deserializer::new()
+            .deserialize(&mut &packed[..])
+            .map_err(|error| io::Error::other(error.to_string()))?;
         let mut bytes = Vec::new();
-        serializer.serialize(&histogram, &mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-        let _ =
-            writeln!(text, "{second}.000,1.000,{:.3},{}", histogram.max() as f64 / 1e6, BASE64_STANDARD.encode(&bytes));
+        serializer
+            .serialize(&histogram, &mut bytes)
+            .map_err(|error| io::Error::other(error.to_string()))?;
+        let _ = writeln!(
+            text,
+            "{second}.000,1.000,{:.3},{}",
+            histogram.max() as f64 / 1e6,
+            BASE64_STANDARD.encode(&bytes)
+        );
     }
     Ok(text.into_bytes())
 }
 
 /// Formats the percentile distribution in milliseconds, for HdrHistogram's plotter.
 fn format_percentiles(histogram: &Histogram<u64>) -> String {
-    let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
+    let mut text = format!(
+        "{:>12} {:>14} {:>10} {:>14}\n\n",
+        "Value", "Percentile", "TotalCount", "1/(1-Percentile)"
+    );
     let mut count = 0;
     for step in histogram.iter_quantiles(5) {
         count += step.count_since_last_iteration();
@@ -160,11 +179,15 @@ fn format_percentiles(histogram: &Histogram<u64>) -> String {
         let value = step.value_iterated_to() as f64 / 1e6;
         let inverse_tail_fraction =
             if quantile < 1.0 { format!("{:.2}", 1.0 / (1.0 - quantile)) } else { "inf".into() };
-        let _ = writeln!(text, "{value:>12.3} {quantile:>14.12} {count:>10} {inverse_tail_fraction:>14}");
+        let _ = writeln!(
+            text,
+            "{value:>12.3} {quantile:>14.12} {count:>10} {inverse_tail_fraction:>14}"
+        );
     }
     let _ = writeln!(
         text,
-        "#[Mean    = {:>12.3}, StdDeviation   = {:>12.3}]\n#[Max     = {:>12.3}, Total count    = {:>12}]\n\
+        "#[Mean    = {:>12.3}, StdDeviation   = {:>12.3}]\n#[Max     = {:>12.3}, Total count    = \
+         {:>12}]\n\
          #[Buckets = {:>12}, SubBuckets     = {:>12}]",
         histogram.mean() / 1e6,
         histogram.stdev() / 1e6,
@@ -192,13 +215,16 @@ mod tests {
         let packed = PackedHistograms::from_stats(&stats);
         let plan = crate::plan::tests::plan("").expect("valid");
         let text = histogram_log(
-            [(0, &packed.write_latency[..]), (1, &[][..]), (2, &packed.write_latency[..])].into_iter(),
+            [(0, &packed.write_latency[..]), (1, &[][..]), (2, &packed.write_latency[..])]
+                .into_iter(),
             &plan,
         )
         .unwrap();
         let intervals: Vec<_> = IntervalLogIterator::new(&text)
             .filter_map(|entry| match entry.expect("it parses") {
-                LogEntry::Interval(interval) => Some((interval.start_timestamp().as_secs(), interval.max())),
+                LogEntry::Interval(interval) => {
+                    Some((interval.start_timestamp().as_secs(), interval.max()))
+                }
                 _ => None,
             })
             .collect();
@@ -212,6 +238,9 @@ mod tests {
         (1..=1000).for_each(|index| histogram.saturating_record(index * 10_000));
         let text = format_percentiles(&histogram);
         let last_line = text.lines().rfind(|line| !line.starts_with('#')).expect("a line");
-        assert!(last_line.trim_start().starts_with("10.0") && last_line.ends_with("inf"), "{last_line}");
+        assert!(
+            last_line.trim_start().starts_with("10.0") && last_line.ends_with("inf"),
+            "{last_line}"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Measures the cost of thousands of idle ZooKeeper sessions, which send nothing but pings.
 //!
-//! One thread uses blocking sockets, so each message costs exactly one system call. The limit on open files restricts the number
-//! of sessions per process, so run several processes if you need more. The workloads in which sessions set watches or expire are
-//! in `jobs`.
+//! One thread uses blocking sockets, so each message costs exactly one system call. The limit on
+//! open files restricts the number of sessions per process, so run several processes if you need
+//! more. The workloads in which sessions set watches or expire are in `jobs`.
 
 mod client;
 
@@ -34,7 +34,8 @@ pub struct IdleArgs {
 }
 
 pub fn run(args: &IdleArgs) -> Result<String> {
-    let servers: Vec<SocketAddr> = args.addr.iter().map(|address| resolve(address)).collect::<Result<_>>()?;
+    let servers: Vec<SocketAddr> =
+        args.addr.iter().map(|address| resolve(address)).collect::<Result<_>>()?;
     ensure!(args.sessions > 0, "--sessions must be at least 1");
     let mut clients = open_sessions(&servers, args.sessions, args.timeout_ms)?;
     measure_idle(args, &mut clients)
@@ -44,8 +45,8 @@ fn cpu_us(pids: &[u32]) -> u64 {
     pids.iter().filter_map(|pid| procfs::usage(*pid)).map(|usage| usage.cpu_us).sum()
 }
 
-/// Pings all sessions on schedule and reports the CPU usage. A reply is read just before the session's next ping, so each ping
-/// costs one read and one write.
+/// Pings all sessions on schedule and reports the CPU usage. A reply is read just before the
+/// session's next ping, so each ping costs one read and one write.
 fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
     let clock = Clock::start();
     let ping_period = args.timeout_ms as u64 * MILLI / 3;
@@ -66,7 +67,8 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
             ping_count += 1;
         }
         if baseline.is_none() && clock.now() >= window_start {
-            baseline = Some((clock.now(), ping_count, cpu_us(&args.server_pid), procfs::process_cpu_us()));
+            baseline =
+                Some((clock.now(), ping_count, cpu_us(&args.server_pid), procfs::process_cpu_us()));
         }
         clock.sleep_until(clock.now() + MILLI);
     }
@@ -82,8 +84,9 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
         reply_count += client.read_ping_replies()?;
     }
     Ok(format!(
-        "idle: {} sessions, timeout {} ms, {measured_pings} pings in {elapsed_secs:.1} s; servers {:.1} % of a core, {:.2} us per ping; \
-         this client {:.1} %; {reply_count} of {ping_count} pings answered\n",
+        "idle: {} sessions, timeout {} ms, {measured_pings} pings in {elapsed_secs:.1} s; servers \
+         {:.1} % of a core, {:.2} us per ping; this client {:.1} %; {reply_count} of {ping_count} \
+         pings answered\n",
         clients.len(),
         args.timeout_ms,
         server_cpu_time / elapsed_secs * 100.0,

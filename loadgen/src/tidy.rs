@@ -1,13 +1,14 @@
-//! Checks the layering of loadgen's modules. The rules for single files are checked by the workspace's
-//! `tests/integration/tidy.rs`.
+//! Checks the layering of loadgen's modules. The rules for single files are checked by the
+//! workspace's `tests/integration/tidy.rs`.
 
 use std::fs;
 use std::path::Path;
 
-/// Each module may import only the modules that precede it in this list, so that there is no cycle. Tests may import anything.
+/// Each module may import only the modules that precede it in this list, so that there is no cycle.
+/// Tests may import anything.
 const LAYERS: [&str; 13] = [
-    "types", "clock", "wire", "null", "check", "hosts", "cluster", "plan", "load", "results", "jobs", "sessions",
-    "commands",
+    "types", "clock", "wire", "null", "check", "hosts", "cluster", "plan", "load", "results",
+    "jobs", "sessions", "commands",
 ];
 
 fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
@@ -25,9 +26,14 @@ fn check_imports(path: &Path, layer: usize, violations: &mut Vec<String>) {
     let code: String = non_test_code.lines().filter_map(|line| line.split("//").next()).collect();
     for import in code.split("crate::").skip(1) {
         // A braced import of several modules yields an empty name and is reported as a violation.
-        let name = import.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+        let name =
+            import.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
         if !LAYERS[..=layer].contains(&name) {
-            violations.push(format!("{}: {} may not import {name:?}", path.display(), LAYERS[layer]));
+            violations.push(format!(
+                "{}: {} may not import {name:?}",
+                path.display(),
+                LAYERS[layer]
+            ));
         }
     }
 }

@@ -52,7 +52,11 @@ impl Protocol {
     pub fn default_prefix(self) -> &'static str {
         match self {
             Protocol::Zk => "/loadgen/k",
-            Protocol::Native | Protocol::Etcd | Protocol::Consul | Protocol::Nats | Protocol::Frames => "loadgen/k",
+            Protocol::Native
+            | Protocol::Etcd
+            | Protocol::Consul
+            | Protocol::Nats
+            | Protocol::Frames => "loadgen/k",
             Protocol::Dns => "loadgen",
         }
     }
@@ -111,13 +115,16 @@ pub enum FaultKind {
     Pause,
     /// Cut the leader off from the other servers for --pause-secs. Needs root and nft on its host
     Partition,
-    /// Kill, pause and cut off the leader in turn, until the window ends. Faults and breaks last --pause-secs
+    /// Kill, pause and cut off the leader in turn, until the window ends. Faults and breaks last
+    /// --pause-secs
     Mixed,
     /// For each server in turn, send SIGTERM, run --restart-cmd and wait until it serves again
     RollingRestart,
-    /// For each follower and then the leader, send SIGKILL, run --restart-cmd and wait until it serves again
+    /// For each follower and then the leader, send SIGKILL, run --restart-cmd and wait until it
+    /// serves again
     RollingKill,
-    /// Send SIGKILL to one follower, run --restart-cmd after --pause-secs and wait until it has caught up
+    /// Send SIGKILL to one follower, run --restart-cmd after --pause-secs and wait until it has
+    /// caught up
     FollowerOutage,
 }
 
@@ -152,7 +159,8 @@ pub enum Job {
     Election,
     /// A reconnection storm after a follower is killed.
     ReconnectStorm,
-    /// The phases of the zk-latencies benchmark (create, set, get, delete and so on), with one request in flight per connection.
+    /// The phases of the zk-latencies benchmark (create, set, get, delete and so on), with one
+    /// request in flight per connection.
     ZkLatencySync,
     /// Like `ZkLatencySync`, with as many requests in flight as possible.
     ZkLatencyAsync,
@@ -182,9 +190,11 @@ pub enum Job {
     CatalogWithChecks,
     /// Renewal of many Consul TTL checks at a fixed rate.
     CheckRenewal,
-    /// Verifies that Consul's health checks and sessions survive a failover while clients keep renewing them.
+    /// Verifies that Consul's health checks and sessions survive a failover while clients keep
+    /// renewing them.
     ConsulFailover,
-    /// The health check of a service instance fails, and all clients that watch the service are notified.
+    /// The health check of a service instance fails, and all clients that watch the service are
+    /// notified.
     CheckFailure,
     /// Like `CheckFailure`, but the instance is deregistered from a large catalog.
     Deregistration,
@@ -200,7 +210,9 @@ impl Job {
             Job::Fanout => 256,
             Job::WatchLatency => 32,
             Job::SessionChurn | Job::SessionExpiry | Job::KeepAlive | Job::ReconnectStorm => 0,
-            Job::LockChain | Job::LockHerd | Job::Election | Job::KeeperRead | Job::KeeperWrite => 16,
+            Job::LockChain | Job::LockHerd | Job::Election | Job::KeeperRead | Job::KeeperWrite => {
+                16
+            }
             Job::ZkLatencySync | Job::ZkLatencyAsync => 25,
             Job::TxnMixed | Job::TxnPut => 256,
             Job::Kube | Job::KubeChurn | Job::KubeLists => 2048,
@@ -213,17 +225,24 @@ impl Job {
     }
 
     fn needs_etcd_leases(self) -> bool {
-        matches!(self, Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover)
+        matches!(
+            self,
+            Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover
+        )
     }
 
     fn registers_many_services(self) -> bool {
         matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration)
     }
 
-    /// The default number of connections. Jobs that hold many etcd leases or Consul services use at most 100 connections. The
-    /// other jobs use one connection per client.
+    /// The default number of connections. Jobs that hold many etcd leases or Consul services use at
+    /// most 100 connections. The other jobs use one connection per client.
     pub fn default_connections(self, clients: usize) -> usize {
-        if self.needs_etcd_leases() || self.registers_many_services() { clients.min(100) } else { clients }
+        if self.needs_etcd_leases() || self.registers_many_services() {
+            clients.min(100)
+        } else {
+            clients
+        }
     }
 
     /// Whether several clients can share a connection.
@@ -235,7 +254,8 @@ impl Job {
         }
     }
 
-    /// Returns the reason why this job does not support the protocol `target`, or `None` if it does.
+    /// Returns the reason why this job does not support the protocol `target`, or `None` if it
+    /// does.
     pub fn unsupported_reason(self, target: Protocol) -> Option<&'static str> {
         let (is_supported, reason) = match self {
             Job::SessionChurn | Job::SessionExpiry => {
@@ -245,18 +265,20 @@ impl Job {
                 matches!(target, Protocol::Etcd | Protocol::Native),
                 "this workload needs transactions on revisions: --target etcd or native",
             ),
-            _ if matches!(self, Job::KubeEvents | Job::KubeLists) || self.needs_etcd_leases() => {
-                (target == Protocol::Etcd, "this workload uses requests that only etcd has: --target etcd")
-            }
+            _ if matches!(self, Job::KubeEvents | Job::KubeLists) || self.needs_etcd_leases() => (
+                target == Protocol::Etcd,
+                "this workload uses requests that only etcd has: --target etcd",
+            ),
             Job::Catalog
             | Job::CatalogWithChecks
             | Job::CheckRenewal
             | Job::ConsulFailover
             | Job::CheckFailure
             | Job::Deregistration
-            | Job::BulkRegistration => {
-                (target == Protocol::Consul, "this workload needs Consul's catalog: --target consul")
-            }
+            | Job::BulkRegistration => (
+                target == Protocol::Consul,
+                "this workload needs Consul's catalog: --target consul",
+            ),
             _ => return None,
         };
         (!is_supported).then_some(reason)

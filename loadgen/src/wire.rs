@@ -1,5 +1,6 @@
-//! The interface between the event loop and the protocols. A `Driver` holds the protocol state of one connection. It encodes
-//! requests into a buffer and decodes responses into completions, without access to sockets or clocks.
+//! The interface between the event loop and the protocols. A `Driver` holds the protocol state of
+//! one connection. It encodes requests into a buffer and decodes responses into completions,
+//! without access to sockets or clocks.
 
 pub mod codes;
 pub mod consul;
@@ -34,11 +35,12 @@ pub enum OpKind {
     Read,
     /// A read that is linearizable regardless of the read mode. It verifies a key after the run.
     VerifyRead,
-    /// Read-modify-write: reads a key, writes it if it is unchanged, and otherwise retries. Counts as a write.
-    /// `Completion::stamp` holds the number of retries.
+    /// Read-modify-write: reads a key, writes it if it is unchanged, and otherwise retries. Counts
+    /// as a write. `Completion::stamp` holds the number of retries.
     Rmw,
-    /// A single request that writes a key if it still has the last seen revision, and otherwise reads it. It is retried until it
-    /// succeeds, and the retries are counted as for `Rmw`. Only etcd and the native protocol support it.
+    /// A single request that writes a key if it still has the last seen revision, and otherwise
+    /// reads it. It is retried until it succeeds, and the retries are counted as for `Rmw`. Only
+    /// etcd and the native protocol support it.
     CompareAndSwap,
     /// Reads consecutive keys, starting at `Op::key`. `Op::stamp` holds the number of keys.
     Scan,
@@ -76,18 +78,21 @@ pub struct Op {
     pub kind: OpKind,
     /// The key's number, which is appended to the key prefix.
     pub key: u64,
-    /// A number that identifies the written value among all values of the run. It is stored in the value's first bytes.
+    /// A number that identifies the written value among all values of the run. It is stored in the
+    /// value's first bytes.
     pub stamp: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Ok,
-    /// The server rejected the operation with this protocol code. The operation did not take effect.
+    /// The server rejected the operation with this protocol code. The operation did not take
+    /// effect.
     Failed(i32),
     /// The operation may or may not have taken effect.
     Unknown(i32),
-    /// The server rejected the operation because there is no leader. The operation did not take effect and will be retried.
+    /// The server rejected the operation because there is no leader. The operation did not take
+    /// effect and will be retried.
     Retry(i32),
 }
 
@@ -98,8 +103,8 @@ pub struct Completion {
     pub verdict: Verdict,
     /// The revision of the value written or read, or 0 if the protocol does not report it.
     pub revision: u64,
-    /// The stamp (see `Op::stamp`) of the value that was read, or 0 if there was none. For a conditional write, the field holds
-    /// the number of retries instead.
+    /// The stamp (see `Op::stamp`) of the value that was read, or 0 if there was none. For a
+    /// conditional write, the field holds the number of retries instead.
     pub stamp: u64,
 }
 
@@ -113,7 +118,8 @@ impl Completion {
 pub struct FinishedOp {
     pub client: u32,
     pub op: Op,
-    /// The time at which the operation was scheduled to start. Its latency is measured from this time.
+    /// The time at which the operation was scheduled to start. Its latency is measured from this
+    /// time.
     pub intended_at: u64,
     pub sent_at: u64,
     pub finished_at: u64,
@@ -137,13 +143,14 @@ pub struct RequestSpec {
     pub records_history: bool,
     /// The number of writes to consecutive keys per request, if the protocol supports batches.
     pub batch_size: usize,
-    /// The last revision that any connection has seen for each key. Empty unless the workload uses compare-and-swap.
+    /// The last revision that any connection has seen for each key. Empty unless the workload uses
+    /// compare-and-swap.
     pub seen_revisions: Arc<[AtomicU64]>,
     pub security: SecurityConfig,
 }
 
-/// The length in bytes of a stamp, the number at the start of a value that identifies the write. Values that are shorter than
-/// this carry no stamp.
+/// The length in bytes of a stamp, the number at the start of a value that identifies the write.
+/// Values that are shorter than this carry no stamp.
 pub const STAMP_LEN: usize = 8;
 
 impl RequestSpec {
@@ -173,27 +180,29 @@ impl RequestSpec {
     }
 }
 
-/// Returns the stamp that `RequestSpec::push_value` wrote at the start of `value`, or 0 if the value is too short.
+/// Returns the stamp that `RequestSpec::push_value` wrote at the start of `value`, or 0 if the
+/// value is too short.
 pub fn stamp_of(value: &[u8]) -> u64 {
     value.first_chunk().map_or(0, |stamp_bytes| u64::from_le_bytes(*stamp_bytes))
 }
 
-/// The protocol state of one connection. Each outstanding operation has a tag, a number below the `depth` given to `new`. A tag
-/// can be reused after its `Completion`. Protocols with request ids put the tag in the id, and the other protocols rely on the
-/// order of responses.
+/// The protocol state of one connection. Each outstanding operation has a tag, a number below the
+/// `depth` given to `new`. A tag can be reused after its `Completion`. Protocols with request ids
+/// put the tag in the id, and the other protocols rely on the order of responses.
 pub trait Driver: Sized {
     /// Whether the protocol uses UDP. In the buffers, each datagram is then preceded by its length.
     const USES_DATAGRAMS: bool = false;
 
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> Self;
 
-    /// The number of `OpKind::CreateRoot` operations that an empty server needs. They run in order, and `Op::key` is the index of
-    /// each.
+    /// The number of `OpKind::CreateRoot` operations that an empty server needs. They run in order,
+    /// and `Op::key` is the index of each.
     fn root_count(_spec: &RequestSpec) -> u64 {
         0
     }
 
-    /// Writes the handshake of a new connection, and discards the pending requests of the previous connection.
+    /// Writes the handshake of a new connection, and discards the pending requests of the previous
+    /// connection.
     fn handshake(&mut self, out: &mut Vec<u8>);
 
     /// Whether the handshake is complete, so that operations may be sent.
@@ -201,9 +210,14 @@ pub trait Driver: Sized {
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>);
 
-    /// Decodes `input` into `completions` and returns the number of bytes consumed. Messages that the client must send in return,
-    /// such as the next step of a handshake, are written to `out`.
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize>;
+    /// Decodes `input` into `completions` and returns the number of bytes consumed. Messages that
+    /// the client must send in return, such as the next step of a handshake, are written to `out`.
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize>;
 
     /// Writes a heartbeat. Called when the connection has been idle for several seconds.
     fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
@@ -223,7 +237,12 @@ pub mod tests {
 
     impl RequestSpec {
         /// Returns settings with 1,000 keys, local reads and history recording.
-        pub fn for_test(protocol: Protocol, prefix: &str, key_digits: usize, value_size: usize) -> RequestSpec {
+        pub fn for_test(
+            protocol: Protocol,
+            prefix: &str,
+            key_digits: usize,
+            value_size: usize,
+        ) -> RequestSpec {
             RequestSpec {
                 protocol,
                 prefix: prefix.into(),

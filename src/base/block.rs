@@ -11,26 +11,28 @@ pub const PAGE: usize = 4096;
 #[derive(Clone)]
 struct Page([u8; PAGE]);
 
-/// The block sizes, in pages, that are pooled for reuse. Checkpoints use these sizes for their extents and for reads of a single
-/// table page.
+/// The block sizes, in pages, that are pooled for reuse. Checkpoints use these sizes for their
+/// extents and for reads of a single table page.
 ///
-/// The pool avoids fragmentation. glibc serves an aligned allocation only from a hole that is larger than the block, so
-/// the hole that an extent leaves between two long-lived allocations never fits the next extent. Under load, such holes
-/// wasted 2.5 GB with a state of 4.5 GB.
+/// The pool avoids fragmentation. glibc serves an aligned allocation only from a hole that is
+/// larger than the block, so the hole that an extent leaves between two long-lived allocations
+/// never fits the next extent. Under load, such holes wasted 2.5 GB with a state of 4.5 GB.
 const POOLED_SIZES: [usize; 6] = [1, 2, 3, 16, 32, 64];
 /// The maximum number of free blocks that are kept for each pooled size.
 const POOL_BLOCKS_MAX: usize = 64;
 
-/// The free blocks of each pooled size. The pools are global, because one thread may fill an extent and another may
-/// drop it.
-static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] = [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
+/// The free blocks of each pooled size. The pools are global, because one thread may fill an extent
+/// and another may drop it.
+static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] =
+    [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
 
 fn lock_pool(page_count: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
     let pool = &POOLS[POOLED_SIZES.iter().position(|size| *size == page_count)?];
     Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Pages that one owner is still filling. The first `len` bytes are in use, and all later bytes are zero.
+/// Pages that one owner is still filling. The first `len` bytes are in use, and all later bytes are
+/// zero.
 pub struct BlockMut {
     pages: Vec<Page>,
     len: usize,
@@ -63,16 +65,17 @@ impl BlockMut {
         self.len == 0
     }
 
-    /// Appends `bytes`. This is a hot path for the log, so it zeroes only the unused tail of the new pages.
+    /// Appends `bytes`. This is a hot path for the log, so it zeroes only the unused tail of the
+    /// new pages.
     pub fn extend(&mut self, bytes: &[u8]) {
         let start = self.len;
         let end = self.len + bytes.len();
         let old_page_count = self.pages.len();
         let new_page_count = end.div_ceil(PAGE);
         self.pages.reserve(new_page_count - old_page_count);
-        // SAFETY: the vector has capacity for `new_page_count` pages, which contain `start..end`. `bytes` cannot
-        // overlap those pages. Every byte of the new pages is initialised, because `start` is at or before their
-        // beginning.
+        // SAFETY: the vector has capacity for `new_page_count` pages, which contain `start..end`.
+        // `bytes` cannot overlap those pages. Every byte of the new pages is initialised, because
+        // `start` is at or before their beginning.
         unsafe {
             let memory = self.pages.as_mut_ptr().cast::<u8>();
             memory.add(start).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
@@ -91,10 +94,13 @@ impl BlockMut {
         let old_page_count = self.pages.len();
         let new_page_count = self.len.div_ceil(PAGE);
         self.pages.reserve(new_page_count - old_page_count);
-        // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize` would build a
-        // temporary page and copy it.
+        // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize`
+        // would build a temporary page and copy it.
         unsafe {
-            self.pages.as_mut_ptr().add(old_page_count).write_bytes(0, new_page_count - old_page_count);
+            self.pages
+                .as_mut_ptr()
+                .add(old_page_count)
+                .write_bytes(0, new_page_count - old_page_count);
             self.pages.set_len(new_page_count);
         }
         start
@@ -106,10 +112,14 @@ impl BlockMut {
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: `Page` is repr(C), exactly PAGE bytes of u8 without padding, so the vector's elements are
-        // one initialised run of bytes. The slice borrows `pages` exclusively.
-        let bytes =
-            unsafe { std::slice::from_raw_parts_mut(self.pages.as_mut_ptr().cast::<u8>(), self.pages.len() * PAGE) };
+        // SAFETY: `Page` is repr(C), exactly PAGE bytes of u8 without padding, so the vector's
+        // elements are one initialised run of bytes. The slice borrows `pages` exclusively.
+        let bytes = unsafe {
+            std::slice::from_raw_parts_mut(
+                self.pages.as_mut_ptr().cast::<u8>(),
+                self.pages.len() * PAGE,
+            )
+        };
         &mut bytes[..self.len]
     }
 
@@ -121,7 +131,9 @@ impl BlockMut {
 
 impl Drop for BlockMut {
     fn drop(&mut self) {
-        if let Some(mut pool) = lock_pool(self.pages.capacity()).filter(|pool| pool.len() < POOL_BLOCKS_MAX) {
+        if let Some(mut pool) =
+            lock_pool(self.pages.capacity()).filter(|pool| pool.len() < POOL_BLOCKS_MAX)
+        {
             self.pages.clear();
             pool.push(std::mem::take(&mut self.pages));
         }
@@ -135,7 +147,8 @@ impl Block {
         block.freeze()
     }
 
-    /// The bytes in use, followed by zeros up to the end of the last page. Direct I/O writes only whole pages.
+    /// The bytes in use, followed by zeros up to the end of the last page. Direct I/O writes only
+    /// whole pages.
     pub fn padded(&self) -> &[u8] {
         as_bytes(&self.0.pages)
     }
@@ -164,7 +177,8 @@ impl fmt::Debug for BlockMut {
 
 #[inline]
 fn as_bytes(pages: &[Page]) -> &[u8] {
-    // SAFETY: `Page` is exactly PAGE initialised bytes without padding, and the slice borrows `pages`.
+    // SAFETY: `Page` is exactly PAGE initialised bytes without padding, and the slice borrows
+    // `pages`.
     unsafe { std::slice::from_raw_parts(pages.as_ptr().cast::<u8>(), size_of_val(pages)) }
 }
 
@@ -182,7 +196,10 @@ mod tests {
         second_block.extend(b"a");
         let second_block = second_block.freeze();
         assert_eq!(second_block.as_ptr(), address);
-        assert!(second_block.padded().len() == PAGE && second_block.padded()[1..].iter().all(|&byte| byte == 0));
+        assert!(
+            second_block.padded().len() == PAGE
+                && second_block.padded()[1..].iter().all(|&byte| byte == 0)
+        );
     }
 
     #[test]
@@ -204,8 +221,12 @@ mod tests {
                 block.extend(&vec![1; first_len]);
                 block.extend(&vec![2; second_len]);
                 let block = block.freeze();
-                let padding = (first_len + second_len).next_multiple_of(PAGE) - first_len - second_len;
-                assert_eq!(block.padded(), [vec![1; first_len], vec![2; second_len], vec![0; padding]].concat());
+                let padding =
+                    (first_len + second_len).next_multiple_of(PAGE) - first_len - second_len;
+                assert_eq!(
+                    block.padded(),
+                    [vec![1; first_len], vec![2; second_len], vec![0; padding]].concat()
+                );
             }
         }
     }

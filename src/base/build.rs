@@ -1,9 +1,10 @@
-//! The release version that is stored in a file. A release that cannot read the file names this version in its error message.
+//! The release version that is stored in a file. A release that cannot read the file names this
+//! version in its error message.
 
 use std::fmt;
 
-/// A release version as stored in files. Its length and offset are the same in all formats, so a build can read the
-/// version even if it cannot read the rest of the file.
+/// A release version as stored in files. Its length and offset are the same in all formats, so a
+/// build can read the version even if it cannot read the rest of the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Build([u8; Build::LENGTH]);
 

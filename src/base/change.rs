@@ -1,5 +1,5 @@
-//! Membership and leadership changes that clients may request at any node. The leader executes them and reports the
-//! result.
+//! Membership and leadership changes that clients may request at any node. The leader executes them
+//! and reports the result.
 
 use crate::members::{decode_address, encode_address, take};
 use crate::{Member, NodeId};
@@ -15,7 +15,8 @@ pub struct MemberInfo {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Adds a node at this peer address. If `is_voter` is set, the node is promoted once it has caught up.
+    /// Adds a node at this peer address. If `is_voter` is set, the node is promoted once it has
+    /// caught up.
     Add {
         node: NodeId,
         address: String,
@@ -37,7 +38,8 @@ pub enum MemberChange {
     TransferLeadership {
         node: NodeId,
     },
-    /// Changes the membership step by step until it equals `to`. Fails unless the current membership equals `from`.
+    /// Changes the membership step by step until it equals `to`. Fails unless the current
+    /// membership equals `from`.
     Reconfigure {
         from: Vec<MemberInfo>,
         to: Vec<MemberInfo>,
@@ -59,9 +61,11 @@ pub enum ChangeOutcome {
     /// The learner has not caught up.
     LearnerNotReady,
     TooManyLearners,
-    /// A member that was added earlier has not started yet, or too few members would be responsive after the change.
+    /// A member that was added earlier has not started yet, or too few members would be responsive
+    /// after the change.
     NotStarted,
-    /// The target of the leadership transfer cannot lead, because it is not a voter or its log is behind.
+    /// The target of the leadership transfer cannot lead, because it is not a voter or its log is
+    /// behind.
     CannotLead,
     /// The membership no longer matches the `from` list of the request.
     Outdated,
@@ -107,7 +111,11 @@ fn decode_members(input: &mut &[u8]) -> Option<Vec<MemberInfo>> {
     let [count] = take(input)?;
     let decode_member = |_| {
         let [node, is_voter] = take(input)?;
-        Some(MemberInfo { node: NodeId(node), is_voter: is_voter != 0, address: decode_address(input)? })
+        Some(MemberInfo {
+            node: NodeId(node),
+            is_voter: is_voter != 0,
+            address: decode_address(input)?,
+        })
     };
     (0..count).map(decode_member).collect()
 }
@@ -125,8 +133,9 @@ impl MemberChange {
         }
     }
 
-    /// Encodes `kind u8, node u8, address`. `Reconfigure` is encoded as its kind, a zero and both lists. A list is
-    /// `count u8`, followed by `node u8, is_voter u8, length u8, address` for each member.
+    /// Encodes `kind u8, node u8, address`. `Reconfigure` is encoded as its kind, a zero and both
+    /// lists. A list is `count u8`, followed by `node u8, is_voter u8, length u8, address` for each
+    /// member.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, address) = match self {
             MemberChange::Add { address, is_voter: true, .. } => (0, &address[..]),
@@ -182,14 +191,24 @@ mod tests {
             MemberChange::UpdateAddress { node, address: address.clone() },
             MemberChange::Remove { node },
             MemberChange::TransferLeadership { node },
-            MemberChange::Reconfigure { from: vec![], to: vec![MemberInfo { node, is_voter: true, address }] },
+            MemberChange::Reconfigure {
+                from: vec![],
+                to: vec![MemberInfo { node, is_voter: true, address }],
+            },
         ] {
             assert_eq!(MemberChange::decode(&change.encode()), Some(change));
         }
         assert_eq!(MemberChange::decode(&[7, 1]), None);
         let address = "10.0.0.7:23:80".to_owned();
-        assert_eq!(MemberChange::decode(&MemberChange::UpdateAddress { node, address }.encode()), None);
+        assert_eq!(
+            MemberChange::decode(&MemberChange::UpdateAddress { node, address }.encode()),
+            None
+        );
         assert_eq!(MemberChange::decode(&[KIND_RECONFIGURE, 0, 1, 7]), None);
-        assert!(CHANGE_OUTCOMES.iter().all(|outcome| ChangeOutcome::from_byte(*outcome as u8) == Some(*outcome)));
+        assert!(
+            CHANGE_OUTCOMES
+                .iter()
+                .all(|outcome| ChangeOutcome::from_byte(*outcome as u8) == Some(*outcome))
+        );
     }
 }

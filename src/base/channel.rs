@@ -1,7 +1,8 @@
 //! A bounded single-producer, single-consumer channel between two stages.
 //!
-//! A message carries the output of a whole turn, so there is one hand-off per turn instead of one per command. The sender
-//! wakes the receiver only when its message is the only one in the channel. Within one event loop, the waker is a no-op.
+//! A message carries the output of a whole turn, so there is one hand-off per turn instead of one
+//! per command. The sender wakes the receiver only when its message is the only one in the channel.
+//! Within one event loop, the waker is a no-op.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,7 +13,8 @@ use crossbeam::queue::ArrayQueue;
 
 use crate::Nanos;
 
-/// How soon a sender retries a full channel. The sender must poll, because it gets no notification when a slot becomes free.
+/// How soon a sender retries a full channel. The sender must poll, because it gets no notification
+/// when a slot becomes free.
 pub const RETRY_INTERVAL: Nanos = Nanos(200_000);
 
 /// Wakes the receiver's thread.
@@ -20,7 +22,8 @@ pub trait ChannelWaker: Send + Sync {
     fn wake(&self);
 }
 
-/// The waker for a sender and a receiver in the same event loop. The loop polls its channels anyway.
+/// The waker for a sender and a receiver in the same event loop. The loop polls its channels
+/// anyway.
 struct NoopWaker;
 
 impl ChannelWaker for NoopWaker {
@@ -63,13 +66,21 @@ pub fn channel<T>(capacity: usize) -> (Tx<T>, Rx<T>) {
 /// Creates a channel to another thread. The sender uses `waker` to wake that thread.
 pub fn channel_with_waker<T>(capacity: usize, waker: Arc<dyn ChannelWaker>) -> (Tx<T>, Rx<T>) {
     let queue = Arc::new(ArrayQueue::new(capacity));
-    (Tx { queue: queue.clone(), waker, overflow: VecDeque::new(), byte_limit: None }, Rx { queue, byte_limit: None })
+    (
+        Tx { queue: queue.clone(), waker, overflow: VecDeque::new(), byte_limit: None },
+        Rx { queue, byte_limit: None },
+    )
 }
 
-/// Makes a new channel report no free slots while it holds more than `max_bytes`. The limit is soft, because the sender may still
-/// fill slots that were reported earlier.
-pub fn limit_bytes<T>((tx, rx): (Tx<T>, Rx<T>), max_bytes: usize, size_fn: fn(&T) -> usize) -> (Tx<T>, Rx<T>) {
-    let byte_limit = Some(Arc::new(ByteLimit { queued_bytes: AtomicUsize::new(0), max_bytes, size_fn }));
+/// Makes a new channel report no free slots while it holds more than `max_bytes`. The limit is
+/// soft, because the sender may still fill slots that were reported earlier.
+pub fn limit_bytes<T>(
+    (tx, rx): (Tx<T>, Rx<T>),
+    max_bytes: usize,
+    size_fn: fn(&T) -> usize,
+) -> (Tx<T>, Rx<T>) {
+    let byte_limit =
+        Some(Arc::new(ByteLimit { queued_bytes: AtomicUsize::new(0), max_bytes, size_fn }));
     (Tx { byte_limit: byte_limit.clone(), ..tx }, Rx { byte_limit, ..rx })
 }
 
@@ -88,11 +99,17 @@ impl<T> fmt::Debug for Rx<T> {
 impl<T> Tx<T> {
     /// The number of free slots. There is only one sender, so they stay free until it sends.
     pub fn free_slots(&self) -> usize {
-        let free_count = if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
-        match self.byte_limit.as_ref().map(|limit| (limit.queued_bytes.load(Ordering::Relaxed), limit.max_bytes)) {
+        let free_count =
+            if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
+        match self
+            .byte_limit
+            .as_ref()
+            .map(|limit| (limit.queued_bytes.load(Ordering::Relaxed), limit.max_bytes))
+        {
             Some((bytes, max_bytes)) if bytes > max_bytes => 0,
-            // Above half the byte limit, report at most two free slots. The apply stage reserves the last slots for responses to
-            // reads, so this reserves the other half of the bytes for those responses.
+            // Above half the byte limit, report at most two free slots. The apply stage reserves
+            // the last slots for responses to reads, so this reserves the other half of the bytes
+            // for those responses.
             Some((bytes, max_bytes)) if bytes > max_bytes / 2 => free_count.min(2),
             _ => free_count,
         }
@@ -111,17 +128,22 @@ impl<T> Tx<T> {
         if let Some(byte_limit) = &self.byte_limit {
             byte_limit.queued_bytes.fetch_add((byte_limit.size_fn)(&message), Ordering::Relaxed);
         }
-        assert!(self.queue.push(message).is_ok(), "a channel overflowed: its sender did not check for free slots");
-        // Read the length after the push. Otherwise the receiver could drain the channel and go to sleep in between, and the
-        // wakeup would be lost. A receiver that has yet to take an earlier message will also find the new message.
+        assert!(
+            self.queue.push(message).is_ok(),
+            "a channel overflowed: its sender did not check for free slots"
+        );
+        // Read the length after the push. Otherwise the receiver could drain the channel and go to
+        // sleep in between, and the wakeup would be lost. A receiver that has yet to take an
+        // earlier message will also find the new message.
         if self.queue.len() == 1 {
             self.waker.wake();
         }
     }
 }
 
-/// Overflow handling for a stage that must forward everything it receives, such as the order stage. Messages that do not fit wait
-/// in a FIFO overflow queue until the stage's next turn. Their number is bounded by the input of one turn.
+/// Overflow handling for a stage that must forward everything it receives, such as the order stage.
+/// Messages that do not fit wait in a FIFO overflow queue until the stage's next turn. Their number
+/// is bounded by the input of one turn.
 impl<T> Tx<T> {
     pub fn send_or_queue(&mut self, message: T) {
         if self.free_slots() > 0 { self.send(message) } else { self.overflow.push_back(message) }
@@ -131,7 +153,8 @@ impl<T> Tx<T> {
         !self.overflow.is_empty()
     }
 
-    /// The number of messages that the receiver has yet to take, including those in the overflow queue.
+    /// The number of messages that the receiver has yet to take, including those in the overflow
+    /// queue.
     pub fn pending_count(&self) -> usize {
         self.queue.len() + self.overflow.len()
     }
@@ -154,7 +177,8 @@ impl<T> Tx<T> {
 
 impl<T> Rx<T> {
     pub fn try_recv(&mut self) -> Option<T> {
-        // Check `is_empty` first. Channels are usually empty, and `pop` needs a full memory barrier to detect that.
+        // Check `is_empty` first. Channels are usually empty, and `pop` needs a full memory barrier
+        // to detect that.
         let message = if self.queue.is_empty() { None } else { self.queue.pop() }?;
         if let Some(byte_limit) = &self.byte_limit {
             byte_limit.queued_bytes.fetch_sub((byte_limit.size_fn)(&message), Ordering::Relaxed);
@@ -164,7 +188,9 @@ impl<T> Rx<T> {
 
     /// The bytes in the channel, or 0 if it has no byte limit.
     pub fn size_bytes(&self) -> usize {
-        self.byte_limit.as_ref().map_or(0, |byte_limit| byte_limit.queued_bytes.load(Ordering::Relaxed))
+        self.byte_limit
+            .as_ref()
+            .map_or(0, |byte_limit| byte_limit.queued_bytes.load(Ordering::Relaxed))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -219,7 +245,8 @@ mod tests {
         assert_eq!(received, [2, 3, 4, 5, 6]);
     }
 
-    /// Mimics an event loop, which sleeps only if it has not been woken since it began to poll its channels.
+    /// Mimics an event loop, which sleeps only if it has not been woken since it began to poll its
+    /// channels.
     struct ThreadWaker(AtomicU32, Thread);
 
     const AWAKE: u32 = 0;
@@ -234,8 +261,9 @@ mod tests {
         }
     }
 
-    /// Checks that no wakeup is lost when the receiver drains the channel and goes to sleep during a send. Such a loss would be
-    /// permanent, because later sends find the channel non-empty and do not wake the receiver.
+    /// Checks that no wakeup is lost when the receiver drains the channel and goes to sleep during
+    /// a send. Such a loss would be permanent, because later sends find the channel non-empty and
+    /// do not wake the receiver.
     #[test]
     fn wakeups_are_never_lost() {
         const MESSAGE_COUNT: u32 = 300_000;
@@ -249,15 +277,24 @@ mod tests {
                     assert_eq!(n, received);
                     received += 1;
                 }
-                if waker.0.compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_err() {
+                if waker
+                    .0
+                    .compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst)
+                    .is_err()
+                {
                     continue;
                 }
                 let started_at = Instant::now();
                 while received < MESSAGE_COUNT && waker.0.load(Ordering::SeqCst) == ASLEEP {
                     std::thread::park_timeout(Duration::from_secs(1));
-                    // A slow sender may still be about to call the waker. Once it has sent a second message, the wakeup is lost.
-                    let is_wakeup_lost = rx.len() > 1 || started_at.elapsed() > Duration::from_secs(60);
-                    assert!(!is_wakeup_lost || waker.0.load(Ordering::SeqCst) != ASLEEP, "wakeup {received} was lost");
+                    // A slow sender may still be about to call the waker. Once it has sent a second
+                    // message, the wakeup is lost.
+                    let is_wakeup_lost =
+                        rx.len() > 1 || started_at.elapsed() > Duration::from_secs(60);
+                    assert!(
+                        !is_wakeup_lost || waker.0.load(Ordering::SeqCst) != ASLEEP,
+                        "wakeup {received} was lost"
+                    );
                 }
             }
         });

@@ -1,5 +1,5 @@
-//! Checksums. CRC32C detects damage; the 128-bit hash identifies content. Neither protects against deliberate
-//! forgery.
+//! Checksums. CRC32C detects damage; the 128-bit hash identifies content. Neither protects against
+//! deliberate forgery.
 
 use super::Chain;
 

@@ -25,7 +25,8 @@ pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
         return Err(InvalidDuration);
     }
     while !rest.is_empty() {
-        let number_len = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
+        let number_len =
+            rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
         let (number, tail) = rest.split_at(number_len);
         let unit_len = tail.len() - tail.trim_start_matches(|c: char| c.is_alphabetic()).len();
         let (unit, tail) = tail.split_at(unit_len);
@@ -39,8 +40,10 @@ pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
             _ => return Err(InvalidDuration),
         };
         let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
-        let integer = integer.parse::<u64>().ok().and_then(|integer| integer.checked_mul(unit_nanos));
-        let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| InvalidDuration)? * unit_nanos as f64;
+        let integer =
+            integer.parse::<u64>().ok().and_then(|integer| integer.checked_mul(unit_nanos));
+        let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| InvalidDuration)?
+            * unit_nanos as f64;
         total_nanos = integer
             .and_then(|integer| total_nanos.checked_add(integer)?.checked_add(fraction as u64))
             .ok_or(InvalidDuration)?;
@@ -59,7 +62,10 @@ mod tests {
         assert_eq!(parse_duration("500ms"), Ok(Nanos(500_000_000)));
         assert_eq!(parse_duration("600000000000ns"), Ok(Nanos(600_000_000_000)));
         assert_eq!(parse_duration("9.9s"), Ok(Nanos(9_900_000_000)));
-        assert_eq!((parse_duration_or_zero("0"), parse_duration_or_zero("0s")), (Ok(Nanos(0)), Ok(Nanos(0))));
+        assert_eq!(
+            (parse_duration_or_zero("0"), parse_duration_or_zero("0s")),
+            (Ok(Nanos(0)), Ok(Nanos(0)))
+        );
         for invalid_text in ["0", "1.2.3s", ".s", "", "5", "m", "5x", "99999999999999h"] {
             assert!(parse_duration(invalid_text).is_err(), "{invalid_text}");
         }

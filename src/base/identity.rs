@@ -19,7 +19,8 @@ impl Identity {
         let host = host.trim_end_matches('.');
         let parent_domain = host.split_once('.').map(|(_, parent_domain)| parent_domain);
         self.hosts.iter().any(|pattern| match pattern.strip_prefix("*.") {
-            Some(domain) => parent_domain.is_some_and(|parent_domain| parent_domain.eq_ignore_ascii_case(domain)),
+            Some(domain) => parent_domain
+                .is_some_and(|parent_domain| parent_domain.eq_ignore_ascii_case(domain)),
             None => pattern.eq_ignore_ascii_case(host),
         })
     }

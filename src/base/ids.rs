@@ -16,7 +16,8 @@ macro_rules! define_number {
     };
 }
 
-/// Implements the given formatting traits for `$name`, so that it prints as `$digits` hexadecimal digits.
+/// Implements the given formatting traits for `$name`, so that it prints as `$digits` hexadecimal
+/// digits.
 macro_rules! format_as_hex {
     ($name:ident, $digits:literal, $($format:ident),*) => {$(
         impl fmt::$format for $name {
@@ -32,8 +33,8 @@ define_number!(
     NodeId(u8)
 );
 define_number!(
-    /// The term of one leader. An epoch has at most one leader, which is elected after a majority has durably promised
-    /// the epoch.
+    /// The term of one leader. An epoch has at most one leader, which is elected after a majority
+    /// has durably promised the epoch.
     Epoch(u64)
 );
 define_number!(
@@ -41,23 +42,27 @@ define_number!(
     Index(u64)
 );
 define_number!(
-    /// Identifies one opening of a data directory, and increases with every opening. The count starts at the wall-clock time at
-    /// which the directory was formatted, in milliseconds, so successive disks of one node use different counts. The node
-    /// persists the new count before it sends any message.
+    /// Identifies one opening of a data directory, and increases with every opening. The count
+    /// starts at the wall-clock time at which the directory was formatted, in milliseconds, so
+    /// successive disks of one node use different counts. The node persists the new count before it
+    /// sends any message.
     BootCount(u64)
 );
 define_number!(
-    /// A duration or a reading of the monotonic clock, in nanoseconds. The clock's origin is arbitrary.
+    /// A duration or a reading of the monotonic clock, in nanoseconds. The clock's origin is
+    /// arbitrary.
     Nanos(u64)
 );
 
-/// A random id that a data directory gets when it is formatted. A replacement disk is a new incarnation of the same
-/// node. The new incarnation does not know the promises on the lost disk, so it must not inherit that disk's vote.
+/// A random id that a data directory gets when it is formatted. A replacement disk is a new
+/// incarnation of the same node. The new incarnation does not know the promises on the lost disk,
+/// so it must not inherit that disk's vote.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// Stands for a member's incarnation until the real one is recorded. It matches any incarnation of the node.
+    /// Stands for a member's incarnation until the real one is recorded. It matches any incarnation
+    /// of the node.
     pub const UNKNOWN: Incarnation = Incarnation(0);
 }
 
@@ -76,8 +81,8 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// The truncated SHA-256 hash of a data directory's public key. The superblock has only 16 bytes per member, too few
-/// for the whole key.
+/// The truncated SHA-256 hash of a data directory's public key. The superblock has only 16 bytes
+/// per member, too few for the whole key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 16]);
 
@@ -87,20 +92,21 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Identifies a connection within one event loop. The generation distinguishes successive connections in the same slot,
-/// so a stale id never matches a new connection.
+/// Identifies a connection within one event loop. The generation distinguishes successive
+/// connections in the same slot, so a stale id never matches a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     pub slot: u32,
     pub generation: u32,
 }
 
-/// A random id that a cluster gets when it is created. Nodes reject disks and peers with a different id.
+/// A random id that a cluster gets when it is created. Nodes reject disks and peers with a
+/// different id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
-/// The hash of a batch together with its predecessor's hash. A chain hash therefore identifies the whole log up to that
-/// batch.
+/// The hash of a batch together with its predecessor's hash. A chain hash therefore identifies the
+/// whole log up to that batch.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Chain(pub u128);
 
@@ -129,7 +135,8 @@ impl Nanos {
         self.0 / 1_000_000
     }
 
-    /// The time needed to transfer `bytes` at the given rate. Uses 128-bit arithmetic to avoid overflow.
+    /// The time needed to transfer `bytes` at the given rate. Uses 128-bit arithmetic to avoid
+    /// overflow.
     pub fn for_bytes(bytes: u64, bytes_per_second: u64) -> Nanos {
         Nanos((u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second)) as u64)
     }
@@ -149,17 +156,17 @@ impl BootCount {
     /// The number of low bits of a boot count that are random.
     const RANDOM_BITS: u32 = 20;
 
-    /// Returns the next boot count, with incremented high bits and random low bits. Without the random bits, a
-    /// directory restored from an old copy would repeat boot counts, and the cluster would mistake its new commands for
-    /// duplicates.
+    /// Returns the next boot count, with incremented high bits and random low bits. Without the
+    /// random bits, a directory restored from an old copy would repeat boot counts, and the cluster
+    /// would mistake its new commands for duplicates.
     pub fn next(self, random: u64) -> BootCount {
         let high_bits = (self.0 >> BootCount::RANDOM_BITS) + 1;
         BootCount(high_bits << BootCount::RANDOM_BITS | random >> (64 - BootCount::RANDOM_BITS))
     }
 }
 
-/// The source of a command, packed as node id (8 bits), edge id (8 bits) and boot count (48 bits). Each origin numbers
-/// its commands without gaps.
+/// The source of a command, packed as node id (8 bits), edge id (8 bits) and boot count (48 bits).
+/// Each origin numbers its commands without gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin(pub u64);
 

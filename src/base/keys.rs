@@ -1,12 +1,13 @@
-//! Configuration keys, which are both command-line flags and keys of the configuration file, and the errors in
-//! their values.
+//! Configuration keys, which are both command-line flags and keys of the configuration file, and
+//! the errors in their values.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-/// Declares a struct of configuration keys. Each field is both a command-line flag and a key of the configuration file, and its
-/// doc comment is the help text, which should state the default. A trailing `with field: Type` embeds another such struct, which
-/// the caller must read from the file separately.
+/// Declares a struct of configuration keys. Each field is both a command-line flag and a key of the
+/// configuration file, and its doc comment is the help text, which should state the default. A
+/// trailing `with field: Type` embeds another such struct, which the caller must read from the file
+/// separately.
 #[macro_export]
 macro_rules! keys {
     (
@@ -24,7 +25,8 @@ macro_rules! keys {
         }
 
         impl $Args {
-            /// Fills each key that is not set in `self` with its value from the configuration `file`.
+            /// Fills each key that is not set in `self` with its value from the configuration
+            /// `file`.
             pub fn or(self, file: $Args) -> $Args {
                 $Args { $($key: self.$key.or(file.$key),)* $($group: self.$group.or(file.$group),)? }
             }
@@ -73,7 +75,9 @@ impl FromStr for Listen {
     fn from_str(text: &str) -> Result<Listen, ParseError> {
         match text {
             "off" => Ok(Listen::Off),
-            address => address.parse().map(Listen::At).map_err(|_| ParseError::Listen(address.into())),
+            address => {
+                address.parse().map(Listen::At).map_err(|_| ParseError::Listen(address.into()))
+            }
         }
     }
 }
@@ -86,7 +90,8 @@ impl TryFrom<String> for Listen {
     }
 }
 
-/// The default limit of connections per client address for a listener at `address`. Zero means unlimited.
+/// The default limit of connections per client address for a listener at `address`. Zero means
+/// unlimited.
 pub fn default_conns_per_address(address: SocketAddr) -> u32 {
     if address.ip().is_loopback() { 0 } else { 1000 }
 }
@@ -109,7 +114,8 @@ impl FromStr for Size {
             "T" | "TIB" => 40,
             _ => 64,
         };
-        let bytes = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1u64.checked_shl(shift)?));
+        let bytes =
+            digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1u64.checked_shl(shift)?));
         bytes.map(Size).ok_or_else(|| ParseError::Size(text.into()))
     }
 }

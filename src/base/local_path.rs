@@ -1,4 +1,5 @@
-//! Rejects a URL where a local path is expected. The file system would accept `s3://bucket` as the folder `s3:`.
+//! Rejects a URL where a local path is expected. The file system would accept `s3://bucket` as the
+//! folder `s3:`.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,8 @@ pub struct UrlAsPath(PathBuf);
 
 /// Returns `path`, unless it begins with the scheme of a URL.
 pub fn local_path(path: PathBuf) -> Result<PathBuf, UrlAsPath> {
-    let is_url = path.to_string_lossy().split_once("://").is_some_and(|(prefix, _)| is_scheme(prefix));
+    let is_url =
+        path.to_string_lossy().split_once("://").is_some_and(|(prefix, _)| is_scheme(prefix));
     if is_url { Err(UrlAsPath(path)) } else { Ok(path) }
 }
 

@@ -1,5 +1,5 @@
-//! Cluster membership. A member is a node id together with one incarnation of that node. Changes go through the log,
-//! one voter at a time.
+//! Cluster membership. A member is a node id together with one incarnation of that node. Changes go
+//! through the log, one voter at a time.
 
 use crate::{Fingerprint, Incarnation, Index, MemberId, NodeId};
 
@@ -13,29 +13,41 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
     pub id: NodeId,
-    /// `Incarnation::UNKNOWN` for the founding members until they have connected to each other, and for a learner until its first
-    /// message arrives.
+    /// `Incarnation::UNKNOWN` for the founding members until they have connected to each other, and
+    /// for a learner until its first message arrives.
     pub incarnation: Incarnation,
     pub role: Role,
     /// The peer address, as `host:port`.
     pub address: String,
-    /// The fingerprint of the data directory's key, or `None` until the leader has recorded it. See `replica::keys`.
+    /// The fingerprint of the data directory's key, or `None` until the leader has recorded it. See
+    /// `replica::keys`.
     pub key: Option<Fingerprint>,
 }
 
 impl Member {
-    pub fn new(id: NodeId, incarnation: Incarnation, role: Role, address: impl Into<String>) -> Member {
+    pub fn new(
+        id: NodeId,
+        incarnation: Incarnation,
+        role: Role,
+        address: impl Into<String>,
+    ) -> Member {
         Member { id, incarnation, role, address: address.into(), key: None }
     }
 
-    /// Whether `address` is a well-formed `host:port` of at most 255 bytes. The host name is not resolved.
+    /// Whether `address` is a well-formed `host:port` of at most 255 bytes. The host name is not
+    /// resolved.
     pub fn is_valid_address(address: &str) -> bool {
-        let is_host_char = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+        let is_host_char =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         let is_hostname = address.rsplit_once(':').is_some_and(|(host, port)| {
-            (1..250).contains(&host.len()) && host.bytes().all(is_host_char) && port.parse::<u16>().is_ok()
+            (1..250).contains(&host.len())
+                && host.bytes().all(is_host_char)
+                && port.parse::<u16>().is_ok()
         });
-        // An encoded address stores its length in one byte. The port can exceed that limit, because it may have leading zeros.
-        address.len() <= usize::from(u8::MAX) && (is_hostname || address.parse::<std::net::SocketAddr>().is_ok())
+        // An encoded address stores its length in one byte. The port can exceed that limit, because
+        // it may have leading zeros.
+        address.len() <= usize::from(u8::MAX)
+            && (is_hostname || address.parse::<std::net::SocketAddr>().is_ok())
     }
 
     pub fn member_id(&self) -> MemberId {
@@ -47,7 +59,8 @@ impl Member {
         self.id == node.id && self.has_incarnation(node.incarnation)
     }
 
-    /// Whether this member has `incarnation`. A member with an unknown incarnation matches every incarnation.
+    /// Whether this member has `incarnation`. A member with an unknown incarnation matches every
+    /// incarnation.
     pub fn has_incarnation(&self, incarnation: Incarnation) -> bool {
         self.is_incarnation_unknown() || self.incarnation == incarnation
     }
@@ -57,7 +70,8 @@ impl Member {
     }
 }
 
-/// Returns the host of `host:port` in the form that certificates use, without brackets around an IPv6 address.
+/// Returns the host of `host:port` in the form that certificates use, without brackets around an
+/// IPv6 address.
 pub fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
@@ -86,7 +100,8 @@ pub struct Membership {
     pub plan: Plan,
 }
 
-/// The maximum number of members in a configuration. The limit lets other code store a set of members as a bit mask.
+/// The maximum number of members in a configuration. The limit lets other code store a set of
+/// members as a bit mask.
 pub const MEMBERS_MAX: usize = 16;
 
 impl Membership {
@@ -97,7 +112,8 @@ impl Membership {
         Membership { members, plan: Plan::default() }
     }
 
-    /// Creates a test configuration of voters 1 to `count`, without addresses. Each voter's incarnation equals its id.
+    /// Creates a test configuration of voters 1 to `count`, without addresses. Each voter's
+    /// incarnation equals its id.
     pub fn with_voters(count: u8) -> Membership {
         let new_voter = |id| Member::new(NodeId(id), Incarnation(u64::from(id)), Role::Voter, "");
         Membership::new((1..=count).map(new_voter).collect())
@@ -129,7 +145,8 @@ impl Membership {
         self.members.iter().find(|member| member.key == Some(key))
     }
 
-    /// Whether any member's key is recorded. Once one key is recorded, the leader soon records the others.
+    /// Whether any member's key is recorded. Once one key is recorded, the leader soon records the
+    /// others.
     pub fn has_keys(&self) -> bool {
         self.members.iter().any(|member| member.key.is_some())
     }
@@ -142,15 +159,15 @@ impl Membership {
         self.voters().count() == 1 && self.is_voter(member_id)
     }
 
-    /// Whether the incarnation of any founding voter is still unrecorded. Until it is recorded, any disk that was formatted with
-    /// that voter's id counts as the voter.
+    /// Whether the incarnation of any founding voter is still unrecorded. Until it is recorded, any
+    /// disk that was formatted with that voter's id counts as the voter.
     pub fn has_unknown_incarnations(&self) -> bool {
         self.voters().any(Member::is_incarnation_unknown)
     }
 
-    /// The quorum size for elections and commits. While any founder's incarnation is unknown, the quorum is all voters.
-    /// A founder whose disk is replaced could vote twice, but the other founders cannot. Two candidates therefore
-    /// cannot both win unanimously.
+    /// The quorum size for elections and commits. While any founder's incarnation is unknown, the
+    /// quorum is all voters. A founder whose disk is replaced could vote twice, but the other
+    /// founders cannot. Two candidates therefore cannot both win unanimously.
     pub fn majority(&self) -> usize {
         let voter_count = self.voters().count();
         if self.has_unknown_incarnations() { voter_count } else { voter_count / 2 + 1 }
@@ -158,14 +175,15 @@ impl Membership {
 
     /// The number of voters that must lack an entry to prove that it was never committed.
     ///
-    /// With a fixed set of N voters, `N - majority + 1` would be enough. But the entry may have been committed by a configuration
-    /// that has one voter more or fewer. A majority overlaps every majority of such a configuration, whereas exactly half of the
-    /// voters may not.
+    /// With a fixed set of N voters, `N - majority + 1` would be enough. But the entry may have
+    /// been committed by a configuration that has one voter more or fewer. A majority overlaps
+    /// every majority of such a configuration, whereas exactly half of the voters may not.
     pub fn nack_quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
-    /// The highest index that a majority of voters holds; `match_index` returns the index of each voter.
+    /// The highest index that a majority of voters holds; `match_index` returns the index of each
+    /// voter.
     pub fn quorum_index(&self, match_index: impl Fn(&Member) -> Index) -> Index {
         let mut indexes: [Index; MEMBERS_MAX] = [Index(0); MEMBERS_MAX];
         let mut voter_count = 0;
@@ -205,19 +223,27 @@ impl Membership {
         config
     }
 
-    /// Whether this configuration may follow `previous`, which requires that they differ in at most one voter. A
-    /// different incarnation counts as a different voter. Recording the incarnation of a founder is not a change.
+    /// Whether this configuration may follow `previous`, which requires that they differ in at most
+    /// one voter. A different incarnation counts as a different voter. Recording the incarnation of
+    /// a founder is not a change.
     pub fn can_follow(&self, previous: &Membership) -> bool {
         let is_same_voter = |new: &Member, old: &Member| {
             new.id == old.id && (old.is_incarnation_unknown() || old.incarnation == new.incarnation)
         };
-        let added_count = self.voters().filter(|new| !previous.voters().any(|old| is_same_voter(new, old))).count();
-        let removed_count = previous.voters().filter(|old| !self.voters().any(|new| is_same_voter(new, old))).count();
+        let added_count = self
+            .voters()
+            .filter(|new| !previous.voters().any(|old| is_same_voter(new, old)))
+            .count();
+        let removed_count = previous
+            .voters()
+            .filter(|old| !self.voters().any(|new| is_same_voter(new, old)))
+            .count();
         added_count + removed_count <= 1 && self.voters().count() > 0
     }
 
-    /// Appends `count u8`, then `id u8, role u8, incarnation u64, length u8, address` for each member, then the plan.
-    /// If any member has a key, `count u8` follows, then `id u8, key [u8; 16]` for each key.
+    /// Appends `count u8`, then `id u8, role u8, incarnation u64, length u8, address` for each
+    /// member, then the plan. If any member has a key, `count u8` follows, then
+    /// `id u8, key [u8; 16]` for each key.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.members.len() as u8);
         for member in &self.members {
@@ -295,8 +321,8 @@ impl Step {
 /// The maximum number of steps in a plan, chosen so that a configuration fits into the superblock.
 pub const STEPS_MAX: usize = 12;
 
-/// The pending steps of a membership change. The plan is replicated with the configuration, so a new leader can
-/// continue it.
+/// The pending steps of a membership change. The plan is replicated with the configuration, so a
+/// new leader can continue it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The index of the entry that started the plan. It serves as the plan's id.
@@ -310,16 +336,21 @@ impl Plan {
         Plan { start_index, steps }
     }
 
-    /// Appends `start_index u64, count u8`, then `kind u8, id u8, incarnation u64, length u8, address` for each step.
+    /// Appends `start_index u64, count u8`, then `kind u8, id u8, incarnation u64, length u8,
+    /// address` for each step.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.start_index.0.to_le_bytes());
         out.push(self.steps.len() as u8);
         for step in &self.steps {
             let (kind, id, incarnation, address) = match step {
-                Step::AddLearner { id, incarnation, address } => (0, id, *incarnation, address.as_str()),
+                Step::AddLearner { id, incarnation, address } => {
+                    (0, id, *incarnation, address.as_str())
+                }
                 Step::Promote { id } => (1, id, Incarnation::UNKNOWN, ""),
                 Step::Remove { id } => (2, id, Incarnation::UNKNOWN, ""),
-                Step::UpdateAddress { id, address } => (3, id, Incarnation::UNKNOWN, address.as_str()),
+                Step::UpdateAddress { id, address } => {
+                    (3, id, Incarnation::UNKNOWN, address.as_str())
+                }
             };
             out.extend_from_slice(&[kind, id.0]);
             out.extend_from_slice(&incarnation.0.to_le_bytes());
@@ -360,7 +391,8 @@ mod tests {
 
     #[test]
     fn hosts_have_the_form_used_in_certificates() {
-        for (address, host) in [("[::1]:2379", "::1"), ("127.0.0.1:2379", "127.0.0.1"), ("db.example:1", "db.example")]
+        for (address, host) in
+            [("[::1]:2379", "::1"), ("127.0.0.1:2379", "127.0.0.1"), ("db.example:1", "db.example")]
         {
             assert_eq!(host_of(address), host);
             assert!(rustls::pki_types::ServerName::try_from(host_of(address)).is_ok(), "{address}");
@@ -372,7 +404,12 @@ mod tests {
         for host in ["a", "10.0.0.1", "[::1]"] {
             let addresses = (1..600).map(|digits| format!("{host}:{:0digits$}", 1));
             for address in addresses.filter(|address| Member::is_valid_address(address)) {
-                let config = Membership::new(vec![Member::new(NodeId(1), Incarnation(1), Role::Voter, address)]);
+                let config = Membership::new(vec![Member::new(
+                    NodeId(1),
+                    Incarnation(1),
+                    Role::Voter,
+                    address,
+                )]);
                 assert_eq!(Membership::decode(&mut &encode(&config)[..]), Some(config));
             }
         }
@@ -385,13 +422,17 @@ mod tests {
         assert_eq!(Membership::with_voters(2).quorum_index(match_index), Index(5));
         assert_eq!(Membership::with_voters(3).quorum_index(match_index), Index(7));
         assert_eq!(Membership::with_voters(5).quorum_index(match_index), Index(5));
-        assert_eq!((Membership::with_voters(5).nack_quorum(), Membership::with_voters(4).nack_quorum()), (3, 3));
+        assert_eq!(
+            (Membership::with_voters(5).nack_quorum(), Membership::with_voters(4).nack_quorum()),
+            (3, 3)
+        );
     }
 
     #[test]
     fn only_one_voter_changes_at_a_time() {
         let three_voters = Membership::with_voters(3);
-        let four_voters = three_voters.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
+        let four_voters =
+            three_voters.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
         assert!(four_voters.can_follow(&three_voters) && three_voters.can_follow(&four_voters));
         assert!(!three_voters.without_member(NodeId(1)).can_follow(&four_voters));
         assert_eq!(Membership::decode(&mut &encode(&four_voters)[..]), Some(four_voters));
@@ -406,9 +447,11 @@ mod tests {
         assert!(three_voters.is_voter(old_id) && !three_voters.contains(new_id));
         let config_with_replacement = three_voters.with_member(replacement.clone());
         assert!(!config_with_replacement.can_follow(&three_voters), "a replacement is two changes");
-        let config_with_learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
+        let config_with_learner =
+            three_voters.with_member(Member { role: Role::Learner, ..replacement });
         assert!(
-            config_with_learner.can_follow(&three_voters) && config_with_replacement.can_follow(&config_with_learner)
+            config_with_learner.can_follow(&three_voters)
+                && config_with_replacement.can_follow(&config_with_learner)
         );
     }
 
@@ -419,7 +462,10 @@ mod tests {
         assert_eq!((initial_config.majority(), initial_config.nack_quorum()), (3, 2));
         assert!(initial_config.is_voter(MemberId { id: NodeId(2), incarnation: Incarnation(77) }));
         let resolved_config = Membership::with_voters(3);
-        assert!(resolved_config.can_follow(&initial_config) && !initial_config.can_follow(&resolved_config));
+        assert!(
+            resolved_config.can_follow(&initial_config)
+                && !initial_config.can_follow(&resolved_config)
+        );
         assert_eq!(resolved_config.majority(), 2);
     }
 
@@ -429,7 +475,11 @@ mod tests {
         config.plan = Plan::new(
             Index(9),
             vec![
-                Step::AddLearner { id: NodeId(4), incarnation: Incarnation::UNKNOWN, address: "b:2".into() },
+                Step::AddLearner {
+                    id: NodeId(4),
+                    incarnation: Incarnation::UNKNOWN,
+                    address: "b:2".into(),
+                },
                 Step::Promote { id: NodeId(4) },
                 Step::UpdateAddress { id: NodeId(2), address: "c:3".into() },
                 Step::Remove { id: NodeId(1) },
@@ -447,13 +497,19 @@ mod tests {
     fn keys_are_encoded_after_all_fields_that_earlier_releases_read() {
         let config = Membership::with_voters(3);
         let key = Fingerprint([7; 16]);
-        let config_with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
+        let config_with_key =
+            config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
         let keyless_bytes = encode(&config);
         let bytes = encode(&config_with_key);
-        assert_eq!((&bytes[..keyless_bytes.len()], bytes.len()), (&keyless_bytes[..], keyless_bytes.len() + 18));
+        assert_eq!(
+            (&bytes[..keyless_bytes.len()], bytes.len()),
+            (&keyless_bytes[..], keyless_bytes.len() + 18)
+        );
         assert_eq!(Membership::decode(&mut &bytes[..]), Some(config_with_key.clone()));
         assert_eq!(Membership::decode(&mut &bytes[..bytes.len() - 1]), None);
         assert_eq!(config_with_key.member_by_key(key).map(|member| member.id), Some(NodeId(2)));
-        assert!(config_with_key.has_keys() && !config.has_keys() && config_with_key.can_follow(&config));
+        assert!(
+            config_with_key.has_keys() && !config.has_keys() && config_with_key.can_follow(&config)
+        );
     }
 }

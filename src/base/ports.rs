@@ -1,7 +1,8 @@
 //! The I/O interfaces of the stages. Only the runtime and the simulator implement them.
 //!
-//! Requests do not block, and their completions arrive through the stage's `on_*` methods. The exceptions are
-//! `PageReader` and `BlockingDisk`. Recovery and the tools use `BlockingDisk` before an event loop runs.
+//! Requests do not block, and their completions arrive through the stage's `on_*` methods. The
+//! exceptions are `PageReader` and `BlockingDisk`. Recovery and the tools use `BlockingDisk` before
+//! an event loop runs.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +10,8 @@ use std::sync::Arc;
 
 use crate::{Block, ConnId, Identity, Index, Nanos, SendBuffer};
 
-/// Identifies a listener by its door's position in the list of doors and by its `index` within that door.
+/// Identifies a listener by its door's position in the list of doors and by its `index` within that
+/// door.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Listener {
     pub door: u32,
@@ -23,10 +25,13 @@ impl Listener {
     const OUTBOUND_V4: u32 = u32::MAX - 1;
     const OUTBOUND_V6: u32 = u32::MAX;
 
-    /// The socket from which `door` sends its own datagram requests to the address family of `remote`. The kernel assigns the
-    /// socket's port when an event loop first uses it.
+    /// The socket from which `door` sends its own datagram requests to the address family of
+    /// `remote`. The kernel assigns the socket's port when an event loop first uses it.
     pub fn outbound(door: u32, remote: IpAddr) -> Listener {
-        Listener { door, index: if remote.is_ipv4() { Listener::OUTBOUND_V4 } else { Listener::OUTBOUND_V6 } }
+        Listener {
+            door,
+            index: if remote.is_ipv4() { Listener::OUTBOUND_V4 } else { Listener::OUTBOUND_V6 },
+        }
     }
 
     pub fn is_outbound(self) -> bool {
@@ -38,8 +43,8 @@ impl Listener {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoints {
     pub remote: SocketAddr,
-    /// The local address at which the datagram arrived, if this host has several addresses. The response must be sent
-    /// from this address.
+    /// The local address at which the datagram arrived, if this host has several addresses. The
+    /// response must be sent from this address.
     pub local: Option<IpAddr>,
 }
 
@@ -58,8 +63,8 @@ pub struct Datagrams {
 }
 
 impl Datagrams {
-    /// Adds a datagram. The closure `write` appends the datagram's content to the buffer, and must not change earlier
-    /// bytes.
+    /// Adds a datagram. The closure `write` appends the datagram's content to the buffer, and must
+    /// not change earlier bytes.
     pub fn push(&mut self, endpoints: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
         self.entries.push((endpoints.into(), self.bytes.len()));
@@ -67,9 +72,9 @@ impl Datagrams {
 
     pub fn iter(&self) -> impl Iterator<Item = (Endpoints, &[u8])> {
         let mut start = 0;
-        self.entries
-            .iter()
-            .map(move |(endpoints, end)| (*endpoints, &self.bytes[std::mem::replace(&mut start, *end)..*end]))
+        self.entries.iter().map(move |(endpoints, end)| {
+            (*endpoints, &self.bytes[std::mem::replace(&mut start, *end)..*end])
+        })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -85,8 +90,8 @@ impl Datagrams {
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// The other side closed the connection, or its process died. This includes the reset that a kernel sends if a process dies
-    /// with unread bytes.
+    /// The other side closed the connection, or its process died. This includes the reset that a
+    /// kernel sends if a process dies with unread bytes.
     Closed,
     /// The connection timed out, or the host is unreachable.
     Broken,
@@ -97,10 +102,11 @@ pub enum CloseReason {
 /// A socket event.
 #[derive(Debug)]
 pub enum NetEvent<'a> {
-    /// A connection was accepted. `identity` comes from the client's certificate, if the client presented one.
+    /// A connection was accepted. `identity` comes from the client's certificate, if the client
+    /// presented one.
     Accepted { conn: ConnId, listener: Listener, from: SocketAddr, identity: Option<Arc<Identity>> },
-    /// The `Net::dial` with this token succeeded. `identity` comes from the remote certificate, and is `None` without
-    /// TLS.
+    /// The `Net::dial` with this token succeeded. `identity` comes from the remote certificate, and
+    /// is `None` without TLS.
     Dialled { token: u64, conn: ConnId, identity: Option<Arc<Identity>> },
     /// The `Net::dial` with this token failed.
     DialFailed { token: u64, reason: CloseReason },
@@ -108,17 +114,22 @@ pub enum NetEvent<'a> {
     Bytes { conn: ConnId, bytes: &'a [u8] },
     /// The buffer passed to `send` was sent completely. It is returned empty for reuse.
     Sent { conn: ConnId, buffer: Vec<u8> },
-    /// The connection is closed, and no further event for it follows. A buffer that was still being sent is not returned.
+    /// The connection is closed, and no further event for it follows. A buffer that was still being
+    /// sent is not returned.
     Closed { conn: ConnId, reason: CloseReason },
-    /// Datagrams arrived at a listener. Datagrams may be lost or duplicated, and their source address may be spoofed.
+    /// Datagrams arrived at a listener. Datagrams may be lost or duplicated, and their source
+    /// address may be spoofed.
     Datagrams { listener: Listener, datagrams: &'a Datagrams },
 }
 
 impl NetEvent<'_> {
-    /// The established connection that the event belongs to. `None` for datagrams, new connections and failed dials.
+    /// The established connection that the event belongs to. `None` for datagrams, new connections
+    /// and failed dials.
     pub fn conn(&self) -> Option<ConnId> {
         match self {
-            NetEvent::Bytes { conn, .. } | NetEvent::Sent { conn, .. } | NetEvent::Closed { conn, .. } => Some(*conn),
+            NetEvent::Bytes { conn, .. }
+            | NetEvent::Sent { conn, .. }
+            | NetEvent::Closed { conn, .. } => Some(*conn),
             NetEvent::Accepted { .. }
             | NetEvent::Dialled { .. }
             | NetEvent::DialFailed { .. }
@@ -137,8 +148,8 @@ pub trait Net {
     }
     /// Pauses or resumes receiving on the connection, to apply back-pressure.
     fn pause(&mut self, conn: ConnId, is_paused: bool);
-    /// Like `pause`, but bytes that were already received may still be delivered, so that the caller can account for
-    /// them.
+    /// Like `pause`, but bytes that were already received may still be delivered, so that the
+    /// caller can account for them.
     fn throttle(&mut self, conn: ConnId, is_paused: bool) {
         self.pause(conn, is_paused);
     }
@@ -148,27 +159,28 @@ pub trait Net {
     fn abort(&mut self, conn: ConnId) {
         self.close(conn);
     }
-    /// Records that the client has presented valid credentials. When the connection table is full, unauthenticated clients are
-    /// evicted first.
+    /// Records that the client has presented valid credentials. When the connection table is full,
+    /// unauthenticated clients are evicted first.
     fn mark_authenticated(&mut self, _conn: ConnId) {}
-    /// Returns the bytes of memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An empty
-    /// `NetEvent::Bytes` signals that this amount has grown.
+    /// Returns the bytes of memory that the connection's TLS session uses, excluding a send in
+    /// flight, or 0 without TLS. An empty `NetEvent::Bytes` signals that this amount has grown.
     fn tls_bytes(&self, _conn: ConnId) -> usize {
         0
     }
     /// Opens a connection. Completes with `Dialled` or `DialFailed`.
     fn dial(&mut self, token: u64, address: SocketAddr);
-    /// Sends the datagrams from the listener's address. Datagrams that cannot be sent immediately are dropped.
+    /// Sends the datagrams from the listener's address. Datagrams that cannot be sent immediately
+    /// are dropped.
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams);
-    /// Submits the queued disk and network requests now instead of at the end of the turn. Call this before a long
-    /// computation.
+    /// Submits the queued disk and network requests now instead of at the end of the turn. Call
+    /// this before a long computation.
     fn submit(&mut self) {}
 }
 
 /// Resolves host names.
 pub trait NameResolver: fmt::Debug + Send {
-    /// Resolves `host:port` without blocking. Returns `None` if the address is not known yet. The caller should then
-    /// retry later.
+    /// Resolves `host:port` without blocking. Returns `None` if the address is not known yet. The
+    /// caller should then retry later.
     fn resolve(&self, host: &str) -> Option<SocketAddr>;
 }
 
@@ -183,8 +195,8 @@ pub enum File {
     Pages(u32),
     /// The snapshot or the checkpoint root for a log index.
     Snapshot(Index),
-    /// A second snapshot file for the same index, so that a damaged snapshot can be kept until its replacement is
-    /// loaded.
+    /// A second snapshot file for the same index, so that a damaged snapshot can be kept until its
+    /// replacement is loaded.
     AltSnapshot(Index),
 }
 
@@ -226,8 +238,8 @@ pub struct DiskFault {
 }
 
 impl DiskFault {
-    /// Whether the file system is full or a quota was exceeded. Matches the error messages of the operating system and
-    /// the simulator.
+    /// Whether the file system is full or a quota was exceeded. Matches the error messages of the
+    /// operating system and the simulator.
     pub fn is_out_of_space(&self) -> bool {
         let reason = self.reason.to_ascii_lowercase();
         reason.contains("no space left") || reason.contains("quota exceeded")
@@ -247,7 +259,8 @@ pub enum DiskEvent {
         token: u64,
         result: Result<Block, DiskFault>,
     },
-    /// A file was created and zero-filled. On success, the file and its directory entry are durable.
+    /// A file was created and zero-filled. On success, the file and its directory entry are
+    /// durable.
     Created {
         token: u64,
         result: Result<(), DiskFault>,
@@ -279,37 +292,41 @@ impl DiskEvent {
     }
 }
 
-/// The disk of an event loop. Offsets and lengths are whole pages. Requests in flight together may complete in any
-/// order.
+/// The disk of an event loop. Offsets and lengths are whole pages. Requests in flight together may
+/// complete in any order.
 pub trait Disk {
-    /// Writes the pages of `block` at `offset`, and completes when they are durable. Only snapshot and page files may
-    /// be extended.
+    /// Writes the pages of `block` at `offset`, and completes when they are durable. Only snapshot
+    /// and page files may be extended.
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block);
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize);
-    /// Creates a file of exactly `len` bytes and writes zeros to it, so that later writes change no metadata. A failure
-    /// leaves no file.
+    /// Creates a file of exactly `len` bytes and writes zeros to it, so that later writes change no
+    /// metadata. A failure leaves no file.
     ///
-    /// A new snapshot file, which has `len` 0, may reuse the space of a removed one, because overwriting allocates no disk
-    /// blocks. The caller must then cut off any leftover bytes with `truncate`.
+    /// A new snapshot file, which has `len` 0, may reuse the space of a removed one, because
+    /// overwriting allocates no disk blocks. The caller must then cut off any leftover bytes with
+    /// `truncate`.
     fn create(&mut self, token: u64, file: File, len: u64);
     /// Truncates a snapshot file to `len`. Completes with `Written`.
     fn truncate(&mut self, token: u64, file: File, len: u64);
-    /// Returns a range of a page file to the file system. Its bytes are lost. Completes with `Written`.
+    /// Returns a range of a page file to the file system. Its bytes are lost. Completes with
+    /// `Written`.
     fn discard(&mut self, token: u64, file: File, offset: u64, len: u64);
     /// Removes a file. No write to it may be in flight.
     fn remove(&mut self, token: u64, file: File);
 }
 
-/// Synchronous access to the data directory, for recovery and tools. A write returns when it is durable. Tools open the
-/// files read-only, so their writes fail.
+/// Synchronous access to the data directory, for recovery and tools. A write returns when it is
+/// durable. Tools open the files read-only, so their writes fail.
 pub trait BlockingDisk {
-    /// Waits until no write of an earlier process is still in flight. Must be called before any read.
+    /// Waits until no write of an earlier process is still in flight. Must be called before any
+    /// read.
     fn wait_for_prior_writes(&mut self) -> Result<(), DiskFault> {
         Ok(())
     }
     /// Lists the files and their lengths in bytes.
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault>;
-    /// Fills `buf`, whose length must be a multiple of the page size. Fails if the file is too short.
+    /// Fills `buf`, whose length must be a multiple of the page size. Fails if the file is too
+    /// short.
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault>;
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault>;
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault>;
@@ -320,18 +337,20 @@ pub trait BlockingDisk {
     }
 }
 
-/// Reads page files with blocking calls, from any thread. It serves long-running queries, and the rare table page that is needed
-/// but was not prefetched.
+/// Reads page files with blocking calls, from any thread. It serves long-running queries, and the
+/// rare table page that is needed but was not prefetched.
 pub trait PageReader: Send + Sync {
     /// Fills `buf`, whose length must be a multiple of the page size.
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault>;
-    /// Whether this process must verify its whole checkpoint before it serves requests, as it must after `restart`.
+    /// Whether this process must verify its whole checkpoint before it serves requests, as it must
+    /// after `restart`.
     fn needs_full_check(&self) -> bool;
-    /// Restarts the node after a damaged page was found in a state that is already in use. The new process verifies the
-    /// whole checkpoint first, and can fall back to an older checkpoint or to a peer. If this call returns, the caller
-    /// must stop the node.
+    /// Restarts the node after a damaged page was found in a state that is already in use. The new
+    /// process verifies the whole checkpoint first, and can fall back to an older checkpoint or to
+    /// a peer. If this call returns, the caller must stop the node.
     fn restart(&self, reason: &str, command: Option<CommandPosition>);
-    /// The command that needed the damaged page, if the previous process has passed one to `restart`.
+    /// The command that needed the damaged page, if the previous process has passed one to
+    /// `restart`.
     fn interrupted_command(&self) -> Option<CommandPosition>;
     /// Creates a file that disappears when it is dropped or the process ends.
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>>;
@@ -390,6 +409,9 @@ impl Turn {
 
     /// Combines the results of two stages.
     pub fn merge(self, other: Turn) -> Turn {
-        Turn { has_more_work: self.has_more_work || other.has_more_work, deadline: self.deadline.min(other.deadline) }
+        Turn {
+            has_more_work: self.has_more_work || other.has_more_work,
+            deadline: self.deadline.min(other.deadline),
+        }
     }
 }

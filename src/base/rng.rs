@@ -1,5 +1,5 @@
-//! A seeded xoshiro256** generator, initialised with SplitMix64. It is the only source of randomness outside the
-//! runtime.
+//! A seeded xoshiro256** generator, initialised with SplitMix64. It is the only source of
+//! randomness outside the runtime.
 
 #[derive(Clone, Debug)]
 pub struct Rng([u64; 4]);
@@ -36,8 +36,8 @@ impl Rng {
         out
     }
 
-    /// Returns a number below `bound`, which must not be 0. The bias is below 2^-32 for the bounds that this project
-    /// uses.
+    /// Returns a number below `bound`, which must not be 0. The bias is below 2^-32 for the bounds
+    /// that this project uses.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0);
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
@@ -58,8 +58,8 @@ impl Rng {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Returns an independent generator, so that one component's use of random numbers does not change another's
-    /// sequence.
+    /// Returns an independent generator, so that one component's use of random numbers does not
+    /// change another's sequence.
     pub fn fork(&mut self) -> Rng {
         Rng::new(self.next_u64())
     }

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-/// Reference-counted bytes, such as a page of a table. There are no weak references, so a writer needs no atomic instruction to
-/// see that it is the only owner.
+/// Reference-counted bytes, such as a page of a table. There are no weak references, so a writer
+/// needs no atomic instruction to see that it is the only owner.
 pub type SharedBytes = triomphe::Arc<[u8]>;
 
 /// Smaller values are cheaper to copy than to send from their own memory.
@@ -58,11 +58,17 @@ impl SendBuffer {
     /// Appends `bytes`. If they are large and lie within `page`, the buffer only refers to them.
     #[inline]
     pub fn append(&mut self, bytes: &[u8], page: Option<&SharedBytes>) {
-        match page.filter(|page| bytes.len() >= SHARED_BYTES_MIN && page.as_ptr_range().contains(&bytes.as_ptr())) {
+        match page.filter(|page| {
+            bytes.len() >= SHARED_BYTES_MIN && page.as_ptr_range().contains(&bytes.as_ptr())
+        }) {
             Some(page) => {
                 let start = bytes.as_ptr().addr() - page.as_ptr_range().start.addr();
                 let range = start..start + bytes.len();
-                self.shared.push(SharedSlice { position: self.owned.len(), page: page.clone(), range });
+                self.shared.push(SharedSlice {
+                    position: self.owned.len(),
+                    page: page.clone(),
+                    range,
+                });
             }
             None => self.owned.extend_from_slice(bytes),
         }
@@ -85,6 +91,10 @@ impl SendBuffer {
 
     /// Returns all bytes in one vector. This copies them, unless they are contiguous.
     pub fn into_vec(self) -> Vec<u8> {
-        if self.is_contiguous() { self.owned } else { Vec::from_iter(self.slices_after(0)).concat() }
+        if self.is_contiguous() {
+            self.owned
+        } else {
+            Vec::from_iter(self.slices_after(0)).concat()
+        }
     }
 }

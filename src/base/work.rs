@@ -1,7 +1,8 @@
-//! Work accounting for the edge and apply stages. One unit is the time needed to write one byte of a response.
+//! Work accounting for the edge and apply stages. One unit is the time needed to write one byte of
+//! a response.
 //!
-//! A stage ends its turn when its work reaches `TURN_BUDGET`. The search for expensive requests (`src/search`) compares the
-//! counted work with CPU time.
+//! A stage ends its turn when its work reaches `TURN_BUDGET`. The search for expensive requests
+//! (`src/search`) compares the counted work with CPU time.
 
 /// The units of work that a stage may do in one turn, which take about half a millisecond.
 pub const TURN_BUDGET: usize = 1 << 20;

@@ -14,8 +14,8 @@ pub struct Entry<'a> {
     pub is_bucket: bool,
 }
 
-/// A cursor over one bucket. It keeps in memory one page for each level of the bucket's tree, and one bit for each page of the
-/// file.
+/// A cursor over one bucket. It keeps in memory one page for each level of the bucket's tree, and
+/// one bit for each page of the file.
 pub struct Cursor<'a, S> {
     database: &'a mut Database<S>,
     /// The bucket's name, for error messages.
@@ -26,14 +26,16 @@ pub struct Cursor<'a, S> {
     path: Vec<Page>,
     /// The entry that was returned last, on the last page of `path`.
     current_element: Element,
-    /// The last key read, for checking the key order. The next key may be equal only if this key came from a branch page.
+    /// The last key read, for checking the key order. The next key may be equal only if this key
+    /// came from a branch page.
     last_key: Vec<u8>,
     is_last_key_in_leaf: bool,
 }
 
 impl<'a, S: Source> Cursor<'a, S> {
-    /// Opens the bucket named `bucket`. `value` is the value of the bucket's entry in its parent bucket. It holds the id of the
-    /// root page or, if that id is 0, an inline page. `page` is the id of the page that contains the entry.
+    /// Opens the bucket named `bucket`. `value` is the value of the bucket's entry in its parent
+    /// bucket. It holds the id of the root page or, if that id is 0, an inline page. `page` is the
+    /// id of the page that contains the entry.
     pub(super) fn new(
         database: &'a mut Database<S>,
         bucket: &[u8],
@@ -54,7 +56,8 @@ impl<'a, S: Source> Cursor<'a, S> {
         let root_page = match (take_u64(&mut &*value), value.get(BUCKET_BYTES..)) {
             (Some(0), Some(inline)) => {
                 cursor.is_inline = true;
-                Page::new(page, inline.to_vec()).map_err(|reason| cursor.corruption(page, reason))?
+                Page::new(page, inline.to_vec())
+                    .map_err(|reason| cursor.corruption(page, reason))?
             }
             (Some(root), Some(_)) => cursor.load_page(page, root)?,
             _ => return Err(cursor.corruption(page, Corruption::ShortBucket)),
@@ -67,7 +70,8 @@ impl<'a, S: Source> Cursor<'a, S> {
     }
 
     /// Returns the next entry, or `None` at the end of the bucket.
-    #[allow(clippy::should_implement_trait)] // The entry borrows from the cursor, which `Iterator` does not allow.
+    // The entry borrows from the cursor, which `Iterator` does not allow.
+    #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, Error> {
         if !self.advance()? {
             return Ok(None);
@@ -77,7 +81,8 @@ impl<'a, S: Source> Cursor<'a, S> {
         Ok(Some(Entry { key: &page[key], value: &page[value], is_bucket }))
     }
 
-    /// Returns the next entry as the record that `decode` makes of its key and value, or `None` at the end of the bucket.
+    /// Returns the next entry as the record that `decode` makes of its key and value, or `None` at
+    /// the end of the bucket.
     pub fn next_record<'b, T>(
         &'b mut self,
         decode: impl FnOnce(&'b [u8], &'b [u8]) -> Result<T, InvalidRecord>,
@@ -90,21 +95,31 @@ impl<'a, S: Source> Cursor<'a, S> {
         let key = &page.bytes[key];
         let value = &page.bytes[value];
         let result = if is_bucket { Err(InvalidRecord::Bucket) } else { decode(key, value) };
-        result.map(Some).map_err(|reason| self.corruption(page.id, Corruption::Record(key.to_vec(), reason)))
+        result
+            .map(Some)
+            .map_err(|reason| self.corruption(page.id, Corruption::Record(key.to_vec(), reason)))
     }
 
-    /// Descends into the nested bucket that `next` has just returned. Skips the rest of the current bucket.
+    /// Descends into the nested bucket that `next` has just returned. Skips the rest of the current
+    /// bucket.
     pub fn enter_bucket(self) -> Result<Cursor<'a, S>, Error> {
         let Element { key, value, is_bucket, .. } = self.current_element.clone();
         match self.path.last() {
-            Some(page) if is_bucket => {
-                Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.visited_pages)
+            Some(page) if is_bucket => Cursor::new(
+                self.database,
+                &page.bytes[key],
+                &page.bytes[value],
+                page.id,
+                self.visited_pages,
+            ),
+            _ => {
+                Err(self.corruption(self.page_id(), Corruption::NotABucket(self.last_key.clone())))
             }
-            _ => Err(self.corruption(self.page_id(), Corruption::NotABucket(self.last_key.clone()))),
         }
     }
 
-    /// Returns the visited pages, so that a scan of another bucket can detect pages that are referenced twice.
+    /// Returns the visited pages, so that a scan of another bucket can detect pages that are
+    /// referenced twice.
     pub(super) fn into_visited_pages(self) -> PageSet {
         self.visited_pages
     }
@@ -128,8 +143,8 @@ impl<'a, S: Source> Cursor<'a, S> {
             if self.is_inline && (element.is_bucket || !page.is_leaf) {
                 return Err(self.corruption(id, Corruption::NestedInInlineBucket));
             }
-            // Check that the keys ascend. Branch keys take part, which ensures that all keys of a child page lie between its key
-            // in the branch and the branch's next key.
+            // Check that the keys ascend. Branch keys take part, which ensures that all keys of a
+            // child page lie between its key in the branch and the branch's next key.
             let key = &page.bytes[element.key.clone()];
             if key < &self.last_key[..] || self.is_last_key_in_leaf && key == self.last_key {
                 let reason = Corruption::KeyOutOfOrder(key.to_vec());
@@ -168,7 +183,8 @@ impl<'a, S: Source> Cursor<'a, S> {
         if overflow >= page_count - id {
             return Err(self.corruption(id, Corruption::OverflowBeyondEnd(overflow)));
         }
-        if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited_pages.insert(*page)) {
+        if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited_pages.insert(*page))
+        {
             return Err(self.corruption(parent_id, Corruption::ChildInUse(duplicate)));
         }
         if overflow > 0 {

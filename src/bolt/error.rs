@@ -11,11 +11,13 @@ pub enum Error {
     #[error("the file has {length} bytes, but needs {expected}: it is truncated; copy it again")]
     Truncated { length: u64, expected: u64 },
     #[error(
-        "the file does not match the SHA-256 at its end: it is damaged; take another snapshot with `etcdctl snapshot save`"
+        "the file does not match the SHA-256 at its end: it is damaged; take another snapshot with \
+         `etcdctl snapshot save`"
     )]
     ChecksumMismatch,
     #[error(
-        "bucket {bucket}, page {page}: {reason}; the file is damaged: take another snapshot with `etcdctl snapshot save`"
+        "bucket {bucket}, page {page}: {reason}; the file is damaged: take another snapshot with \
+         `etcdctl snapshot save`"
     )]
     Corrupt { bucket: String, page: u64, reason: Corruption },
     #[error("{0} is too long for quorate: delete it, compact etcd, and take another snapshot")]

@@ -9,8 +9,8 @@
 //! bucket   root page id u64 | sequence u64; if the root is 0, an inline page follows
 //! ```
 //!
-//! A large page extends over `overflow` further pages. An element's `position` is the offset from the start of the element to its
-//! key.
+//! A large page extends over `overflow` further pages. An element's `position` is the offset from
+//! the start of the element to its key.
 
 use crate::InvalidMeta;
 
@@ -120,7 +120,8 @@ impl Meta {
         };
         let meta = decode_fields().ok_or(InvalidMeta::Missing)?;
         // Accept the same page sizes as bbolt: the powers of two from 1 KiB to 16 MiB.
-        let is_valid_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
+        let is_valid_size =
+            meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
         if is_valid_size { Ok(meta) } else { Err(InvalidMeta::PageSize) }
     }
 

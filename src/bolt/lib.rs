@@ -1,5 +1,6 @@
-//! Reads, writes and hashes etcd's data file and snapshots, which are bbolt databases. This crate performs no I/O. The reader
-//! takes a `Source`, and the writer fills a buffer that the caller drains.
+//! Reads, writes and hashes etcd's data file and snapshots, which are bbolt databases. This crate
+//! performs no I/O. The reader takes a `Source`, and the writer fills a buffer that the caller
+//! drains.
 //!
 //! ```text
 //! file      pages of equal size; a snapshot ends with the SHA-256 of all preceding bytes
@@ -8,8 +9,9 @@
 //! ```
 //!
 //! Start with [`Database`]. To read, call [`Database::open`], then `bucket(records::KEY)`, then
-//! `Cursor::next_record(Change::decode)` until it returns `None`. To write, pass the same buckets and keys twice: first to a
-//! [`LayoutPlanner`], then to a [`Writer`] that is created from the planner's layout.
+//! `Cursor::next_record(Change::decode)` until it returns `None`. To write, pass the same buckets
+//! and keys twice: first to a [`LayoutPlanner`], then to a [`Writer`] that is created from the
+//! planner's layout.
 
 mod cursor;
 mod error;
@@ -47,7 +49,8 @@ impl Source for &[u8] {
     }
 
     fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        let bytes = usize::try_from(offset).ok().and_then(|offset| self.get(offset..)?.get(..buf.len()));
+        let bytes =
+            usize::try_from(offset).ok().and_then(|offset| self.get(offset..)?.get(..buf.len()));
         buf.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }

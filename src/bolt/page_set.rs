@@ -12,7 +12,9 @@ impl PageSet {
 
     /// Adds a page. Returns false if the page is already in the set or is out of range.
     pub fn insert(&mut self, page: u64) -> bool {
-        let Some(word) = usize::try_from(page / 64).ok().and_then(|index| self.words.get_mut(index)) else {
+        let Some(word) =
+            usize::try_from(page / 64).ok().and_then(|index| self.words.get_mut(index))
+        else {
             return false;
         };
         let bit = 1 << (page % 64);

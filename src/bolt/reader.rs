@@ -21,22 +21,27 @@ pub struct Database<S> {
 impl<S: Source> Database<S> {
     /// Opens a database. Reads only the meta pages.
     pub fn open(mut source: S) -> Result<Database<S>, Error> {
-        // Detect a trailing checksum as etcd does. The page size is a multiple of 512 bytes, so a remainder of 32 bytes must be
-        // the checksum.
+        // Detect a trailing checksum as etcd does. The page size is a multiple of 512 bytes, so a
+        // remainder of 32 bytes must be the checksum.
         let has_checksum = source.length() % 512 == CHECKSUM_BYTES as u64;
         let length = source.length() - if has_checksum { CHECKSUM_BYTES as u64 } else { 0 };
         let meta = newest_meta(&mut source, length)?;
         match meta.page_count.checked_mul(u64::from(meta.page_size)) {
-            Some(expected) if expected <= length && (1..CHECKSUM_BYTES as u64).contains(&(length % 512)) => {
-                Err(Error::Truncated { length, expected: length / 512 * 512 + CHECKSUM_BYTES as u64 })
+            Some(expected)
+                if expected <= length && (1..CHECKSUM_BYTES as u64).contains(&(length % 512)) =>
+            {
+                Err(Error::Truncated {
+                    length,
+                    expected: length / 512 * 512 + CHECKSUM_BYTES as u64,
+                })
             }
             Some(expected) if expected <= length => Ok(Database { source, meta, has_checksum }),
             expected => Err(Error::Truncated { length, expected: expected.unwrap_or(u64::MAX) }),
         }
     }
 
-    /// Verifies the SHA-256 at the end of a snapshot. Returns false if the file has no checksum, as is the case for a server's
-    /// data file.
+    /// Verifies the SHA-256 at the end of a snapshot. Returns false if the file has no checksum, as
+    /// is the case for a server's data file.
     pub fn verify_checksum(&mut self) -> Result<bool, Error> {
         if !self.has_checksum {
             return Ok(false);
@@ -51,15 +56,20 @@ impl<S: Source> Database<S> {
         }
         let mut stored_checksum = [0; CHECKSUM_BYTES];
         self.read(end, &mut stored_checksum)?;
-        if hasher.finish().as_ref() == stored_checksum { Ok(true) } else { Err(Error::ChecksumMismatch) }
+        if hasher.finish().as_ref() == stored_checksum {
+            Ok(true)
+        } else {
+            Err(Error::ChecksumMismatch)
+        }
     }
 
-    /// Scans all buckets, including nested ones. Detects any corruption that would fail a later scan, and pages that belong to
-    /// two buckets. Returns the number of keys.
+    /// Scans all buckets, including nested ones. Detects any corruption that would fail a later
+    /// scan, and pages that belong to two buckets. Returns the number of keys.
     pub fn validate(&mut self) -> Result<u64, Error> {
         let mut key_count = 0;
         let mut visited_pages = PageSet::new(self.meta.page_count);
-        let mut bucket_queue = VecDeque::from([(ROOT_NAME.to_vec(), self.root_value().to_vec(), 0)]);
+        let mut bucket_queue =
+            VecDeque::from([(ROOT_NAME.to_vec(), self.root_value().to_vec(), 0)]);
         while let Some((name, value, page)) = bucket_queue.pop_front() {
             let mut cursor = Cursor::new(self, &name, &value, page, visited_pages)?;
             while let Some(entry) = cursor.next()? {

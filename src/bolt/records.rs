@@ -1,5 +1,6 @@
-//! The records in etcd's buckets. Each record is decoded from a key and a value, and encodes to the same bytes as in etcd. The
-//! table lists each bucket, the format of its entries as `key: value`, and the type that represents them.
+//! The records in etcd's buckets. Each record is decoded from a key and a value, and encodes to the
+//! same bytes as in etcd. The table lists each bucket, the format of its entries as `key: value`,
+//! and the type that represents them.
 //!
 //! ```text
 //! key              revision: KeyValue, a change of one key                          `Change`
@@ -14,8 +15,8 @@
 //! members_removed  id, hexadecimal: "removed"
 //! ```
 //!
-//! `quorate_wire::etcd` defines `Lease`, `User`, `Role` and `AlarmMember`. etcd stores revisions and ids as i64, but they are
-//! never negative.
+//! `quorate_wire::etcd` defines `Lease`, `User`, `Role` and `AlarmMember`. etcd stores revisions
+//! and ids as i64, but they are never negative.
 
 mod change;
 mod settings;

@@ -79,8 +79,8 @@ fn write_database(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
     file
 }
 
-/// The revision of the newest version of each live key, by the hash of the key. A first pass over the changes collects it for
-/// `HashKv`.
+/// The revision of the newest version of each live key, by the hash of the key. A first pass over
+/// the changes collects it for `HashKv`.
 #[derive(Debug, Default)]
 struct LatestRevisions(BTreeMap<u128, Revision>);
 
@@ -100,9 +100,12 @@ impl LatestRevisions {
     }
 }
 
-/// Computes the result of `etcdutl hashkv`: the hash, the hashed revision and the compacted revision. Hashes the newest revision
-/// if `revision` is `None`.
-fn hash_kv(database: &mut Database<&[u8]>, revision: Option<u64>) -> Result<(u32, u64, Option<u64>), Error> {
+/// Computes the result of `etcdutl hashkv`: the hash, the hashed revision and the compacted
+/// revision. Hashes the newest revision if `revision` is `None`.
+fn hash_kv(
+    database: &mut Database<&[u8]>,
+    revision: Option<u64>,
+) -> Result<(u32, u64, Option<u64>), Error> {
     let mut meta = Meta::default();
     if let Some(mut entries) = database.bucket(META)? {
         while entries.next_record(|key, value| meta.read_entry(key, value))?.is_some() {}

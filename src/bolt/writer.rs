@@ -1,6 +1,6 @@
-//! Writes a database file sequentially. The meta pages at the start refer to the root at the end, so the caller makes two passes
-//! over the keys. The first pass gives the keys and value lengths to a `LayoutPlanner`, and the second gives the data to a
-//! `Writer`.
+//! Writes a database file sequentially. The meta pages at the start refer to the root at the end,
+//! so the caller makes two passes over the keys. The first pass gives the keys and value lengths to
+//! a `LayoutPlanner`, and the second gives the data to a `Writer`.
 //!
 //! ```text
 //! pages 0 and 1    meta
@@ -9,7 +9,8 @@
 //! ```
 
 use super::format::{
-    CHECKSUM_BYTES, FREELIST_PAGE, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, META_BYTES, META_PAGE, Meta,
+    CHECKSUM_BYTES, FREELIST_PAGE, HEADER_BYTES, Header, IS_BUCKET, LEAF_PAGE, META_BYTES,
+    META_PAGE, Meta,
 };
 use super::tree::{PAGE_BYTES, PageWriter, TreeBuilder};
 
@@ -58,7 +59,8 @@ impl LayoutPlanner {
 /// The written data did not match the planned layout, so the file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the state changed while its snapshot was written: {planned_layout:?} was planned, {written_layout:?} was written"
+    "the state changed while its snapshot was written: {planned_layout:?} was planned, \
+     {written_layout:?} was written"
 )]
 pub struct LayoutMismatch {
     planned_layout: Layout,
@@ -81,7 +83,8 @@ impl Writer {
         &mut self.buckets.pages.out
     }
 
-    /// Begins a bucket. The caller must add the same buckets and keys as in the planning pass, in the same order.
+    /// Begins a bucket. The caller must add the same buckets and keys as in the planning pass, in
+    /// the same order.
     pub fn begin_bucket(&mut self, name: &str) {
         self.buckets.begin_bucket(name);
     }
@@ -101,7 +104,8 @@ impl Writer {
     }
 }
 
-/// Writes buckets one after another. `LayoutPlanner` and `Writer` both use it, so that they produce the same layout.
+/// Writes buckets one after another. `LayoutPlanner` and `Writer` both use it, so that they produce
+/// the same layout.
 struct BucketWriter {
     pages: PageWriter,
     /// The entries of the root bucket: the name and value of each finished bucket.
@@ -114,11 +118,22 @@ impl BucketWriter {
     /// Begins a file with the two meta pages and the empty freelist.
     fn new(mut pages: PageWriter, Layout { root, page_count }: Layout) -> BucketWriter {
         for txid in [2, 1] {
-            let meta = Meta { page_size: PAGE_BYTES as u32, root, freelist: FREELIST_ID, page_count, txid };
+            let meta = Meta {
+                page_size: PAGE_BYTES as u32,
+                root,
+                freelist: FREELIST_ID,
+                page_count,
+                txid,
+            };
             pages.add_page(META_PAGE, 0, HEADER_BYTES + META_BYTES, |out| meta.write(out));
         }
         pages.add_page(FREELIST_PAGE, 0, HEADER_BYTES, |_| {});
-        BucketWriter { pages, finished_buckets: Vec::new(), current_name: None, tree: TreeBuilder::default() }
+        BucketWriter {
+            pages,
+            finished_buckets: Vec::new(),
+            current_name: None,
+            tree: TreeBuilder::default(),
+        }
     }
 
     fn begin_bucket(&mut self, name: &str) {

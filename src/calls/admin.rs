@@ -27,16 +27,16 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Creates a client that sends these calls. Each call is a method and a path, in which "ID" is a placeholder for a random
-    /// argument. The caller must provide the calls, because the admin port's route table is in a crate with I/O, on which this
-    /// crate cannot depend.
+    /// Creates a client that sends these calls. Each call is a method and a path, in which "ID" is
+    /// a placeholder for a random argument. The caller must provide the calls, because the admin
+    /// port's route table is in a crate with I/O, on which this crate cannot depend.
     pub fn new(calls: Vec<String>) -> AdminClient {
         AdminClient { calls, responses: ResponseReader::default() }
     }
 }
 
-/// Replaces the placeholders in `call` with random arguments, and appends random query parameters. Returns the HTTP method and
-/// the request target.
+/// Replaces the placeholders in `call` with random arguments, and appends random query parameters.
+/// Returns the HTTP method and the request target.
 pub fn fill_arguments<'a>(call: &'a str, rng: &mut Rng, dict: &Dictionary) -> (&'a str, String) {
     let (method, path) = call.split_once(' ').unwrap_or(("GET", call));
     let mut target = path.replace("ID", &random_argument(rng, dict));
@@ -70,7 +70,12 @@ impl RandomClient for AdminClient {
         call.clone()
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        _: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         self.responses.read(bytes, decoded)
     }
 

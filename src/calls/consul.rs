@@ -30,20 +30,27 @@ impl RandomClient for ConsulClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        // `ROUTES` lists the most used routes first. Taking the smaller of two random indexes favors those routes.
+        // `ROUTES` lists the most used routes first. Taking the smaller of two random indexes
+        // favors those routes.
         let route_count = ROUTES.len() as u64;
         let index = rng.below(route_count).min(rng.below(2 * route_count));
         let Route { method, path, .. } = ROUTES[dict.call_index.unwrap_or(index as usize)];
         // If no template matches the route, use a random one.
         let fallback_template = rng.pick(TEMPLATES);
         let name = &path["/v1/".len()..];
-        let route_template =
-            TEMPLATES.iter().find(|template| name.starts_with(template.prefix)).unwrap_or(fallback_template);
+        let route_template = TEMPLATES
+            .iter()
+            .find(|template| name.starts_with(template.prefix))
+            .unwrap_or(fallback_template);
         let mut target = path.to_owned();
         if path.ends_with('/') {
-            target += &escape(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
+            target += &escape(
+                values::random_text(route_template.argument, rng, dict).trim_start_matches('/'),
+            );
         }
-        for (index, parameter) in random_parameters(method, route_template, rng, dict).iter().enumerate() {
+        for (index, parameter) in
+            random_parameters(method, route_template, rng, dict).iter().enumerate()
+        {
             target.extend([if index == 0 { "?" } else { "&" }, parameter]);
         }
         let has_body = matches!(method, "PUT" | "POST");
@@ -64,7 +71,12 @@ impl RandomClient for ConsulClient {
         format!("{method} {path}")
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        _: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         self.responses.read(bytes, decoded)
     }
 
@@ -77,18 +89,24 @@ impl RandomClient for ConsulClient {
     }
 }
 
-fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng, dict: &Dictionary) -> Vec<String> {
+fn random_parameters(
+    method: &str,
+    route_template: &RouteTemplate,
+    rng: &mut Rng,
+    dict: &Dictionary,
+) -> Vec<String> {
     let random_parameter = |choices: &[(&str, &str)], rng: &mut Rng, dict: &Dictionary| {
         let (name, template) = rng.pick(choices);
         format!("{name}={}", escape(&values::random_text(template, rng, dict)))
     };
     let mut parameters = Vec::new();
-    // If `list_group` is set, the request should have only one long list. A request with a JSON body gets that list in its body,
-    // so leave out the route's query parameters.
+    // If `list_group` is set, the request should have only one long list. A request with a JSON
+    // body gets that list in its body, so leave out the route's query parameters.
     if !route_template.parameters.is_empty()
         && (dict.list_group.is_none() || method == "GET" || !route_template.body.starts_with('@'))
     {
-        parameters = dict.list(rng, 2, |rng, dict| random_parameter(route_template.parameters, rng, dict));
+        parameters =
+            dict.list(rng, 2, |rng, dict| random_parameter(route_template.parameters, rng, dict));
     }
     if rng.chance(0.3) {
         parameters.push(random_parameter(COMMON_PARAMS, rng, dict));

@@ -1,5 +1,5 @@
-//! Random DNS queries for each kind of name that the DNS door serves. They are framed for TCP. To send a query over UDP, drop its
-//! two-byte length prefix.
+//! Random DNS queries for each kind of name that the DNS door serves. They are framed for TCP. To
+//! send a query over UDP, drop its two-byte length prefix.
 
 use quorate_base::Rng;
 use quorate_doors::consul_dns::KINDS;
@@ -8,8 +8,8 @@ use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// Queries that `KINDS` does not cover: reverse lookups, and names outside the server's domain.
 const OTHER_KINDS: [&str; 2] = ["reverse", "foreign"];
-/// The record types from which a query picks. A, SRV and ANY appear twice to make them more likely, and are followed by NS, SOA,
-/// PTR, TXT, AAAA and AXFR.
+/// The record types from which a query picks. A, SRV and ANY appear twice to make them more likely,
+/// and are followed by NS, SOA, PTR, TXT, AAAA and AXFR.
 const QUERY_TYPES: [u16; 12] = [1, 1, 33, 33, 255, 255, 2, 6, 12, 16, 28, 252];
 /// An EDNS `OPT` record that announces support for UDP responses of up to 4,096 bytes.
 const EDNS: [u8; 11] = [0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];
@@ -34,7 +34,8 @@ impl RandomClient for DnsClient {
         let kind = dict.pick_call(rng, &self.call_names()).clone();
         let has_edns = rng.chance(0.5);
         self.last_query_id = self.last_query_id.wrapping_add(1);
-        let mut message = [self.last_query_id, 0x100, 1, 0, 0, has_edns.into()].map(u16::to_be_bytes).concat();
+        let mut message =
+            [self.last_query_id, 0x100, 1, 0, 0, has_edns.into()].map(u16::to_be_bytes).concat();
         for label in random_name(&kind, rng, dict).split('.').filter(|label| !label.is_empty()) {
             let label = &label.as_bytes()[..label.len().min(LABEL_MAX)];
             message.push(label.len() as u8);
@@ -50,7 +51,12 @@ impl RandomClient for DnsClient {
         kind
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        _: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         self.input.extend_from_slice(bytes);
         while let [high, low, _, _, _, flags, ..] = self.input[..]
@@ -73,8 +79,8 @@ impl RandomClient for DnsClient {
 }
 
 fn random_name(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
-    let [word, tag] =
-        [dict.text(rng), dict.text(rng)].map(|text| String::from_utf8_lossy(&text[..text.len().min(LABEL_MAX)]));
+    let [word, tag] = [dict.text(rng), dict.text(rng)]
+        .map(|text| String::from_utf8_lossy(&text[..text.len().min(LABEL_MAX)]));
     match (kind, rng.below(6)) {
         ("reverse", host) => format!("{host}.0.0.127.in-addr.arpa"),
         ("foreign", _) => format!("{word}.invalid"),

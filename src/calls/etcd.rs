@@ -1,5 +1,5 @@
-//! Random etcd requests, over gRPC and through the JSON gateway. The methods come from `METHODS`. The gateway's paths and all
-//! message layouts come from `schema`.
+//! Random etcd requests, over gRPC and through the JSON gateway. The methods come from `METHODS`.
+//! The gateway's paths and all message layouts come from `schema`.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -27,8 +27,8 @@ const DEPTH_MAX: u32 = 5;
 /// The HTTP/2 error code with which a client cancels a call.
 pub(crate) const CANCEL: u32 = 8;
 
-/// The HTTP endpoints of the etcd port other than the gateway's. They are listed here because the server has no table of them. A
-/// random key is appended to each path that ends with a slash.
+/// The HTTP endpoints of the etcd port other than the gateway's. They are listed here because the
+/// server has no table of them. A random key is appended to each path that ends with a slash.
 const HTTP_ENDPOINTS: &[&str] = &[
     "GET /version",
     "GET /metrics",
@@ -46,7 +46,8 @@ const HTTP_ENDPOINTS: &[&str] = &[
     "DELETE /v2/keys/",
 ];
 
-const QUERY_FLAGS: &[&str] = &["verbose", "recursive", "dir", "quorum", "wait", "prevExist", "refresh", "ttl"];
+const QUERY_FLAGS: &[&str] =
+    &["verbose", "recursive", "dir", "quorum", "wait", "prevExist", "refresh", "ttl"];
 
 /// Returns a random protobuf message with the schema `layout`.
 pub fn random_message(layout: &Schema, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
@@ -60,7 +61,12 @@ pub fn layout_of(method: Method) -> &'static Schema {
 }
 
 /// Returns a random message. `depth` is the number of messages that enclose it.
-fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
+fn nested_message(
+    Schema { fields, oneof }: &Schema,
+    depth: u32,
+    rng: &mut Rng,
+    dict: &Dictionary,
+) -> Vec<u8> {
     let oneof_field = rng.between(*oneof.start(), *oneof.end());
     let mut out = Vec::new();
     let mut key = Vec::new();
@@ -69,14 +75,16 @@ fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, 
             Kind::Message(_) if depth >= DEPTH_MAX => 0,
             _ if oneof.contains(&field.number) => u64::from(oneof_field == field.number),
             _ if field.repeated => {
-                dict.list(rng, 2, |rng, dict| put_random(field, &mut key, depth, rng, dict, &mut out));
+                dict.list(rng, 2, |rng, dict| {
+                    put_random(field, &mut key, depth, rng, dict, &mut out)
+                });
                 continue;
             }
-            // Nearly always send a hashed password. Otherwise the server hashes the password itself, which would take most of a
-            // search's time.
+            // Nearly always send a hashed password. Otherwise the server hashes the password
+            // itself, which would take most of a search's time.
             _ if field.name == "hashedPassword" && !dict.is_hashing_fast => rng.chance(0.97).into(),
-            // Usually set the key and the first two fields. Set the other fields rarely, because requests with many options are
-            // seldom valid.
+            // Usually set the key and the first two fields. Set the other fields rarely, because
+            // requests with many options are seldom valid.
             _ if field.number == 1 || field.name == "key" => rng.chance(0.95).into(),
             _ if field.number == 2 => rng.chance(0.7).into(),
             _ => rng.chance(0.2).into(),
@@ -86,16 +94,25 @@ fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, 
     out
 }
 
-/// Appends a random value for `field`. If the field is the message's key, also stores the value in `key`, so that `range_end` can
-/// be derived from it.
-fn put_random(field: &Field, key: &mut Vec<u8>, depth: u32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
+/// Appends a random value for `field`. If the field is the message's key, also stores the value in
+/// `key`, so that `range_end` can be derived from it.
+fn put_random(
+    field: &Field,
+    key: &mut Vec<u8>,
+    depth: u32,
+    rng: &mut Rng,
+    dict: &Dictionary,
+    out: &mut Vec<u8>,
+) {
     let tag = field.number;
     match field.kind {
         Kind::Signed | Kind::Unsigned => put_number_always(out, tag, random_number(rng, dict)),
         Kind::Bool => put_number_always(out, tag, 1),
         Kind::Enum(names) => put_number_always(out, tag, rng.below(names.len() as u64)),
         Kind::Message(inner) => put_field(out, tag, &nested_message(inner(), depth + 1, rng, dict)),
-        Kind::Bytes if field.name == "range_end" => put_field(out, tag, &random_range_end(key, rng, dict)),
+        Kind::Bytes if field.name == "range_end" => {
+            put_field(out, tag, &random_range_end(key, rng, dict))
+        }
         Kind::Text if field.name.ends_with("URLs") => put_field(out, tag, b"http://127.0.0.1:1"),
         Kind::Bytes if field.name == "key" => {
             *key = random_text(rng, dict);
@@ -129,7 +146,8 @@ fn random_range_end(key: &[u8], rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     }
 }
 
-/// A gRPC client for the etcd door. If its account has a name, it logs in at the start of each connection.
+/// A gRPC client for the etcd door. If its account has a name, it logs in at the start of each
+/// connection.
 #[derive(Default)]
 pub struct EtcdClient {
     account: Account,
@@ -140,7 +158,8 @@ pub struct EtcdClient {
     pending_streams: BTreeSet<u32>,
     /// The stream of the latest call, if that call has not ended.
     latest_stream: Option<u32>,
-    /// The most recently compressed message and its compressed form, so that a repeated message is compressed only once.
+    /// The most recently compressed message and its compressed form, so that a repeated message is
+    /// compressed only once.
     compression_cache: Option<(Vec<u8>, Vec<u8>)>,
     counts: ResponseCounts,
 }
@@ -191,9 +210,12 @@ impl RandomClient for EtcdClient {
         *self = EtcdClient::new(std::mem::take(&mut self.account));
         let mut out = self.grpc.connect();
         if !self.account.name.is_empty() {
-            let request =
-                AuthenticateRequest { name: self.account.name.clone(), password: self.account.secret.clone() };
-            self.login_stream = Some(self.grpc.call(&mut out, rpc::AUTHENTICATE.path, &request.encode_to_vec()));
+            let request = AuthenticateRequest {
+                name: self.account.name.clone(),
+                password: self.account.secret.clone(),
+            };
+            self.login_stream =
+                Some(self.grpc.call(&mut out, rpc::AUTHENTICATE.path, &request.encode_to_vec()));
         }
         out
     }
@@ -203,14 +225,17 @@ impl RandomClient for EtcdClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        // Always draw the random number, so that a seed gives the same calls regardless of the server's responses.
+        // Always draw the random number, so that a seed gives the same calls regardless of the
+        // server's responses.
         if let (true, Some(stream)) = (rng.chance(0.1), self.latest_stream) {
             put_reset(out, stream, CANCEL);
         }
         let &(method, service, name) = dict.pick_call(rng, METHODS);
-        self.grpc.timeout = if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
+        self.grpc.timeout =
+            if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
         let stream = self.begin_call(&format!("/{service}/{name}"), dict, out);
-        let flags = if method.is_bidi_stream() || dict.is_unfinished { 0 } else { frame::END_STREAM };
+        let flags =
+            if method.is_bidi_stream() || dict.is_unfinished { 0 } else { frame::END_STREAM };
         let mut send = |rng: &mut Rng, dict: &Dictionary| {
             let content = self.encode(random_message(layout_of(method), rng, dict), dict);
             put_frames(out, &content, [frame::DATA; 2], flags, stream);
@@ -224,12 +249,18 @@ impl RandomClient for EtcdClient {
         format!("{service}/{name}")
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         for event in self.grpc.receive(bytes, out)? {
             match event {
                 GrpcEvent::Ready => {}
                 GrpcEvent::Message(stream, body) if self.login_stream == Some(stream) => {
-                    self.grpc.token = AuthenticateResponse::decode(&body[..]).unwrap_or_default().token.into();
+                    self.grpc.token =
+                        AuthenticateResponse::decode(&body[..]).unwrap_or_default().token.into();
                 }
                 GrpcEvent::Message(stream, body) => {
                     self.record_response(stream, true);
@@ -298,9 +329,10 @@ impl RandomClient for GatewayClient {
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         if dict.call_index.map_or_else(|| rng.chance(0.2), |index| index >= schema::PATHS.len()) {
-            let endpoint = dict
-                .call_index
-                .map_or_else(|| *rng.pick(HTTP_ENDPOINTS), |index| HTTP_ENDPOINTS[index - schema::PATHS.len()]);
+            let endpoint = dict.call_index.map_or_else(
+                || *rng.pick(HTTP_ENDPOINTS),
+                |index| HTTP_ENDPOINTS[index - schema::PATHS.len()],
+            );
             out.extend_from_slice(self.http_request(endpoint, rng, dict).as_bytes());
             return endpoint.into();
         }
@@ -311,11 +343,17 @@ impl RandomClient for GatewayClient {
         format!("POST {path}")
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        _: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         let start = decoded.len();
         self.responses.read(bytes, decoded)?;
         if self.is_logging_in && decoded.len() > start {
-            let login_response: Value = serde_json::from_slice(&decoded[start..]).unwrap_or_default();
+            let login_response: Value =
+                serde_json::from_slice(&decoded[start..]).unwrap_or_default();
             if let Some(token) = login_response["token"].as_str() {
                 self.authorization = format!("Authorization: {token}\r\n");
             }
@@ -335,9 +373,15 @@ impl RandomClient for GatewayClient {
     }
 }
 
-/// Splits `content` into HTTP/2 frames, and appends them. `kinds[0]` is the type of the first frame, and `kinds[1]` that of all
-/// later frames. Only the last frame gets `flags`.
-pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
+/// Splits `content` into HTTP/2 frames, and appends them. `kinds[0]` is the type of the first
+/// frame, and `kinds[1]` that of all later frames. Only the last frame gets `flags`.
+pub(crate) fn put_frames(
+    out: &mut Vec<u8>,
+    content: &[u8],
+    kinds: [u8; 2],
+    flags: u8,
+    stream: u32,
+) {
     let frame_count = content.len().div_ceil(frame::SIZE_MAX);
     for (index, part) in content.chunks(frame::SIZE_MAX).enumerate() {
         put_frame_header(

@@ -1,20 +1,22 @@
 //! Random requests of the native protocol.
 //!
-//! The request kinds come from `RequestKind::from_byte`, which the server uses too. The bodies are built from the server's own
-//! types, so a new kind, variant or field causes a compile error until this file generates it.
+//! The request kinds come from `RequestKind::from_byte`, which the server uses too. The bodies are
+//! built from the server's own types, so a new kind, variant or field causes a compile error until
+//! this file generates it.
 
 use quorate_base::Rng;
 use quorate_protocol::OpenSession;
 use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
+    Target, Txn, Write,
 };
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 
 use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
-/// Evaluates the expression of one arm, chosen at random. The patterns only serve to make the compiler check that every variant
-/// of the enum has an arm.
+/// Evaluates the expression of one arm, chosen at random. The patterns only serve to make the
+/// compiler check that every variant of the enum has an arm.
 macro_rules! any_variant {
     ($rng:expr, $($variant:pat => $value:expr,)+) => {{
         let mut arms = 0..$rng.below([$(stringify!($variant)),+].len() as u64);
@@ -55,7 +57,8 @@ impl NativeClient {
 
 impl RandomClient for NativeClient {
     fn connect(&mut self, rng: &mut Rng) -> Vec<u8> {
-        let (session, last_write_id) = if rng.chance(0.3) { (self.session, self.last_write_id) } else { (0, 0) };
+        let (session, last_write_id) =
+            if rng.chance(0.3) { (self.session, self.last_write_id) } else { (0, 0) };
         *self = NativeClient { session, last_write_id, ..NativeClient::default() };
         let hello = Hello { session, ttl_ms: 5_000, last_seen_revision: rng.below(3) };
         let mut out = Vec::new();
@@ -70,12 +73,16 @@ impl RandomClient for NativeClient {
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let weighted_kinds: Vec<RequestKind> =
             request_kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
-        let kind =
-            dict.call_index.and_then(|index| request_kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted_kinds));
+        let kind = dict
+            .call_index
+            .and_then(|index| request_kinds().nth(index))
+            .unwrap_or_else(|| *rng.pick(&weighted_kinds));
         let request_id = self.next_request_id(kind);
         let body = match kind {
             RequestKind::Hello => {
-                Hello { session: dict.number(rng), ttl_ms: 0, last_seen_revision: 0 }.encode().to_vec()
+                Hello { session: dict.number(rng), ttl_ms: 0, last_seen_revision: 0 }
+                    .encode()
+                    .to_vec()
             }
             RequestKind::Write => {
                 let mut ops = dict.list(rng, 2, random_op);
@@ -89,25 +96,40 @@ impl RandomClient for NativeClient {
                 OpenSession { window, ttl_ms: random_number(rng, dict) as u32 }.encode().to_vec()
             }
             RequestKind::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
-            RequestKind::CloseSession | RequestKind::KeepAlive => dict.number(rng).to_le_bytes().to_vec(),
+            RequestKind::CloseSession | RequestKind::KeepAlive => {
+                dict.number(rng).to_le_bytes().to_vec()
+            }
             RequestKind::Watch => {
                 self.watch_request_ids.push(request_id);
                 random_history(rng, dict).encode()
             }
-            RequestKind::CancelWatch => self.watch_request_ids.pop().unwrap_or(0).to_le_bytes().to_vec(),
+            RequestKind::CancelWatch => {
+                self.watch_request_ids.pop().unwrap_or(0).to_le_bytes().to_vec()
+            }
             RequestKind::Ping => dict.text(rng).to_vec(),
         };
-        let flags = if request_id.is_multiple_of(2) { wire::ARCHIVED | wire::CONFIRMED | wire::PROGRESS } else { 0 };
+        let flags = if request_id.is_multiple_of(2) {
+            wire::ARCHIVED | wire::CONFIRMED | wire::PROGRESS
+        } else {
+            0
+        };
         wire::put_flagged_frame(out, kind as u8, flags, request_id, &body);
         format!("{kind:?}")
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        _: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];
         while let ParseResult::Frame(header, mut body) = wire::take_frame(&mut rest, u32::MAX)? {
             decoded.extend_from_slice(body);
-            match ResponseKind::from_byte(header.kind).ok_or(ReceiveError::UnknownFrame(header.kind))? {
+            match ResponseKind::from_byte(header.kind)
+                .ok_or(ReceiveError::UnknownFrame(header.kind))?
+            {
                 ResponseKind::Welcome => self.is_ready = true,
                 ResponseKind::Reply => {
                     let reply = Reply::decode(&mut body).filter(|reply| reply.status == Status::Ok);
@@ -167,8 +189,8 @@ fn random_flags(rng: &mut Rng) -> u16 {
     if rng.chance(0.5) { 0 } else { (rng.next_u64() & rng.next_u64()) as u16 }
 }
 
-/// Returns the start and the end of a random range: all keys, a range without an upper bound, an arbitrary range, a prefix, or a
-/// single key.
+/// Returns the start and the end of a random range: all keys, a range without an upper bound, an
+/// arbitrary range, a prefix, or a single key.
 fn random_bounds(rng: &mut Rng, dict: &Dictionary) -> (Vec<u8>, Vec<u8>) {
     let key = dict.text(rng).to_vec();
     let end = match rng.below(8) {
@@ -216,18 +238,21 @@ fn random_range(rng: &mut Rng, dict: &Dictionary) -> Range {
         Sort::Mod => Sort::Mod,
         Sort::Value => Sort::Value,
     };
-    let [revision, limit, min_mod, max_mod, min_create, max_create] = [(); 6].map(|()| random_optional(rng, dict));
+    let [revision, limit, min_mod, max_mod, min_create, max_create] =
+        [(); 6].map(|()| random_optional(rng, dict));
     let limit = limit as u32;
     let flags = random_flags(rng);
     Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
 }
 
-/// Appends a random node of a transaction to `nodes`, followed by the nodes nested in it. Returns the index of the first of them.
+/// Appends a random node of a transaction to `nodes`, followed by the nodes nested in it. Returns
+/// the index of the first of them.
 fn add_node(rng: &mut Rng, dict: &Dictionary, nodes: &mut Vec<Node>) -> u32 {
     let index = nodes.len();
     nodes.push(Node::default());
     if index < NODES_MAX {
-        let [then, otherwise] = [(); 2].map(|()| dict.list(rng, 2, |rng, dict| random_step(rng, dict, nodes)));
+        let [then, otherwise] =
+            [(); 2].map(|()| dict.list(rng, 2, |rng, dict| random_step(rng, dict, nodes)));
         nodes[index] = Node { compares: dict.list(rng, 2, random_compare), then, otherwise };
     }
     index as u32
@@ -263,7 +288,13 @@ fn random_compare(rng: &mut Rng, dict: &Dictionary) -> Compare {
 fn random_history(rng: &mut Rng, dict: &Dictionary) -> HistoryQuery {
     let (key, end) = random_bounds(rng, dict);
     let revision = if rng.chance(0.5) { rng.below(3) } else { random_number(rng, dict) };
-    HistoryQuery { key, end, revision, sub_revision: random_optional(rng, dict) as u32, flags: random_flags(rng) }
+    HistoryQuery {
+        key,
+        end,
+        revision,
+        sub_revision: random_optional(rng, dict) as u32,
+        flags: random_flags(rng),
+    }
 }
 
 fn random_query(rng: &mut Rng, dict: &Dictionary) -> Query {

@@ -9,7 +9,10 @@ const BODY_MAX: usize = 256 << 20;
 /// Formats an HTTP/1.1 request. Each line of `headers` must end with CR LF.
 pub fn format_request(method: &str, target: &str, headers: &str, body: &str) -> String {
     let length = body.len();
-    format!("{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n{body}")
+    format!(
+        "{method} {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {length}\r\n\r\n\
+         {body}"
+    )
 }
 
 /// Percent-encodes a part of a URL.
@@ -38,7 +41,8 @@ pub struct ResponseReader {
 }
 
 impl ResponseReader {
-    /// Consumes `bytes` from the server, and appends the bodies of all responses that are now complete to `bodies`.
+    /// Consumes `bytes` from the server, and appends the bodies of all responses that are now
+    /// complete to `bodies`.
     pub fn read(&mut self, bytes: &[u8], bodies: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];

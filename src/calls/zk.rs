@@ -10,7 +10,8 @@ use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 const TIMEOUT_MS: i32 = 30_000;
 const ALL_PERMISSIONS: i32 = 31;
 
-/// A ZooKeeper client with one session. If its account has a name, it logs in with the `digest` scheme.
+/// A ZooKeeper client with one session. If its account has a name, it logs in with the `digest`
+/// scheme.
 #[derive(Default)]
 pub struct ZkClient {
     account: Account,
@@ -50,7 +51,8 @@ impl RandomClient for ZkClient {
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let (mut code, mut name) = *dict.pick_call(rng, op::ALL);
-        // These operations make the server close the connection, so pick once more to make them rarer.
+        // These operations make the server close the connection, so pick once more to make them
+        // rarer.
         if code < 0 || matches!(code, op::CHECK | op::DELETE_CONTAINER | op::SASL) {
             (code, name) = *dict.pick_call(rng, op::ALL);
         }
@@ -67,7 +69,12 @@ impl RandomClient for ZkClient {
         name.into()
     }
 
-    fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        _: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         self.input.extend_from_slice(bytes);
         let mut frames = Reader::new(&self.input);
@@ -75,10 +82,12 @@ impl RandomClient for ZkClient {
         while let Ok(Some(frame)) = frames.bytes() {
             unparsed_bytes = frames.rest().len();
             let mut header = Reader::new(frame);
-            // Count only the responses to calls and pings. This excludes the first frame, which opens the session, as well as
-            // watch events and login responses, whose xids are negative.
+            // Count only the responses to calls and pings. This excludes the first frame, which
+            // opens the session, as well as watch events and login responses, whose xids are
+            // negative.
             if self.is_ready
-                && let (Ok(1.. | xid::PING), Ok(_), Ok(code)) = (header.i32(), header.i64(), header.i32())
+                && let (Ok(1.. | xid::PING), Ok(_), Ok(code)) =
+                    (header.i32(), header.i64(), header.i32())
             {
                 self.counts.record(code == 0);
             }
@@ -103,12 +112,14 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
         op::AUTH => put_digest(out, dict.text(rng), b"guess"),
         op::SASL => out.put_bytes(dict.text(rng)),
         op::MULTI => {
-            let mut codes = vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
+            let mut codes =
+                vec![op::CREATE, op::CREATE2, op::CREATE_TTL, op::DELETE, op::SET_DATA, op::CHECK];
             codes.extend((op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).filter(|_| rng.chance(0.7)));
             put_multi(&codes, rng, dict, out);
         }
         op::MULTI_READ => {
-            let list_codes = [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
+            let list_codes =
+                [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
             put_multi(
                 &[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], list_codes].concat(),
                 rng,
@@ -116,7 +127,8 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
                 out,
             );
         }
-        // Reading this znode makes the server use ClickHouse Keeper's variant of `multiRead` on this connection.
+        // Reading this znode makes the server use ClickHouse Keeper's variant of `multiRead` on
+        // this connection.
         op::GET_DATA if rng.chance(0.05) => {
             out.put_bytes(b"/keeper/feature_flags");
             out.put_bool(false);
@@ -146,7 +158,11 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
 fn put_after_path(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
     let version = *rng.pick(&[-1, -1, -1, 0, 1]);
     match code {
-        op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
+        op::CREATE
+        | op::CREATE2
+        | op::CREATE_CONTAINER
+        | op::CREATE_TTL
+        | op::CREATE_IF_NOT_EXISTS => {
             out.put_bytes(dict.text(rng));
             put_acl(rng, dict, out);
             out.put_i32(match code {
@@ -180,11 +196,14 @@ fn put_after_path(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>
             put_acl(rng, dict, out);
             out.put_i32(version);
         }
-        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => out.put_bool(rng.chance(0.5)),
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            out.put_bool(rng.chance(0.5))
+        }
         op::ADD_WATCH => out.put_i32(rng.below(2) as i32),
         op::CHECK_WATCHES | op::REMOVE_WATCHES => out.put_i32(rng.between(1, 5) as i32),
         op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {}
-        // For any other operation, send zeros, which decode as valid numbers, flags, strings and vectors.
+        // For any other operation, send zeros, which decode as valid numbers, flags, strings and
+        // vectors.
         _ => out.extend_from_slice(&[0; 32]),
     }
 }
@@ -243,9 +262,11 @@ pub fn put_acl_entries(out: &mut Vec<u8>, entries: &[(i32, &str, impl AsRef<[u8]
     }
 }
 
-/// Turns a random text of the dictionary into an absolute path. Sometimes returns the parent or a child of that path instead.
+/// Turns a random text of the dictionary into an absolute path. Sometimes returns the parent or a
+/// child of that path instead.
 fn random_path(rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
-    let random_segments = |rng: &mut Rng| dict.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
+    let random_segments =
+        |rng: &mut Rng| dict.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
     let mut segments: Vec<&[u8]> = random_segments(rng).collect();
     match rng.below(6) {
         0 => drop(segments.pop()),

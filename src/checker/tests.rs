@@ -30,8 +30,8 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
                 },
             };
             let previous_value = values[register];
-            let reported_value =
-                (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(previous_value);
+            let reported_value = (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5))
+                .then_some(previous_value);
             let mut op = Operation {
                 client: client as u32,
                 register: register as u32,
@@ -61,7 +61,8 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
 fn valid_histories_pass_both_checks() {
     for seed in 0..300 {
         let history = valid_history(seed, 150);
-        check_linearizable(&history, usize::MAX).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        check_linearizable(&history, usize::MAX)
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         check_revision_order(&history).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
@@ -73,7 +74,8 @@ fn the_search_agrees_with_trying_all_orders() {
         if unplaced_indexes.iter().all(|&index| ops[index].end.is_none()) {
             return true;
         }
-        let earliest_end = unplaced_indexes.iter().filter_map(|&index| ops[index].end).min().unwrap_or(u64::MAX);
+        let earliest_end =
+            unplaced_indexes.iter().filter_map(|&index| ops[index].end).min().unwrap_or(u64::MAX);
         (0..unplaced_indexes.len()).any(|position| {
             let index = unplaced_indexes[position];
             if ops[index].start > earliest_end {
@@ -100,16 +102,24 @@ fn the_search_agrees_with_trying_all_orders() {
                     1 => RegisterOp::Write(if is_blind { rng.below(3) } else { index + 1 }),
                     _ => RegisterOp::CompareAndSwap { from: rng.below(7), to: index + 1 },
                 };
-                let previous_value = (!(is_blind && matches!(request, RegisterOp::Write(_)))).then(|| rng.below(3));
+                let previous_value =
+                    (!(is_blind && matches!(request, RegisterOp::Write(_)))).then(|| rng.below(3));
                 let reply = end.map(|_| Reply { previous: previous_value, revision: 0 });
                 Operation { client: index as u32, register: 0, request, start, end, reply }
             })
             .collect();
         let is_linearizable = has_valid_order(&ops, &mut (0..ops.len()).collect(), 0);
-        assert_eq!(check_linearizable(&ops, usize::MAX).is_ok(), is_linearizable, "seed {seed}: {ops:?}");
+        assert_eq!(
+            check_linearizable(&ops, usize::MAX).is_ok(),
+            is_linearizable,
+            "seed {seed}: {ops:?}"
+        );
         verdict_counts[usize::from(is_linearizable)] += 1;
     }
-    assert!(verdict_counts.iter().all(|&count| count > 50), "both verdicts must occur: {verdict_counts:?}");
+    assert!(
+        verdict_counts.iter().all(|&count| count > 50),
+        "both verdicts must occur: {verdict_counts:?}"
+    );
 }
 
 /// Both checks reject a correct history after one of its reads has been made stale.
@@ -158,12 +168,18 @@ fn lost_and_duplicated_writes_are_rejected() {
     };
     let lost_write = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Read, 3, 4, 0)];
     assert!(check_linearizable(&lost_write, usize::MAX).is_err());
-    let duplicated_write =
-        [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
+    let duplicated_write = [
+        op(RegisterOp::Write(5), 1, 2, 0),
+        op(RegisterOp::Write(6), 3, 4, 5),
+        op(RegisterOp::Read, 5, 6, 5),
+    ];
     assert!(check_linearizable(&duplicated_write, usize::MAX).is_err());
     // A write with an unknown outcome may take effect late, but only once.
-    let mut late_write =
-        vec![op(RegisterOp::Write(5), 1, 1, 0), op(RegisterOp::Write(6), 2, 3, 0), op(RegisterOp::Read, 4, 5, 5)];
+    let mut late_write = vec![
+        op(RegisterOp::Write(5), 1, 1, 0),
+        op(RegisterOp::Write(6), 2, 3, 0),
+        op(RegisterOp::Read, 4, 5, 5),
+    ];
     late_write[0] = Operation { end: None, reply: None, ..late_write[0] };
     assert!(check_linearizable(&late_write, usize::MAX).is_ok());
     late_write.extend([op(RegisterOp::Write(7), 6, 7, 5), op(RegisterOp::Read, 8, 9, 5)]);

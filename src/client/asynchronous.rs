@@ -1,4 +1,5 @@
-//! The async client. It works with any executor, because a background thread handles the connection.
+//! The async client. It works with any executor, because a background thread handles the
+//! connection.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,8 +12,8 @@ use crate::recipes::Recipes;
 use crate::worker::{self, Command, Handle};
 use crate::{Changes, Config, Deleted, Error, Kv, Lease, Outcome, Ranged, Totals, WatchId};
 
-/// A client with async calls. Its clones share one connection, and their concurrent requests are pipelined. The connection closes
-/// when the last clone, watch, lease and lock are dropped.
+/// A client with async calls. Its clones share one connection, and their concurrent requests are
+/// pipelined. The connection closes when the last clone, watch, lease and lock are dropped.
 ///
 /// Dropping the future of a write does not cancel the write.
 #[derive(Clone)]
@@ -23,12 +24,13 @@ pub struct AsyncClient {
     reads_locally: bool,
 }
 
-/// A watch that resumes after a reconnect. The client buffers the changes until they are read. Dropping the watch cancels it.
+/// A watch that resumes after a reconnect. The client buffers the changes until they are read.
+/// Dropping the watch cancels it.
 pub struct AsyncWatch {
     worker: Arc<Handle>,
     id: WatchId,
-    /// The pending request for the next changes. It is kept if the future of `changes` is dropped, so that the next call receives
-    /// its result.
+    /// The pending request for the next changes. It is kept if the future of `changes` is dropped,
+    /// so that the next call receives its result.
     pending_changes: Option<oneshot::Receiver<Result<Changes, Error>>>,
 }
 
@@ -47,17 +49,23 @@ impl AsyncClient {
         Ok(AsyncClient { worker, background: Arc::default(), reads_locally: false })
     }
 
-    /// See [`Client::local_reads`](crate::Client::local_reads). The setting applies to this clone only.
+    /// See [`Client::local_reads`](crate::Client::local_reads). The setting applies to this clone
+    /// only.
     pub fn local_reads(&mut self, local: bool) {
         self.reads_locally = local;
     }
 
     operations!(asynchronous);
 
-    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future changes are reported.
+    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future
+    /// changes are reported.
     pub async fn watch(&self, query: HistoryQuery) -> Result<AsyncWatch, Error> {
         // The value exists before the request, so that a dropped future cancels the watch.
-        let watch = AsyncWatch { worker: self.worker.clone(), id: self.worker.new_watch_id(), pending_changes: None };
+        let watch = AsyncWatch {
+            worker: self.worker.clone(),
+            id: self.worker.new_watch_id(),
+            pending_changes: None,
+        };
         self.worker.submit(|reply| Command::Watch(watch.id, query, reply)).await??;
         Ok(watch)
     }
@@ -80,7 +88,8 @@ impl Calls for &AsyncClient {
 }
 
 impl AsyncWatch {
-    /// Waits for the changes of the next revision. No change is lost if the future is dropped, for instance by a timeout.
+    /// Waits for the changes of the next revision. No change is lost if the future is dropped, for
+    /// instance by a timeout.
     pub async fn changes(&mut self) -> Result<Changes, Error> {
         let submit = || self.worker.submit(|reply| Command::Changes(self.id, reply));
         let result = self.pending_changes.get_or_insert_with(submit).await;

@@ -1,7 +1,8 @@
 //! A thread with timers, which runs the tasks that renew and revoke leases.
 //!
-//! It does no I/O, so no server can delay the report of a lost lease. The client cannot use the application's executor for this,
-//! because it must work with any executor, and with one that is busy.
+//! It does no I/O, so no server can delay the report of a lost lease. The client cannot use the
+//! application's executor for this, because it must work with any executor, and with one that is
+//! busy.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -62,10 +63,15 @@ impl Background {
         let (messages, receiver) = mpsc::channel();
         let thread = std::thread::Builder::new().name("quorate-leases".into());
         thread.spawn(move || run(&receiver)).map_err(|error| Error::Thread(error.to_string()))?;
-        Ok(Background(Arc::new(Shared { messages, next_id: AtomicU64::new(0), cleanups: Mutex::default() })))
+        Ok(Background(Arc::new(Shared {
+            messages,
+            next_id: AtomicU64::new(0),
+            cleanups: Mutex::default(),
+        })))
     }
 
-    /// Starts a task. It runs up to its first wait on the calling thread, so its first request precedes the caller's next one.
+    /// Starts a task. It runs up to its first wait on the calling thread, so its first request
+    /// precedes the caller's next one.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let id = self.new_id();
         let waker = Waker::from(Arc::new(TaskWaker { id, messages: self.0.messages.clone() }));
@@ -89,7 +95,8 @@ impl Background {
     }
 
     pub async fn await_cleanups(&self) {
-        let cleanups = std::mem::take(&mut *self.0.cleanups.lock().expect("no holder of this lock can panic"));
+        let cleanups =
+            std::mem::take(&mut *self.0.cleanups.lock().expect("no holder of this lock can panic"));
         for cleanup in cleanups {
             let _ = cleanup.await;
         }

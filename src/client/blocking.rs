@@ -17,11 +17,13 @@ use super::pipe::Pipe;
 use super::responses::{Deleted, Kv, Lease, Outcome, Ranged, Totals};
 use super::watch::{Changes, WatchId};
 
-/// A client whose calls block until the response arrives. Reads are linearizable unless `local_reads` is enabled.
+/// A client whose calls block until the response arrives. Reads are linearizable unless
+/// `local_reads` is enabled.
 pub struct Client {
     pipe: Pipe,
     reads_locally: bool,
-    /// The second connection, which renews leases while the application does other things. It opens with the first lease.
+    /// The second connection, which renews leases while the application does other things. It opens
+    /// with the first lease.
     lease_client: Option<AsyncClient>,
 }
 
@@ -43,13 +45,14 @@ impl Client {
         &mut self.pipe
     }
 
-    /// If `local` is true, the connected server answers reads from its own state, which may be stale. Such reads are faster, and
-    /// work without a quorum.
+    /// If `local` is true, the connected server answers reads from its own state, which may be
+    /// stale. Such reads are faster, and work without a quorum.
     pub fn local_reads(&mut self, local: bool) {
         self.reads_locally = local;
     }
 
-    /// Like [`Client::get`], but lends the key and its value from the receive buffer. It neither copies nor allocates.
+    /// Like [`Client::get`], but lends the key and its value from the receive buffer. It neither
+    /// copies nor allocates.
     pub fn get_ref(&mut self, key: &[u8]) -> Result<Option<&ArchivedKv>, Error> {
         let request_id = self.pipe.start_get(key, self.reads_locally)?;
         Ok(self.pipe.finish_ref(request_id)?.kvs.first())
@@ -68,7 +71,11 @@ impl Client {
         self.pipe.watch(query)
     }
 
-    pub fn next_changes(&mut self, watch: WatchId, timeout: Duration) -> Result<Option<Changes>, Error> {
+    pub fn next_changes(
+        &mut self,
+        watch: WatchId,
+        timeout: Duration,
+    ) -> Result<Option<Changes>, Error> {
         self.pipe.next_changes(watch, timeout)
     }
 
@@ -92,7 +99,8 @@ impl Calls for Client {
     }
 }
 
-/// Runs the future of an operation to completion. One poll is enough, because this client's `send` blocks instead of suspending.
+/// Runs the future of an operation to completion. One poll is enough, because this client's `send`
+/// blocks instead of suspending.
 fn poll_once<T>(operation: impl Future<Output = T>) -> T {
     match pin!(operation).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,

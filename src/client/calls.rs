@@ -1,4 +1,5 @@
-//! The client's operations. They are implemented once, and shared by the blocking and the async client.
+//! The client's operations. They are implemented once, and shared by the blocking and the async
+//! client.
 
 use quorate_protocol::found::Found;
 use quorate_protocol::ops::{Delete, Grant, Op, Put, Query, Range, Sort, Txn, Write, flag};
@@ -8,21 +9,22 @@ use crate::{Error, Pipe, RequestId};
 
 const UNEXPECTED_REPLY: Error = Error::Protocol("the response belongs to another operation");
 
-/// Invokes the macro `$define` with the signatures and documentation of all operations. Each client passes a macro that turns
-/// them into its public methods.
+/// Invokes the macro `$define` with the signatures and documentation of all operations. Each client
+/// passes a macro that turns them into its public methods.
 macro_rules! operations {
     ($define:ident) => {
         $define! {
             /// Sets the value of a key. Returns the revision of the change.
             fn put(key: &[u8], value: &[u8]) -> u64;
-            /// Sets the value of a key, with a lease or flags. Returns the revision and, if requested, the key's previous
-            /// version.
+            /// Sets the value of a key, with a lease or flags. Returns the revision and, if
+            /// requested, the key's previous version.
             fn put_with(put: Put) -> (u64, Option<Kv>);
             /// Deletes a key. Returns whether the key existed.
             fn delete(key: &[u8]) -> bool;
             /// Deletes a range of keys.
             fn delete_range(delete: Delete) -> Deleted;
-            /// Runs a transaction. Returns whether the comparisons succeeded, and the outcomes of the steps that ran.
+            /// Runs a transaction. Returns whether the comparisons succeeded, and the outcomes of
+            /// the steps that ran.
             fn txn(txn: Txn) -> (bool, Vec<Outcome>);
             /// Discards the history of changes before `revision`.
             fn compact(revision: u64) -> ();
@@ -30,23 +32,26 @@ macro_rules! operations {
             fn grant(grant: Grant) -> (u64, u64);
             /// Revokes a lease. Returns the number of keys that were deleted with it.
             fn revoke(lease: u64) -> u64;
-            /// Renews a lease. Call this method well before the TTL expires. To be safe, count the new TTL from the time at which
-            /// the call was made, not from the response.
+            /// Renews a lease. Call this method well before the TTL expires. To be safe, count the
+            /// new TTL from the time at which the call was made, not from the response.
             fn keep_alive(lease: u64) -> Lease;
-            /// Returns the state of a lease. If `keys` is true, the result includes all keys that are attached to the lease.
+            /// Returns the state of a lease. If `keys` is true, the result includes all keys that
+            /// are attached to the lease.
             fn lease(lease: u64, keys: bool) -> Lease;
             /// Returns the ids of all leases.
             fn leases() -> Vec<u64>;
             /// Returns a key with its value and metadata, or `None` if the key does not exist.
             fn get(key: &[u8]) -> Option<Kv>;
-            /// Returns all keys in a range as of a single revision. A range that is too large for one reply is read in several
-            /// requests.
+            /// Returns all keys in a range as of a single revision. A range that is too large for
+            /// one reply is read in several requests.
             fn range(range: Range) -> Ranged;
-            /// Returns as much of a range as fits into one reply. `Ranged::next` is the key at which to continue.
+            /// Returns as much of a range as fits into one reply. `Ranged::next` is the key at
+            /// which to continue.
             fn range_once(range: &Range) -> Ranged;
             /// Returns the store's current revision and its size statistics.
             fn totals() -> Totals;
-            /// Runs several operations as one command in the log, and returns their outcomes. Each succeeds or fails on its own.
+            /// Runs several operations as one command in the log, and returns their outcomes. Each
+            /// succeeds or fails on its own.
             fn batch(ops: &[Op]) -> Vec<Outcome>;
         }
     };
@@ -98,7 +103,9 @@ pub(crate) trait Calls {
     }
 
     async fn delete_range(&mut self, delete: Delete) -> Result<Deleted, Error> {
-        let Outcome::Deleted(deleted) = self.execute(Op::Delete(delete)).await? else { return Err(UNEXPECTED_REPLY) };
+        let Outcome::Deleted(deleted) = self.execute(Op::Delete(delete)).await? else {
+            return Err(UNEXPECTED_REPLY);
+        };
         Ok(deleted)
     }
 
@@ -171,7 +178,8 @@ pub(crate) trait Calls {
             if range.sort == Sort::Key {
                 let bound = if is_descending { &mut range.end } else { &mut range.key };
                 *bound = from;
-                // Once the limit is reached, request one more key to learn whether the range has more.
+                // Once the limit is reached, request one more key to learn whether the range has
+                // more.
                 range.limit = if limit == 0 { 0 } else { (limit - result.kvs.len()).max(1) as u32 };
             } else {
                 range.key = from; // Each page is sorted separately, so all pages must be fetched.

@@ -12,22 +12,26 @@ const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The server addresses and connection settings of a client.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The `host:port` address of each server's native door. The client prefers the first, and tries the others in turn.
+    /// The `host:port` address of each server's native door. The client prefers the first, and
+    /// tries the others in turn.
     pub servers: Vec<String>,
     /// The timeout for connecting to one server, including the handshake.
     pub connect_timeout: Duration,
     /// The timeout of a request, including all reconnections.
     pub timeout: Duration,
-    /// How soon the client leaves a server that has vanished or has lost its peers. The client pings after half of this time, and
-    /// asks the other servers after the other half. It leaves only if one of them responds.
+    /// How soon the client leaves a server that has vanished or has lost its peers. The client
+    /// pings after half of this time, and asks the other servers after the other half. It leaves
+    /// only if one of them responds.
     pub failover_timeout: Duration,
     /// If set, writes use an exactly-once session with these parameters.
     pub session: Option<Session>,
     /// The TLS settings, or `None` for plaintext.
     pub tls: Option<Tls>,
-    /// The maximum number of requests that may await a response. Starting a further request blocks until one completes.
+    /// The maximum number of requests that may await a response. Starting a further request blocks
+    /// until one completes.
     pub outstanding_max: usize,
-    /// How long the client spins for a response before it sleeps. This saves a wake-up, and needs an idle CPU.
+    /// How long the client spins for a response before it sleeps. This saves a wake-up, and needs
+    /// an idle CPU.
     pub busy_poll: Duration,
 }
 
@@ -36,8 +40,8 @@ pub struct Config {
 pub struct Tls(pub(super) Arc<rustls::ClientConfig>);
 
 impl Tls {
-    /// Loads the trusted CA certificates from the PEM file `ca`. `client_cert` holds the paths of the client's certificate and
-    /// key, which servers require by default.
+    /// Loads the trusted CA certificates from the PEM file `ca`. `client_cert` holds the paths of
+    /// the client's certificate and key, which servers require by default.
     pub fn load(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Tls, TlsError> {
         tls::client_config(ca, client_cert).map(Tls)
     }
@@ -72,8 +76,8 @@ impl Config {
         }
     }
 
-    /// Enables an exactly-once session. As long as the session has not expired, each write takes effect exactly once, even across
-    /// reconnections and changes of leader.
+    /// Enables an exactly-once session. As long as the session has not expired, each write takes
+    /// effect exactly once, even across reconnections and changes of leader.
     pub fn exactly_once(mut self, session: Session) -> Config {
         self.session = Some(session);
         self

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::ops::Query;
-use quorate_protocol::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
+use quorate_protocol::wire::{
+    self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
+};
 use quorate_tls::Socket;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
@@ -38,22 +40,24 @@ pub(super) struct Connection {
 /// The request id of pings.
 pub(super) const PING_ID: u64 = wire::REQUEST_MAX - 2;
 
-/// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is also the size of a socket read,
-/// unless a large frame is incomplete.
+/// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is
+/// also the size of a socket read, unless a large frame is incomplete.
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// The start of an incomplete frame moves to the front of the receive buffer if it has at most this many bytes.
+/// The start of an incomplete frame moves to the front of the receive buffer if it has at most this
+/// many bytes.
 const MOVED_BYTES_MAX: usize = 1 << 10;
 /// Limits the memory that the header of a frame can make the client allocate.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// How long a socket write may block before the client reads input and checks the server's health. The server stops reading
-/// requests while its replies are unread, so blocking indefinitely could deadlock.
+/// How long a socket write may block before the client reads input and checks the server's health.
+/// The server stops reading requests while its replies are unread, so blocking indefinitely could
+/// deadlock.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(1);
 
 impl Connection {
-    /// Connects and performs the handshake. `hello` carries the exactly-once session to resume, if any, and the newest revision
-    /// that the client has seen.
+    /// Connects and performs the handshake. `hello` carries the exactly-once session to resume, if
+    /// any, and the newest revision that the client has seen.
     pub(super) fn connect(
         server: &str,
         tls: Option<&Arc<ClientConfig>>,
@@ -62,10 +66,13 @@ impl Connection {
     ) -> io::Result<Connection> {
         let deadline = deadline_after(timeout);
         let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-        let mut last_error = io::Error::new(ErrorKind::NotFound, format!("{server} does not resolve to an address"));
+        let mut last_error =
+            io::Error::new(ErrorKind::NotFound, format!("{server} does not resolve to an address"));
         for address in server.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
-                Ok(stream) => return Connection::handshake(Socket::new(stream, host, tls)?, hello, deadline),
+                Ok(stream) => {
+                    return Connection::handshake(Socket::new(stream, host, tls)?, hello, deadline);
+                }
                 Err(error) => last_error = error,
             }
         }
@@ -76,7 +83,13 @@ impl Connection {
         socket.stream().set_nodelay(true)?;
         socket.stream().set_write_timeout(Some(WRITE_TIMEOUT))?;
         let mut ping = Vec::new();
-        wire::put_flagged_frame(&mut ping, RequestKind::Read as u8, wire::PROGRESS, PING_ID, &Query::Totals.encode());
+        wire::put_flagged_frame(
+            &mut ping,
+            RequestKind::Read as u8,
+            wire::PROGRESS,
+            PING_ID,
+            &Query::Totals.encode(),
+        );
         Ok(Connection {
             socket,
             output: vec![],
@@ -117,11 +130,19 @@ impl Connection {
         const FAILURE: &str = "the server has no quorum";
         self.buffer_ping();
         let header = self.await_frame(deadline_after(timeout), FAILURE)?;
-        if header.kind == ResponseKind::Reply as u8 { Ok(()) } else { Err(io::Error::other(FAILURE)) }
+        if header.kind == ResponseKind::Reply as u8 {
+            Ok(())
+        } else {
+            Err(io::Error::other(FAILURE))
+        }
     }
 
     /// Sends the buffered output, and waits for the next frame.
-    fn await_frame(&mut self, deadline: Instant, timeout_message: &'static str) -> io::Result<Header> {
+    fn await_frame(
+        &mut self,
+        deadline: Instant,
+        timeout_message: &'static str,
+    ) -> io::Result<Header> {
         loop {
             self.flush()?;
             if let Some((header, _)) = self.next_frame()? {
@@ -145,7 +166,8 @@ impl Connection {
     pub(super) fn has_input(&self) -> bool {
         let mut unparsed = &self.input[self.parsed_bytes..self.received_bytes];
         matches!(wire::take_frame(&mut unparsed, u32::MAX), Ok(ParseResult::Frame(..)))
-            || poll(&mut [PollFd::new(self.stream(), PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
+            || poll(&mut [PollFd::new(self.stream(), PollFlags::IN)], Some(&Timespec::default()))
+                != Ok(0)
     }
 
     /// Buffers an encoded frame until the next `flush`.
@@ -197,7 +219,8 @@ impl Connection {
         let spin_time = self.busy_poll.min(deadline.saturating_duration_since(Instant::now()));
         spin(&mut [PollFd::new(self.socket.stream(), PollFlags::IN)], spin_time);
         loop {
-            let remaining_time = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
+            let remaining_time =
+                deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
             self.socket.stream().set_read_timeout(Some(remaining_time))?;
             match self.socket.read(&mut self.input[self.received_bytes..end]) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
@@ -217,8 +240,9 @@ impl Connection {
     fn prepare_input(&mut self) -> usize {
         let unparsed = self.parsed_bytes..self.received_bytes;
         let read_len = match wire::take_frame(&mut &self.input[unparsed.clone()], u32::MAX) {
-            // Complete a large frame in place, and read nothing beyond it. The buffer is then empty once that frame is parsed.
-            // With TLS, such a read could leave decrypted bytes behind, for which no poll of the socket would return.
+            // Complete a large frame in place, and read nothing beyond it. The buffer is then empty
+            // once that frame is parsed. With TLS, such a read could leave decrypted bytes behind,
+            // for which no poll of the socket would return.
             Ok(ParseResult::Incomplete(len))
                 if unparsed.len() > MOVED_BYTES_MAX && matches!(self.socket, Socket::Plain(_)) =>
             {
@@ -242,7 +266,8 @@ impl Connection {
         &self.input[self.parsed_bytes - self.last_body_len..self.parsed_bytes]
     }
 
-    /// Returns the next frame from the input received so far, or `None` if no frame is complete. Does not wait.
+    /// Returns the next frame from the input received so far, or `None` if no frame is complete.
+    /// Does not wait.
     pub(super) fn next_frame(&mut self) -> io::Result<Option<(Header, &[u8])>> {
         let mut rest = &self.input[self.parsed_bytes..self.received_bytes];
         match wire::take_frame(&mut rest, u32::MAX) {
@@ -260,7 +285,10 @@ impl Connection {
 /// Polls without sleeping, until a descriptor is ready or `time` has passed.
 pub(super) fn spin(descriptors: &mut [PollFd<'_>], time: Duration) {
     let started_at = Instant::now();
-    while !time.is_zero() && started_at.elapsed() < time && poll(descriptors, Some(&Timespec::default())) == Ok(0) {}
+    while !time.is_zero()
+        && started_at.elapsed() < time
+        && poll(descriptors, Some(&Timespec::default())) == Ok(0)
+    {}
 }
 
 fn is_retryable(error: &io::Error) -> bool {
@@ -279,7 +307,8 @@ mod tests {
     fn a_flush_returns_if_the_server_stops_reading() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        // Close the listener eventually, so that the test fails instead of hanging if the flush blocks.
+        // Close the listener eventually, so that the test fails instead of hanging if the flush
+        // blocks.
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_secs(10));
             drop(listener);

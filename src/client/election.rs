@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::lock::{Claim, Contest};
 use crate::recipes::{Recipes, contenders};
 use crate::{
-    AsyncClient, AsyncKeptLease, AsyncLock, AsyncWatch, Changes, Error, HistoryQuery, Kv, Range, Ranged, Status, flag,
+    AsyncClient, AsyncKeptLease, AsyncLock, AsyncWatch, Changes, Error, HistoryQuery, Kv, Range,
+    Ranged, Status, flag,
 };
 
 /// An election, in which etcd's clients can take part as well.
@@ -47,12 +48,14 @@ impl AsyncClient {
 }
 
 impl AsyncElection {
-    /// Waits until this client leads. Observers then see `value`. In all other respects, this is [`AsyncClient::lock`].
+    /// Waits until this client leads. Observers then see `value`. In all other respects, this is
+    /// [`AsyncClient::lock`].
     pub async fn campaign(&self, value: &[u8], ttl: Duration) -> Result<AsyncLeadership, Error> {
         self.try_campaign(value, ttl, Duration::MAX).await?.ok_or(Error::TimedOut(Duration::MAX))
     }
 
-    /// Like [`AsyncElection::campaign`], but returns `None` if another client still leads after `wait`.
+    /// Like [`AsyncElection::campaign`], but returns `None` if another client still leads after
+    /// `wait`.
     pub async fn try_campaign(
         &self,
         value: &[u8],
@@ -63,18 +66,25 @@ impl AsyncElection {
         Ok(lock.map(|lock| AsyncLeadership { lock }))
     }
 
-    /// Returns the leader's key and value, or `None` if there is no candidate. `Kv::created` is the leader's fencing token.
+    /// Returns the leader's key and value, or `None` if there is no candidate. `Kv::created` is the
+    /// leader's fencing token.
     pub async fn leader(&self) -> Result<Option<Kv>, Error> {
         let candidates = read_candidates(&self.recipes, &self.name).await?;
         Ok(candidates.kvs.into_iter().min_by_key(|kv| kv.created))
     }
 
     pub fn observe(&self) -> AsyncObserver {
-        AsyncObserver { recipes: self.recipes.clone(), name: self.name.clone(), candidates: None, reported: None }
+        AsyncObserver {
+            recipes: self.recipes.clone(),
+            name: self.name.clone(),
+            candidates: None,
+            reported: None,
+        }
     }
 }
 
-/// Reads all candidates at one revision. Starts again if a compaction passes that revision between two pages.
+/// Reads all candidates at one revision. Starts again if a compaction passes that revision between
+/// two pages.
 async fn read_candidates(recipes: &Recipes, name: &[u8]) -> Result<Ranged, Error> {
     loop {
         match recipes.retry(|| recipes.client.range(contenders(name))).await {
@@ -101,10 +111,15 @@ impl AsyncLeadership {
     }
 }
 
-pub(crate) async fn proclaim(claim: &mut Claim, lease: &AsyncKeptLease, value: &[u8]) -> Result<(), Error> {
+pub(crate) async fn proclaim(
+    claim: &mut Claim,
+    lease: &AsyncKeptLease,
+    value: &[u8],
+) -> Result<(), Error> {
     loop {
         lease.keeper.while_kept(claim.try_put(&lease.keeper.recipes, value)).await??;
-        // The value differs if an earlier call, which timed out or was dropped, has changed the key first.
+        // The value differs if an earlier call, which timed out or was dropped, has changed the key
+        // first.
         if claim.0.value == value {
             return Ok(());
         }
@@ -112,8 +127,9 @@ pub(crate) async fn proclaim(claim: &mut Claim, lease: &AsyncKeptLease, value: &
 }
 
 impl AsyncObserver {
-    /// Returns the current leader at the first call. Later calls wait for the next leader or value. `None` means that there is no
-    /// candidate. Nothing is skipped, unless a compaction passes a disconnected observer.
+    /// Returns the current leader at the first call. Later calls wait for the next leader or value.
+    /// `None` means that there is no candidate. Nothing is skipped, unless a compaction passes a
+    /// disconnected observer.
     ///
     /// Nothing is lost if the future is dropped, and the observer remains usable after an error.
     pub async fn changed(&mut self) -> Result<Option<Kv>, Error> {
@@ -132,7 +148,9 @@ impl AsyncObserver {
         };
         loop {
             let leader = candidates.by_key.values().min_by_key(|kv| kv.created).cloned();
-            if self.reported.as_ref() != Some(&leader) && candidates.has_led(&self.recipes, leader.as_ref()).await? {
+            if self.reported.as_ref() != Some(&leader)
+                && candidates.has_led(&self.recipes, leader.as_ref()).await?
+            {
                 self.reported = Some(leader.clone());
                 return Ok(leader);
             }
@@ -169,10 +187,16 @@ impl Candidates {
         }
     }
 
-    /// Whether the oldest known candidate has really led. A large deletion arrives in parts, and a later part may include it.
+    /// Whether the oldest known candidate has really led. A large deletion arrives in parts, and a
+    /// later part may include it.
     async fn has_led(&self, recipes: &Recipes, oldest: Option<&Kv>) -> Result<bool, Error> {
         let Some(kv) = oldest.filter(|kv| kv.modified != self.revision) else { return Ok(true) };
-        let range = Range { key: kv.key.clone(), revision: self.revision, flags: flag::KEYS_ONLY, ..Range::default() };
+        let range = Range {
+            key: kv.key.clone(),
+            revision: self.revision,
+            flags: flag::KEYS_ONLY,
+            ..Range::default()
+        };
         Ok(!recipes.retry(|| recipes.client.range_once(&range)).await?.kvs.is_empty())
     }
 }

@@ -23,9 +23,13 @@ pub enum Error {
     /// No response arrived in time. As with `Unknown`, a write may or may not have been applied.
     #[error("no response within {0:?}; a write may still take effect")]
     TimedOut(Duration),
-    #[error("no server of {servers:?} accepted a connection within {waited:?}; the last error: {last_error}")]
+    #[error(
+        "no server of {servers:?} accepted a connection within {waited:?}; the last error: \
+         {last_error}"
+    )]
     Unreachable { servers: Vec<String>, waited: Duration, last_error: String },
-    /// The exactly-once session expired before the outcome of this write was known. The next write opens a new session.
+    /// The exactly-once session expired before the outcome of this write was known. The next write
+    /// opens a new session.
     #[error("the exactly-once session has expired; the outcome of this write is unknown")]
     SessionExpired,
     /// The lease of a lock or of a leadership was lost before the call could finish.
@@ -43,10 +47,12 @@ pub enum Error {
 /// Why a client can no longer rely on a lease, a lock or a leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
-    /// No renewal was acknowledged in time. Unless this process was paused, the lease lasts for another quarter of its TTL.
+    /// No renewal was acknowledged in time. Unless this process was paused, the lease lasts for
+    /// another quarter of its TTL.
     #[error("no server has confirmed a renewal of the lease in time")]
     NotRenewed,
-    /// The lease has ended, or the key of the lock was deleted. Another client may already hold the lock.
+    /// The lease has ended, or the key of the lock was deleted. Another client may already hold the
+    /// lock.
     #[error("the lease was revoked, or its key was deleted")]
     Revoked,
 }
@@ -72,7 +78,11 @@ impl Error {
     pub fn is_ambiguous(&self) -> bool {
         matches!(
             self,
-            Error::Unknown | Error::TimedOut(_) | Error::SessionExpired | Error::Unreachable { .. } | Error::Thread(_)
+            Error::Unknown
+                | Error::TimedOut(_)
+                | Error::SessionExpired
+                | Error::Unreachable { .. }
+                | Error::Thread(_)
         )
     }
 

@@ -1,7 +1,8 @@
 //! Leases that renew themselves.
 //!
-//! The leader restarts a lease's timer no earlier than the client has sent the renewal. So the client counts from the time at
-//! which it sent the last acknowledged renewal, and reports a loss a quarter of the TTL before the lease can expire.
+//! The leader restarts a lease's timer no earlier than the client has sent the renewal. So the
+//! client counts from the time at which it sent the last acknowledged renewal, and reports a loss a
+//! quarter of the TTL before the lease can expire.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -13,13 +14,15 @@ use crate::config::deadline_after;
 use crate::recipes::Recipes;
 use crate::{AsyncClient, Error, Grant, Loss, Status};
 
-/// For how long the client tries to revoke a dropped lease. A new leader restarts the lease's timer, so a revocation is still
-/// useful after an outage that was longer than the TTL.
+/// For how long the client tries to revoke a dropped lease. A new leader restarts the lease's
+/// timer, so a revocation is still useful after an outage that was longer than the TTL.
 const REVOCATION_TIME: Duration = Duration::from_secs(120);
 
-/// A lease that the client renews four times per TTL, until it is lost or dropped. Dropping it revokes it in the background.
+/// A lease that the client renews four times per TTL, until it is lost or dropped. Dropping it
+/// revokes it in the background.
 ///
-/// A loss is final. The client stops renewing a lost lease, but does not revoke it before it is dropped.
+/// A loss is final. The client stops renewing a lost lease, but does not revoke it before it is
+/// dropped.
 #[must_use = "dropping the lease revokes it"]
 pub struct AsyncKeptLease {
     pub(crate) keeper: Arc<Keeper>,
@@ -43,13 +46,14 @@ struct State {
 }
 
 impl AsyncClient {
-    /// Grants a lease that renews itself. The TTL is rounded up to whole seconds, and is at least 2 seconds.
+    /// Grants a lease that renews itself. The TTL is rounded up to whole seconds, and is at least 2
+    /// seconds.
     pub async fn keep_lease(&self, ttl: Duration) -> Result<AsyncKeptLease, Error> {
         self.recipes()?.keep_lease(ttl).await
     }
 
-    /// Waits up to `timeout` until the dropped leases and locks of this client are revoked. Call it before the process exits, so
-    /// that other clients need not wait for their TTL.
+    /// Waits up to `timeout` until the dropped leases and locks of this client are revoked. Call it
+    /// before the process exits, so that other clients need not wait for their TTL.
     pub async fn await_revocations(&self, timeout: Duration) {
         if let Ok(Recipes { background, .. }) = self.recipes() {
             background.until(deadline_after(timeout), background.await_cleanups()).await;
@@ -66,7 +70,8 @@ impl Recipes {
         Ok(AsyncKeptLease { keeper, is_revoked: false })
     }
 
-    /// The server chooses the id, so a delayed grant cannot bring back a lease that has ended. An unused lease just expires.
+    /// The server chooses the id, so a delayed grant cannot bring back a lease that has ended. An
+    /// unused lease just expires.
     async fn grant(&self, ttl_s: u64) -> Result<Keeper, Error> {
         let sent_at = Instant::now();
         let (id, granted_s) = self.client.grant(Grant { lease: 0, ttl_s }).await?;
@@ -91,8 +96,9 @@ impl AsyncKeptLease {
         self.keeper.ttl
     }
 
-    /// Fails if the lease is lost. This reads the clock and sends no request, so it is also correct right after a pause of the
-    /// process. The client learns of a revocation by another client only later.
+    /// Fails if the lease is lost. This reads the clock and sends no request, so it is also correct
+    /// right after a pause of the process. The client learns of a revocation by another client only
+    /// later.
     pub fn check(&self) -> Result<(), Loss> {
         self.keeper.state().loss.map_or(Ok(()), Err)
     }
@@ -112,8 +118,8 @@ impl AsyncKeptLease {
         self.keeper.lost().await
     }
 
-    /// Revokes the lease, which deletes its keys. It is no error if the lease has already ended. After a timeout, the client
-    /// keeps trying in the background.
+    /// Revokes the lease, which deletes its keys. It is no error if the lease has already ended.
+    /// After a timeout, the client keeps trying in the background.
     pub async fn revoke(mut self) -> Result<(), Error> {
         self.keeper.lose(Loss::Revoked);
         self.keeper.revoke(deadline_after(self.keeper.recipes.timeout)).await?;
@@ -136,7 +142,8 @@ impl Drop for AsyncKeptLease {
 }
 
 impl Keeper {
-    /// Locks the state, and first records the loss if its time has come. A late acknowledgement can therefore never undo a loss.
+    /// Locks the state, and first records the loss if its time has come. A late acknowledgement can
+    /// therefore never undo a loss.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().expect("no holder of this lock can panic");
         if Instant::now() >= self.valid_until(&state) {
@@ -185,7 +192,8 @@ impl Keeper {
         future::or(async { Err(self.lost().await) }, async { Ok(work.await) }).await
     }
 
-    /// Each renewal is a task of its own, so that a slow one neither delays the next nor is given up for it.
+    /// Each renewal is a task of its own, so that a slow one neither delays the next nor is given
+    /// up for it.
     async fn renew_periodically(self: Arc<Self>) {
         let background = &self.recipes.background;
         let interval = self.ttl / 4;
@@ -193,7 +201,9 @@ impl Keeper {
         while self.while_kept(background.sleep_until(due_at)).await.is_ok() {
             due_at = Instant::now() + interval;
             let keeper = self.clone();
-            background.spawn(async move { _ = keeper.recipes.retry_until(due_at, || keeper.renew()).await });
+            background.spawn(async move {
+                _ = keeper.recipes.retry_until(due_at, || keeper.renew()).await
+            });
         }
     }
 

@@ -1,5 +1,6 @@
-//! The native client of quorate, with zero-copy reads. The result of a read is an [rkyv](https://rkyv.org) archive. The client
-//! validates it, and lends it to you straight from its receive buffer:
+//! The native client of quorate, with zero-copy reads. The result of a read is an
+//! [rkyv](https://rkyv.org) archive. The client validates it, and lends it to you straight from its
+//! receive buffer:
 //!
 //! ```no_run
 //! use quorate_client::{ArchivedKv, Client, Config};
@@ -11,16 +12,19 @@
 //! # Ok::<(), quorate_client::Error>(())
 //! ```
 //!
-//! [`Client::range_ref`] and [`Pipe::finish_ref`] do the same for ranges and pipelined reads. [`Client::get`] and the calls of
-//! [`AsyncClient`] return owned values.
+//! [`Client::range_ref`] and [`Pipe::finish_ref`] do the same for ranges and pipelined reads.
+//! [`Client::get`] and the calls of [`AsyncClient`] return owned values.
 //!
-//! [`Client`] offers one call per operation. It is built on [`Pipe`], which pipelines requests: `start_*` sends a request and
-//! `finish` waits for its response. Both move to another server if theirs fails, vanishes or loses its peers. They then resume
-//! their watches, and retry pending requests where that is safe. Reads are always retried, and writes only within an exactly-once
-//! session. Outside a session, such a write fails with [`Error::Unknown`], because it may have been applied.
+//! [`Client`] offers one call per operation. It is built on [`Pipe`], which pipelines requests:
+//! `start_*` sends a request and `finish` waits for its response. Both move to another server if
+//! theirs fails, vanishes or loses its peers. They then resume their watches, and retry pending
+//! requests where that is safe. Reads are always retried, and writes only within an exactly-once
+//! session. Outside a session, such a write fails with [`Error::Unknown`], because it may have been
+//! applied.
 //!
-//! [`Client::keep_lease`], [`Client::lock`] and [`Client::election`] offer leases that renew themselves, locks with fencing
-//! tokens, and elections. The project's guide for application developers (`docs/applications.md`) explains what they guarantee.
+//! [`Client::keep_lease`], [`Client::lock`] and [`Client::election`] offer leases that renew
+//! themselves, locks with fencing tokens, and elections. The project's guide for application
+//! developers (`docs/applications.md`) explains what they guarantee.
 //!
 //! To send many requests without waiting for each response:
 //!
@@ -53,8 +57,8 @@
 //! # }
 //! ```
 //!
-//! The operations are those of [`quorate_protocol::ops`]. Revisions, ranges, transactions, leases and watches have the same
-//! meaning as in etcd.
+//! The operations are those of [`quorate_protocol::ops`]. Revisions, ranges, transactions, leases
+//! and watches have the same meaning as in etcd.
 
 #[macro_use]
 mod calls;
@@ -85,7 +89,8 @@ pub use lock::AsyncLock;
 pub use pipe::{Completion, Pipe, RequestId};
 pub use quorate_protocol::found::{ArchivedFound, ArchivedKv};
 pub use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, flag,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
+    Target, Txn, flag,
 };
 pub use quorate_protocol::reply::Status;
 pub use quorate_tls::TlsError;

@@ -15,7 +15,9 @@ use quorate_protocol::OpenSession;
 use quorate_protocol::found::Found;
 use quorate_protocol::ops::{self, Op, Query};
 use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{self, ErrorCode, HEADER_BYTES, KIND_OFFSET, REQUEST_MAX, RequestKind, ResponseKind};
+use quorate_protocol::wire::{
+    self, ErrorCode, HEADER_BYTES, KIND_OFFSET, REQUEST_MAX, RequestKind, ResponseKind,
+};
 
 use self::health::Health;
 use self::search::Search;
@@ -32,21 +34,22 @@ pub struct RequestId(pub(crate) u64);
 /// A finished request with its result.
 pub type Completion = (RequestId, Result<Vec<u8>, Error>);
 
-/// A pipelined connection that moves to another server if its own one fails, vanishes or loses its peers.
+/// A pipelined connection that moves to another server if its own one fails, vanishes or loses its
+/// peers.
 ///
 /// It has no background work, so it sends, receives and pings only while one of its methods runs.
 pub struct Pipe {
     pub(crate) config: Config,
     conn: Option<Connection>,
-    /// The position in `config.servers` of the connected server. Without a connection, the server to try first, modulo the
-    /// length.
+    /// The position in `config.servers` of the connected server. Without a connection, the server
+    /// to try first, modulo the length.
     pub(crate) server_index: usize,
     /// The search for a server, while there is no connection.
     search: Option<Search>,
     health: Health,
     session: Option<ActiveSession>,
-    /// The request id for the next write in the exactly-once session. It is not reset for a new session, so that request ids stay
-    /// unique.
+    /// The request id for the next write in the exactly-once session. It is not reset for a new
+    /// session, so that request ids stay unique.
     next_write_id: u64,
     /// The most recent id given to any request other than a write in the exactly-once session.
     last_sessionless_id: u64,
@@ -55,10 +58,11 @@ pub struct Pipe {
     pub(super) watches: Watches,
     expired_leases: Vec<u64>,
     connect_count: u64,
-    /// The highest revision seen in any response. It is sent in the handshake, so that a lagging server does not return older
-    /// state than this client has already seen.
+    /// The highest revision seen in any response. It is sent in the handshake, so that a lagging
+    /// server does not return older state than this client has already seen.
     seen_revision: u64,
-    /// The id of the read that `finish_ref` waits for. It is cleared when the result is left in the receive buffer.
+    /// The id of the read that `finish_ref` waits for. It is cleared when the result is left in the
+    /// receive buffer.
     awaited_read: Option<u64>,
     /// The last result of `finish_ref`, unless that result is in the receive buffer.
     lent_result: Vec<u8>,
@@ -77,8 +81,8 @@ struct PendingRequest {
     frame: Vec<u8>,
     flags: u16,
     retry: Retry,
-    /// Whether the caller has stopped waiting for the result. The request is still tracked, because a write occupies a slot in
-    /// the session's window until it has completed.
+    /// Whether the caller has stopped waiting for the result. The request is still tracked, because
+    /// a write occupies a slot in the session's window until it has completed.
     is_abandoned: bool,
 }
 
@@ -90,7 +94,8 @@ enum Retry {
     No,
 }
 
-/// Writes in the exactly-once session have request ids below this value, and all other requests have ids above it.
+/// Writes in the exactly-once session have request ids below this value, and all other requests
+/// have ids above it.
 const SESSIONLESS_ID_BASE: u64 = REQUEST_MAX / 2;
 
 impl PendingRequest {
@@ -131,8 +136,8 @@ impl Pipe {
         Ok(pipe)
     }
 
-    /// Starts a write. The operations form one command in the log, but each operation gets its own revision. `finish` returns
-    /// their replies, concatenated in order.
+    /// Starts a write. The operations form one command in the log, but each operation gets its own
+    /// revision. `finish` returns their replies, concatenated in order.
     pub fn start_write(&mut self, ops: &[Op]) -> Result<RequestId, Error> {
         self.start_write_bytes(&ops::Write { ops: ops.to_vec() }.encode())
     }
@@ -157,7 +162,8 @@ impl Pipe {
         self.start_sessionless(kind, &query.encode(), Retry::Yes)
     }
 
-    /// Starts a request that renews the lease at the leader. The reply has the same format as that of `Query::Lease`.
+    /// Starts a request that renews the lease at the leader. The reply has the same format as that
+    /// of `Query::Lease`.
     pub fn start_keep_alive(&mut self, lease: u64) -> Result<RequestId, Error> {
         self.await_capacity()?;
         Ok(self.enqueue_keep_alive(lease))
@@ -170,7 +176,8 @@ impl Pipe {
         self.enqueue(RequestKind::KeepAlive, wire::CONFIRMED, id, &lease.to_le_bytes(), Retry::Yes)
     }
 
-    /// Starts a ping, which checks that the connected server is alive without involving other servers.
+    /// Starts a ping, which checks that the connected server is alive without involving other
+    /// servers.
     pub fn start_ping(&mut self) -> Result<RequestId, Error> {
         self.start_sessionless(RequestKind::Ping, &[], Retry::Yes)
     }
@@ -184,8 +191,8 @@ impl Pipe {
         self.wait_while(|pipe| pipe.conn.as_ref().is_none_or(|conn| conn.is_blocked))
     }
 
-    /// Waits for a request to complete, and returns its encoded replies. `quorate_protocol::reply` describes their format, and
-    /// the module `responses` has parsers.
+    /// Waits for a request to complete, and returns its encoded replies. `quorate_protocol::reply`
+    /// describes their format, and the module `responses` has parsers.
     pub fn finish(&mut self, request_id: RequestId) -> Result<Vec<u8>, Error> {
         let deadline = self.deadline();
         loop {
@@ -226,24 +233,33 @@ impl Pipe {
         self.connect_count.saturating_sub(1)
     }
 
-    /// Returns the ids of the leases that the server has reported as expired since the last call. It reports only leases that
-    /// this client has renewed.
+    /// Returns the ids of the leases that the server has reported as expired since the last call.
+    /// It reports only leases that this client has renewed.
     pub fn take_expired_leases(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.expired_leases)
     }
 
-    /// Waits for pending writes, then closes the exactly-once session. The server discards the session's stored results.
+    /// Waits for pending writes, then closes the exactly-once session. The server discards the
+    /// session's stored results.
     pub fn close_session(&mut self) -> Result<(), Error> {
         self.config.session = None;
         let deadline = self.deadline();
-        while self.pending_requests.first_key_value().is_some_and(|(oldest, _)| *oldest < SESSIONLESS_ID_BASE) {
+        while self
+            .pending_requests
+            .first_key_value()
+            .is_some_and(|(oldest, _)| *oldest < SESSIONLESS_ID_BASE)
+        {
             if Instant::now() >= deadline {
                 return Err(Error::TimedOut(self.config.timeout));
             }
             self.wait_for_events(deadline)?;
         }
         let Some(session) = self.session.take() else { return Ok(()) };
-        let request_id = self.start_sessionless(RequestKind::CloseSession, &session.id.to_le_bytes(), Retry::No)?;
+        let request_id = self.start_sessionless(
+            RequestKind::CloseSession,
+            &session.id.to_le_bytes(),
+            Retry::No,
+        )?;
         self.finish(request_id).map(|_| ())
     }
 
@@ -271,7 +287,9 @@ impl Pipe {
 
     /// Sends the buffered requests and handles the frames that were already received.
     pub(super) fn flush_and_process(&mut self) {
-        if self.conn.as_mut().is_some_and(|conn| conn.flush().is_err()) || self.process_frames().is_err() {
+        if self.conn.as_mut().is_some_and(|conn| conn.flush().is_err())
+            || self.process_frames().is_err()
+        {
             self.disconnect();
         }
     }
@@ -281,8 +299,8 @@ impl Pipe {
         is_blocked || self.pending_requests.len() >= self.config.outstanding_max
     }
 
-    /// Whether the session's window is full, so that the next write must wait. The window spans `window` consecutive ids,
-    /// starting at the oldest pending write.
+    /// Whether the session's window is full, so that the next write must wait. The window spans
+    /// `window` consecutive ids, starting at the oldest pending write.
     fn is_window_full(&self) -> bool {
         let oldest_id = self.pending_requests.keys().next();
         self.session
@@ -307,12 +325,24 @@ impl Pipe {
         deadline_after(self.config.timeout)
     }
 
-    fn start_sessionless(&mut self, kind: RequestKind, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
+    fn start_sessionless(
+        &mut self,
+        kind: RequestKind,
+        body: &[u8],
+        retry: Retry,
+    ) -> Result<RequestId, Error> {
         self.last_sessionless_id += 1;
         self.start(kind, 0, self.last_sessionless_id, body, retry)
     }
 
-    fn start(&mut self, kind: RequestKind, flags: u16, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
+    fn start(
+        &mut self,
+        kind: RequestKind,
+        flags: u16,
+        id: u64,
+        body: &[u8],
+        retry: Retry,
+    ) -> Result<RequestId, Error> {
         self.check_length(body)?;
         self.await_capacity()?;
         Ok(self.enqueue(kind, flags, id, body, retry))
@@ -329,12 +359,20 @@ impl Pipe {
     }
 
     /// Adds a pending request. Without a connection, it is sent on the next one.
-    fn enqueue(&mut self, kind: RequestKind, flags: u16, id: u64, body: &[u8], retry: Retry) -> RequestId {
+    fn enqueue(
+        &mut self,
+        kind: RequestKind,
+        flags: u16,
+        id: u64,
+        body: &[u8],
+        retry: Retry,
+    ) -> RequestId {
         let mut frame = self.spare_buffers.pop().unwrap_or_default();
         frame.reserve(HEADER_BYTES + body.len());
         wire::put_flagged_frame(&mut frame, kind as u8, flags, id, body);
         let result = self.conn.as_mut().map_or(Ok(()), |conn| conn.write_frame(&frame));
-        self.pending_requests.insert(id, PendingRequest { frame, flags, retry, is_abandoned: false });
+        self.pending_requests
+            .insert(id, PendingRequest { frame, flags, retry, is_abandoned: false });
         if result.is_err() {
             self.disconnect();
         }
@@ -342,35 +380,43 @@ impl Pipe {
     }
 
     fn ensure_session(&mut self) -> Result<(), Error> {
-        let (None, Some(session_config)) = (&self.session, self.config.session) else { return Ok(()) };
+        let (None, Some(session_config)) = (&self.session, self.config.session) else {
+            return Ok(());
+        };
         let ttl_ms = u32::try_from(session_config.ttl.as_millis()).unwrap_or(u32::MAX);
         let params = OpenSession { window: session_config.window, ttl_ms };
         let deadline = self.deadline();
         loop {
-            let request_id = self.start_sessionless(RequestKind::OpenSession, &params.encode(), Retry::No)?;
+            let request_id =
+                self.start_sessionless(RequestKind::OpenSession, &params.encode(), Retry::No)?;
             match self.finish(request_id) {
                 Ok(reply) => {
                     let (session_id, params) = parse_session_reply(&reply)?;
-                    self.session =
-                        Some(ActiveSession { id: session_id, window: u64::from(params.window), ttl_ms: params.ttl_ms });
+                    self.session = Some(ActiveSession {
+                        id: session_id,
+                        window: u64::from(params.window),
+                        ttl_ms: params.ttl_ms,
+                    });
                     return Ok(());
                 }
-                // The response was lost, so retry. If the lost request did open a session, that session expires unused.
+                // The response was lost, so retry. If the lost request did open a session, that
+                // session expires unused.
                 Err(Error::Unknown) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Reconnects if necessary, sends the buffered requests and handles incoming frames. It may return before anything has
-    /// happened.
+    /// Reconnects if necessary, sends the buffered requests and handles incoming frames. It may
+    /// return before anything has happened.
     pub(super) fn wait_for_events(&mut self, deadline: Instant) -> Result<(), Error> {
         if !self.reconnect(deadline)? {
             return Ok(());
         }
         self.check_health();
         if self.exchange(deadline.min(self.health.next_check_at)).is_err() {
-            self.disconnect(); // The caller retries until its deadline, and the next call reconnects.
+            // The caller retries until its deadline, and the next call reconnects.
+            self.disconnect();
         }
         Ok(())
     }
@@ -397,20 +443,30 @@ impl Pipe {
             && let Some((header, body)) = conn.next_frame()?
         {
             count += 1;
-            let is_result = header.kind == ResponseKind::Reply as u8 || header.kind == ResponseKind::Found as u8;
+            let is_result = header.kind == ResponseKind::Reply as u8
+                || header.kind == ResponseKind::Found as u8;
             if header.request_id == PING_ID {
-                let reply = Reply::decode(&mut &body[..]).filter(|_| header.flags & wire::PROGRESS != 0);
-                let progress = reply.filter(|reply| reply.status == Status::Ok).map(|reply| reply.revision);
+                let reply =
+                    Reply::decode(&mut &body[..]).filter(|_| header.flags & wire::PROGRESS != 0);
+                let progress =
+                    reply.filter(|reply| reply.status == Status::Ok).map(|reply| reply.revision);
                 self.on_ping_response(is_result, progress);
                 continue;
             }
-            if is_result && self.pending_requests.get(&header.request_id).is_some_and(PendingRequest::needs_quorum) {
+            if is_result
+                && self
+                    .pending_requests
+                    .get(&header.request_id)
+                    .is_some_and(PendingRequest::needs_quorum)
+            {
                 self.health.on_quorum();
             }
             if header.kind == ResponseKind::Found as u8 {
-                self.seen_revision = self.seen_revision.max(Found::peek_revision(body).unwrap_or(0));
+                self.seen_revision =
+                    self.seen_revision.max(Found::peek_revision(body).unwrap_or(0));
                 if self.awaited_read.take_if(|id| *id == header.request_id).is_some() {
-                    // `finish_ref` lends this frame from the receive buffer, so it must remain the last one.
+                    // `finish_ref` lends this frame from the receive buffer, so it must remain the
+                    // last one.
                     self.complete(header.request_id, Ok(Vec::new()));
                     break;
                 }
@@ -422,9 +478,12 @@ impl Pipe {
     }
 
     fn on_frame(&mut self, header: &wire::Header, body: Vec<u8>) {
-        let decode_error = || Error::from_code(body.first_chunk().map_or(u16::MAX, |code| u16::from_le_bytes(*code)));
+        let decode_error = || {
+            Error::from_code(body.first_chunk().map_or(u16::MAX, |code| u16::from_le_bytes(*code)))
+        };
         match ResponseKind::from_byte(header.kind) {
-            // The confirmation of a watch names the revision at which it starts, which may not exist yet.
+            // The confirmation of a watch names the revision at which it starts, which may not
+            // exist yet.
             Some(ResponseKind::Reply) if self.watches.on_opened(header.request_id, &body) => {
                 self.complete(header.request_id, Ok(body))
             }
@@ -442,23 +501,27 @@ impl Pipe {
             Some(ResponseKind::Error) if self.pending_requests.contains_key(&header.request_id) => {
                 self.complete(header.request_id, Err(decode_error()));
             }
-            // An error without a pending request means that a watch could not be resumed after a reconnect.
+            // An error without a pending request means that a watch could not be resumed after a
+            // reconnect.
             Some(ResponseKind::Error) => self.watches.on_ended(header.request_id, decode_error()),
             Some(ResponseKind::Event) => {
-                self.seen_revision = self.seen_revision.max(self.watches.on_event(header.request_id, &body))
+                self.seen_revision =
+                    self.seen_revision.max(self.watches.on_event(header.request_id, &body))
             }
             Some(ResponseKind::WatchEnded) => {
                 let error = decode_error();
-                self.complete(header.request_id, Err(error.clone())); // Fail the watch request if it is still pending.
+                // Fail the watch request if it is still pending.
+                self.complete(header.request_id, Err(error.clone()));
                 self.watches.on_ended(header.request_id, error);
             }
             Some(ResponseKind::LeaseExpired) => self.expired_leases.extend(wire::decode_u64(&body)),
-            Some(ResponseKind::Welcome) | None => {} // Ignore a second welcome and unknown kinds of frames.
+            // Ignore a second welcome and unknown kinds of frames.
+            Some(ResponseKind::Welcome) | None => {}
         }
     }
 
-    /// Resends a local read as a linearizable read. This is necessary when the server's state is older than a revision that this
-    /// client has already seen.
+    /// Resends a local read as a linearizable read. This is necessary when the server's state is
+    /// older than a revision that this client has already seen.
     fn retry_with_quorum(&mut self, id: u64) {
         let Some(pending) = self.pending_requests.get_mut(&id) else { return };
         pending.frame[KIND_OFFSET] = RequestKind::Read as u8;
@@ -470,18 +533,22 @@ impl Pipe {
     fn complete(&mut self, id: u64, result: Result<Vec<u8>, Error>) {
         let Some(pending) = self.pending_requests.remove(&id) else { return };
         let is_expired = match &result {
-            Ok(bytes) => Reply::decode(&mut &bytes[..]).is_some_and(|reply| reply.status == Status::SessionExpired),
+            Ok(bytes) => Reply::decode(&mut &bytes[..])
+                .is_some_and(|reply| reply.status == Status::SessionExpired),
             Err(error) => *error == Error::SessionExpired,
         };
         let is_session_write = id < SESSIONLESS_ID_BASE;
         if is_expired && is_session_write && pending.retry == Retry::Yes {
             self.session = None;
-            // The server has forgotten which of the session's other writes it has applied, so resending one of them could apply
-            // it twice.
-            self.pending_requests.range_mut(..SESSIONLESS_ID_BASE).for_each(|(_, write)| write.retry = Retry::No);
+            // The server has forgotten which of the session's other writes it has applied, so
+            // resending one of them could apply it twice.
+            self.pending_requests
+                .range_mut(..SESSIONLESS_ID_BASE)
+                .for_each(|(_, write)| write.retry = Retry::No);
         }
         if !pending.is_abandoned {
-            let result = if is_expired && is_session_write { Err(Error::SessionExpired) } else { result };
+            let result =
+                if is_expired && is_session_write { Err(Error::SessionExpired) } else { result };
             self.completed_results.insert(id, result);
         }
         self.recycle(pending.frame);
@@ -506,8 +573,15 @@ mod tests {
     fn writes_of_an_expired_session_are_not_resent() {
         let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
         for id in [1, 2] {
-            pipe.pending_requests
-                .insert(id, PendingRequest { frame: Vec::new(), flags: 0, retry: Retry::Yes, is_abandoned: false });
+            pipe.pending_requests.insert(
+                id,
+                PendingRequest {
+                    frame: Vec::new(),
+                    flags: 0,
+                    retry: Retry::Yes,
+                    is_abandoned: false,
+                },
+            );
         }
         pipe.complete(1, Err(Error::SessionExpired));
         pipe.disconnect();

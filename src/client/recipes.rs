@@ -1,4 +1,5 @@
-//! What leases, locks and elections share. They are implemented once, as async code, and the blocking client waits for that code.
+//! What leases, locks and elections share. They are implemented once, as async code, and the
+//! blocking client waits for that code.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +20,8 @@ pub(crate) struct Recipes {
 }
 
 impl Recipes {
-    /// Repeats a request after transient errors, for the configured timeout. A repeated write must be harmless, even if it is
-    /// applied much later.
+    /// Repeats a request after transient errors, for the configured timeout. A repeated write must
+    /// be harmless, even if it is applied much later.
     pub async fn retry<T, F>(&self, attempt: impl FnMut() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -28,7 +29,11 @@ impl Recipes {
         self.retry_until(deadline_after(self.timeout), attempt).await
     }
 
-    pub async fn retry_until<T, F>(&self, deadline: Instant, mut attempt: impl FnMut() -> F) -> Result<T, Error>
+    pub async fn retry_until<T, F>(
+        &self,
+        deadline: Instant,
+        mut attempt: impl FnMut() -> F,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -41,7 +46,8 @@ impl Recipes {
         }
     }
 
-    /// Checks that a key still exists with the same create revision. If so, returns the revision of the store.
+    /// Checks that a key still exists with the same create revision. If so, returns the revision of
+    /// the store.
     pub async fn find(&self, kv: &Kv) -> Result<Option<u64>, Error> {
         let range = Range { key: kv.key.clone(), flags: flag::KEYS_ONLY, ..Range::default() };
         let found = self.retry(|| self.client.range_once(&range)).await?;

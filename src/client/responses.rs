@@ -11,14 +11,15 @@ use super::error::Error;
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The result of a put. `previous` is the key's previous version, if it was requested and the key existed.
+    /// The result of a put. `previous` is the key's previous version, if it was requested and the
+    /// key existed.
     Put { revision: u64, previous: Option<Kv> },
     /// The result of a delete.
     Deleted(Deleted),
     /// The result of a range read within a transaction.
     Ranged(Ranged),
-    /// The result of a transaction. `succeeded` says whether all comparisons held, and `steps` has the results of the branch that
-    /// ran.
+    /// The result of a transaction. `succeeded` says whether all comparisons held, and `steps` has
+    /// the results of the branch that ran.
     Txn { revision: u64, succeeded: bool, steps: Vec<Outcome> },
     /// A lease was granted, with this id and TTL in seconds.
     Granted { lease: u64, ttl_s: u64 },
@@ -26,7 +27,8 @@ pub enum Outcome {
     Revoked { deleted: u64 },
     /// The history was compacted.
     Compacted,
-    /// The operation was rejected, and changed nothing. Other operations of the same request may have succeeded.
+    /// The operation was rejected, and changed nothing. Other operations of the same request may
+    /// have succeeded.
     Rejected(Status),
 }
 
@@ -42,8 +44,8 @@ pub struct Deleted {
 pub struct Ranged {
     /// The store's revision at the time of the read.
     pub revision: u64,
-    /// The total number of keys in the range. If the limit cut the result short, it is exact only if the request asked for the
-    /// count.
+    /// The total number of keys in the range. If the limit cut the result short, it is exact only
+    /// if the request asked for the count.
     pub count: u64,
     pub kvs: Vec<Kv>,
     /// Whether the range has more keys than the limit allowed to be returned.
@@ -95,18 +97,23 @@ pub fn parse_single(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
     let reply = Reply::decode(&mut bytes).ok_or(MALFORMED_REPLY)?;
     match reply.status {
         Status::Ok => Ok(reply),
-        Status::Lost if !reply.body.is_empty() => Err(Error::Lost(String::from_utf8_lossy(reply.body).into())),
+        Status::Lost if !reply.body.is_empty() => {
+            Err(Error::Lost(String::from_utf8_lossy(reply.body).into()))
+        }
         status => Err(Error::Rejected(status)),
     }
 }
 
-/// Parses the replies to a write of `ops`. The operations are needed because each determines the format of its reply.
+/// Parses the replies to a write of `ops`. The operations are needed because each determines the
+/// format of its reply.
 pub fn parse_outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
     let input = &mut bytes;
     let first_reply = Reply::decode(&mut &input[..]).ok_or(MALFORMED_REPLY)?;
-    let outcomes: Result<Vec<Outcome>, Error> = ops.iter().map(|op| parse_outcome(op, input)).collect();
+    let outcomes: Result<Vec<Outcome>, Error> =
+        ops.iter().map(|op| parse_outcome(op, input)).collect();
     match outcomes {
-        // If the request as a whole was rejected, for example because its session has expired, there is only a single reply.
+        // If the request as a whole was rejected, for example because its session has expired,
+        // there is only a single reply.
         Err(_) if first_reply.status != Status::Ok => Err(Error::Rejected(first_reply.status)),
         other => other,
     }
@@ -129,7 +136,10 @@ fn parse_outcome(op: &Op, input: &mut &[u8]) -> Result<Outcome, Error> {
 }
 
 fn parse_put(reply: &Reply<'_>) -> Outcome {
-    Outcome::Put { revision: reply.revision, previous: Record::decode_all(reply.body).next().map(Kv::from) }
+    Outcome::Put {
+        revision: reply.revision,
+        previous: Record::decode_all(reply.body).next().map(Kv::from),
+    }
 }
 
 fn parse_delete(reply: &Reply<'_>) -> Result<Deleted, Error> {
@@ -141,7 +151,9 @@ fn parse_delete(reply: &Reply<'_>) -> Result<Deleted, Error> {
 pub fn parse_range(reply: &Reply<'_>) -> Result<Ranged, Error> {
     let result = RangeResult::parse(reply.body).ok_or(MALFORMED_REPLY)?;
     let kvs: Vec<Kv> = Record::decode_all(result.bytes).map(Kv::from).collect();
-    if kvs.len() != result.record_count as usize || result.bytes.len() < kvs.len() * RECORD_HEADER_BYTES {
+    if kvs.len() != result.record_count as usize
+        || result.bytes.len() < kvs.len() * RECORD_HEADER_BYTES
+    {
         return Err(MALFORMED_REPLY);
     }
     let is_partial = reply.flags & flags::PARTIAL != 0;
@@ -172,22 +184,30 @@ fn parse_txn(request: &Txn, node: usize, reply: &Reply<'_>) -> Result<Outcome, E
     Ok(Outcome::Txn { revision: reply.revision, succeeded, steps })
 }
 
-/// Parses the reply to a lease query. If its list of keys is incomplete, also returns the key at which to continue.
+/// Parses the reply to a lease query. If its list of keys is incomplete, also returns the key at
+/// which to continue.
 pub fn parse_lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
     let body = reply.body;
     let tail = body.get(32..).ok_or(MALFORMED_REPLY)?;
     let next_len = (read_u64(body, 24)? >> 32) as usize;
-    let (records, next_key) =
-        tail.split_at_checked(tail.len().checked_sub(next_len).ok_or(MALFORMED_REPLY)?).ok_or(MALFORMED_REPLY)?;
+    let (records, next_key) = tail
+        .split_at_checked(tail.len().checked_sub(next_len).ok_or(MALFORMED_REPLY)?)
+        .ok_or(MALFORMED_REPLY)?;
     let keys = Record::decode_all(records).map(|record| record.key.to_vec()).collect();
-    let lease =
-        Lease { lease: read_u64(body, 0)?, granted_s: read_u64(body, 8)?, remaining_ms: read_u64(body, 16)?, keys };
+    let lease = Lease {
+        lease: read_u64(body, 0)?,
+        granted_s: read_u64(body, 8)?,
+        remaining_ms: read_u64(body, 16)?,
+        keys,
+    };
     Ok((lease, (!next_key.is_empty()).then(|| next_key.to_vec())))
 }
 
-/// Parses a page of lease ids. If the list is incomplete, also returns the id after which to continue.
+/// Parses a page of lease ids. If the list is incomplete, also returns the id after which to
+/// continue.
 pub fn parse_leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error> {
-    let words = reply.body.get(8..).ok_or(MALFORMED_REPLY)?; // The first word is the total number of leases.
+    // The first word is the total number of leases.
+    let words = reply.body.get(8..).ok_or(MALFORMED_REPLY)?;
     let (words, []) = words.as_chunks::<8>() else { return Err(MALFORMED_REPLY) };
     let leases: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
     let continue_after = leases.last().copied().filter(|_| reply.flags & flags::PARTIAL != 0);
@@ -207,5 +227,8 @@ pub fn parse_totals(reply: &Reply<'_>) -> Result<Totals, Error> {
 }
 
 fn read_u64(body: &[u8], offset: usize) -> Result<u64, Error> {
-    body.get(offset..offset + 8).and_then(|word| word.try_into().ok()).map(u64::from_le_bytes).ok_or(MALFORMED_REPLY)
+    body.get(offset..offset + 8)
+        .and_then(|word| word.try_into().ok())
+        .map(u64::from_le_bytes)
+        .ok_or(MALFORMED_REPLY)
 }

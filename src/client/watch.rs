@@ -1,4 +1,5 @@
-//! The client-side state of watches: the changes that have been received, and the position at which to resume after a reconnect.
+//! The client-side state of watches: the changes that have been received, and the position at which
+//! to resume after a reconnect.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -46,8 +47,8 @@ struct Watch {
     last_revision: u64,
     /// The number of changes received for `last_revision`.
     last_change_count: usize,
-    /// The number of changes of `last_revision` that were received before a reconnect, and must be skipped when the server
-    /// resends them.
+    /// The number of changes of `last_revision` that were received before a reconnect, and must be
+    /// skipped when the server resends them.
     duplicates_to_skip: usize,
     received_changes: VecDeque<Changes>,
     error: Option<Error>,
@@ -75,7 +76,8 @@ impl Watches {
         self.by_id.get(&id).is_some_and(|watch| watch.error.is_none())
     }
 
-    /// Returns the oldest buffered changes. If the buffer is empty, returns the error that ended the watch, if any.
+    /// Returns the oldest buffered changes. If the buffer is empty, returns the error that ended
+    /// the watch, if any.
     pub(super) fn take(&mut self, id: u64) -> Option<Result<Changes, Error>> {
         let Some(watch) = self.by_id.get_mut(&id) else {
             return Some(Err(Error::Protocol("the watch has already been cancelled")));
@@ -83,8 +85,9 @@ impl Watches {
         watch.received_changes.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
     }
 
-    /// Handles the reply that confirms a watch, or returns false if `id` is not a watch. If the watch asked for revision 0,
-    /// records the start revision that the server chose, so that no changes are missed after a reconnect.
+    /// Handles the reply that confirms a watch, or returns false if `id` is not a watch. If the
+    /// watch asked for revision 0, records the start revision that the server chose, so that no
+    /// changes are missed after a reconnect.
     pub(super) fn on_opened(&mut self, id: u64, mut reply: &[u8]) -> bool {
         let Some(watch) = self.by_id.get_mut(&id) else { return false };
         watch.is_open = true;
@@ -96,8 +99,8 @@ impl Watches {
         true
     }
 
-    /// Records that the open watches have received all their changes up to `revision`. A watch without recent changes could
-    /// otherwise not resume after a compaction.
+    /// Records that the open watches have received all their changes up to `revision`. A watch
+    /// without recent changes could otherwise not resume after a compaction.
     pub(super) fn on_progress(&mut self, revision: u64) {
         for watch in self.by_id.values_mut() {
             if watch.is_open && watch.error.is_none() && watch.query.revision <= revision {
@@ -107,7 +110,8 @@ impl Watches {
         }
     }
 
-    /// Buffers the changes in the body of an `Event` frame. Returns the most recent revision that the watch has received.
+    /// Buffers the changes in the body of an `Event` frame. Returns the most recent revision that
+    /// the watch has received.
     pub(super) fn on_event(&mut self, id: u64, groups: &[u8]) -> u64 {
         let Some(watch) = self.by_id.get_mut(&id) else { return 0 };
         for group in EventGroup::decode_all(groups) {
@@ -147,7 +151,8 @@ impl Watch {
             self.query.revision = self.last_revision;
             self.query.sub_revision = 0;
         }
-        // Only some changes of the last revision may have arrived. If the query requests it again, they must be skipped.
+        // Only some changes of the last revision may have arrived. If the query requests it again,
+        // they must be skipped.
         self.duplicates_to_skip = self.last_change_count;
         self.query.clone()
     }
@@ -167,7 +172,8 @@ impl Watch {
             return;
         }
         match self.received_changes.back_mut() {
-            // The server has split this revision into several groups, so append to the earlier part.
+            // The server has split this revision into several groups, so append to the earlier
+            // part.
             Some(last) if last.revision == group.revision => last.changes.extend(changes),
             _ => self.received_changes.push_back(Changes { revision: group.revision, changes }),
         }
@@ -180,7 +186,9 @@ fn parse_changes(bytes: &[u8]) -> Vec<Change> {
         let kv = Kv::from(record);
         match changes.last_mut() {
             Some(change) if record.flags & ops::PREV_KV != 0 => change.previous = Some(kv),
-            _ => changes.push(Change { current: kv, deleted: record.is_deletion(), previous: None }),
+            _ => {
+                changes.push(Change { current: kv, deleted: record.is_deletion(), previous: None })
+            }
         }
     }
     changes

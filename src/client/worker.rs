@@ -39,8 +39,8 @@ pub(crate) struct Handle {
     commands: mpsc::Sender<(Instant, Command)>,
     next_watch_id: AtomicU64,
     wake_writer: UnixStream,
-    /// Whether a byte has been written to `wake_writer` that the thread has not yet acted on. While this is true, further
-    /// commands need no system call.
+    /// Whether a byte has been written to `wake_writer` that the thread has not yet acted on. While
+    /// this is true, further commands need no system call.
     is_woken: Arc<AtomicBool>,
 }
 
@@ -53,11 +53,15 @@ impl Handle {
         if self.commands.send((deadline_after(self.timeout), command)).is_ok()
             && !self.is_woken.swap(true, Ordering::SeqCst)
         {
-            let _ = (&self.wake_writer).write_all(&[0]); // Fails only if the thread has exited, which cancels the reply channel.
+            // Fails only if the thread has exited, which cancels the reply channel.
+            let _ = (&self.wake_writer).write_all(&[0]);
         }
     }
 
-    pub fn submit<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> oneshot::Receiver<Result<T, Error>> {
+    pub fn submit<T>(
+        &self,
+        command: impl FnOnce(ReplySender<T>) -> Command,
+    ) -> oneshot::Receiver<Result<T, Error>> {
         let (reply, result) = oneshot::channel();
         self.send(command(reply));
         result
@@ -78,7 +82,13 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
     let is_woken = Arc::new(AtomicBool::new(false));
     let timeout = config.timeout;
     let next_watch_id = AtomicU64::new(FIRST_WATCH_ID);
-    let handle = Handle { timeout, commands: sender, next_watch_id, wake_writer, is_woken: is_woken.clone() };
+    let handle = Handle {
+        timeout,
+        commands: sender,
+        next_watch_id,
+        wake_writer,
+        is_woken: is_woken.clone(),
+    };
     let (reply, connect_result) = oneshot::channel();
     let run = move || match Pipe::connect(config) {
         Err(error) => drop(reply.send(Err(error))),
@@ -109,7 +119,8 @@ struct Worker {
     commands: mpsc::Receiver<(Instant, Command)>,
     wake_reader: UnixStream,
     is_woken: Arc<AtomicBool>,
-    /// The requests that cannot start yet because there is no connection or the pipe is full, each with its deadline.
+    /// The requests that cannot start yet because there is no connection or the pipe is full, each
+    /// with its deadline.
     queued_requests: VecDeque<(Instant, Request, ReplySender<Vec<u8>>)>,
     reply_senders: BTreeMap<RequestId, ReplySender<Vec<u8>>>,
     /// The deadlines of started requests.
@@ -134,7 +145,8 @@ impl Worker {
 
     /// Handles all queued commands. Returns false once the handle has been dropped.
     fn process_commands(&mut self) -> bool {
-        // Clear the flag before draining the queue, so that a command sent after the drain triggers another wake-up.
+        // Clear the flag before draining the queue, so that a command sent after the drain triggers
+        // another wake-up.
         self.is_woken.swap(false, Ordering::SeqCst);
         loop {
             match self.commands.try_recv() {
@@ -146,12 +158,15 @@ impl Worker {
 
     fn on_command(&mut self, deadline: Instant, command: Command) {
         match command {
-            // A renewal passes the queue, so that the application's own load cannot cost it a lease.
+            // A renewal passes the queue, so that the application's own load cannot cost it a
+            // lease.
             Command::Request(Request::KeepAlive(lease), reply) => {
                 let request_id = self.pipe.enqueue_keep_alive(lease);
                 self.track(Ok(request_id), deadline, reply);
             }
-            Command::Request(request, reply) => self.queued_requests.push_back((deadline, request, reply)),
+            Command::Request(request, reply) => {
+                self.queued_requests.push_back((deadline, request, reply))
+            }
             Command::Watch(watch, query, reply) => {
                 let result = self.pipe.enqueue_watch(watch, query);
                 self.track(result, deadline, reply);
@@ -169,7 +184,12 @@ impl Worker {
     }
 
     /// Remembers who waits for a request, or reports that it could not start.
-    fn track(&mut self, result: Result<RequestId, Error>, deadline: Instant, reply: ReplySender<Vec<u8>>) {
+    fn track(
+        &mut self,
+        result: Result<RequestId, Error>,
+        deadline: Instant,
+        reply: ReplySender<Vec<u8>>,
+    ) {
         match result {
             Ok(request_id) => {
                 self.reply_senders.insert(request_id, reply);
@@ -181,8 +201,13 @@ impl Worker {
 
     fn start_queued(&mut self, connect_error: Option<&Error>) {
         let now = Instant::now();
-        while self.queued_requests.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity()) {
-            let (deadline, request, reply) = self.queued_requests.pop_front().expect("the queue has a front");
+        while self
+            .queued_requests
+            .front()
+            .is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity())
+        {
+            let (deadline, request, reply) =
+                self.queued_requests.pop_front().expect("the queue has a front");
             let result = if deadline > now {
                 request.start(&mut self.pipe)
             } else {
@@ -242,9 +267,12 @@ impl Worker {
         crate::connection::spin(&mut poll_fds, spin_time);
         let timeout = timeout.map(|timeout| timeout - spin_time);
         // If `poll` is interrupted, no descriptor is ready and the main loop calls `wait` again.
-        let _ = poll(&mut poll_fds, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
-        let [is_woken, is_readable] =
-            [0, 1].map(|index| poll_fds.get(index).is_some_and(|source| !source.revents().is_empty()));
+        let _ = poll(
+            &mut poll_fds,
+            timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref(),
+        );
+        let [is_woken, is_readable] = [0, 1]
+            .map(|index| poll_fds.get(index).is_some_and(|source| !source.revents().is_empty()));
         if is_woken {
             let _ = self.wake_reader.read(&mut [0; 64]);
         }

@@ -10,8 +10,12 @@ use quorate_observe::MetricsWriter;
 use quorate_state::RealmId;
 
 use super::browse::Browser;
-use super::{ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, Usage};
-use super::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Worker};
+use super::{
+    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, Usage,
+};
+use super::{
+    HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Worker,
+};
 
 macro_rules! doors {
     ($($name:ident $Door:ident;)* #[cfg(test)] $($test_doors:tt)*) => {

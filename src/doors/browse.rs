@@ -1,10 +1,11 @@
-//! The dashboard's data pages, on which operators with full read access browse the state of all realms.
+//! The dashboard's data pages, on which operators with full read access browse the state of all
+//! realms.
 //!
-//! The admin thread builds each page from a read view of the state, so clients are not delayed. A page has a limited number of
-//! rows and a cursor for the next page.
+//! The admin thread builds each page from a read view of the state, so clients are not delayed. A
+//! page has a limited number of rows and a cursor for the next page.
 //!
-//! Keys and values are arbitrary bytes. JSON responses map each byte to the character with the same code, and requests use
-//! percent-encoding.
+//! Keys and values are arbitrary bytes. JSON responses map each byte to the character with the same
+//! code, and requests use percent-encoding.
 
 mod alarms;
 mod catalog;
@@ -44,14 +45,15 @@ pub struct Browser {
     latest_view: Mutex<(u64, Option<StateView>)>,
 }
 
-/// A copy-on-write view of the state. The view is cheap to create, but while it exists, writes must copy each table leaf that
-/// they change.
+/// A copy-on-write view of the state. The view is cheap to create, but while it exists, writes must
+/// copy each table leaf that they change.
 #[derive(Clone)]
 pub struct StateView {
     tree: Arc<realms::tree::ReadView>,
     keys: Arc<kv::ReadView>,
     catalog: Arc<realms::catalog::State>,
-    /// The result of a scan of the ephemeral znodes. Only the pages in `EPHEMERAL_PAGES` request a scan.
+    /// The result of a scan of the ephemeral znodes. Only the pages in `EPHEMERAL_PAGES` request a
+    /// scan.
     ephemerals: Option<Arc<EphemeralScan>>,
 }
 
@@ -70,7 +72,8 @@ struct PageQuery {
 }
 
 impl Browser {
-    /// Captures a view if one was requested. This method runs after every turn of the apply stage, so it must be fast.
+    /// Captures a view if one was requested. This method runs after every turn of the apply stage,
+    /// so it must be fast.
     pub fn observe(&self, state: &NodeState<'_>) {
         let machine = state.machine;
         self.alarms.observe(machine.kv());
@@ -93,7 +96,8 @@ impl Browser {
         self.alarms.problems()
     }
 
-    /// Requests a view for `page` and returns the request id. The caller must wake the apply stage's thread.
+    /// Requests a view for `page` and returns the request id. The caller must wake the apply
+    /// stage's thread.
     pub fn request_view(&self, page: &str) -> u64 {
         if EPHEMERAL_PAGES.contains(&page) {
             self.scanner.request();
@@ -101,15 +105,19 @@ impl Browser {
         self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Takes the requested view, or returns `None` if it is not ready. If another caller has taken the view, requests a new one
-    /// and updates `request_id`.
+    /// Takes the requested view, or returns `None` if it is not ready. If another caller has taken
+    /// the view, requests a new one and updates `request_id`.
     pub fn take_view(&self, page: &str, request_id: &mut u64) -> Option<StateView> {
         let mut latest_view = self.latest_view.lock().expect("the lock is not poisoned");
         if latest_view.0 < *request_id {
             return None;
         }
-        // Do not keep a copy of the view, because writes must copy table leaves for as long as it exists.
-        let view = latest_view.1.take().filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
+        // Do not keep a copy of the view, because writes must copy table leaves for as long as it
+        // exists.
+        let view = latest_view
+            .1
+            .take()
+            .filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
         if view.is_none() {
             *request_id = self.request_view(page);
         }
@@ -152,7 +160,8 @@ impl StateView {
 impl PageQuery {
     fn parse(query: &str) -> Option<PageQuery> {
         let decode_param = |name: &str| {
-            let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+            let value =
+                query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
             percent_decode(value.unwrap_or_default().as_bytes(), false)
         };
         let revision = String::from_utf8(decode_param("revision")?).ok()?;
@@ -171,7 +180,8 @@ fn value_json(bytes: &[u8]) -> Value {
     json!({ "length": bytes.len(), "bytes": to_latin1(&bytes[..bytes.len().min(VALUE_MAX)]) })
 }
 
-/// Builds the JSON of a page of rows. If `has_more` is set, `last_key` becomes the cursor for the next page.
+/// Builds the JSON of a page of rows. If `has_more` is set, `last_key` becomes the cursor for the
+/// next page.
 fn page_json(rows: Vec<Value>, last_key: &[u8], has_more: bool) -> Value {
     json!({ "rows": rows, "next": has_more.then(|| to_latin1(last_key)) })
 }

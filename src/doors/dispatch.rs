@@ -1,4 +1,5 @@
-//! Generates the per-edge types from the list of doors: `Doors`, `AnySession`, and the dispatch from the edge stage to a door.
+//! Generates the per-edge types from the list of doors: `Doors`, `AnySession`, and the dispatch
+//! from the edge stage to a door.
 
 macro_rules! dispatch {
     ($($name:ident $Door:ident;)*) => {
@@ -117,8 +118,9 @@ macro_rules! dispatch {
                 }
             }
 
-            /// Delivers a realm's changes to each door that serves the realm. Returns false if the work budget of this turn ran
-            /// out. The caller must then repeat the call with the same changes.
+            /// Delivers a realm's changes to each door that serves the realm. Returns false if the
+            /// work budget of this turn ran out. The caller must then repeat the call with the same
+            /// changes.
             pub fn on_changes(&mut self, index: Index, realm: RealmId, changes: &[u8], sessions: &mut impl AllSessions) -> bool {
                 $(
                     if super::$name::Session::DOOR_ID >= self.resume_door
@@ -166,7 +168,8 @@ macro_rules! dispatch {
                 })*
             }
 
-            /// Returns the number of `kv` watches and the number of leases kept alive, each summed over all doors.
+            /// Returns the number of `kv` watches and the number of leases kept alive, each summed
+            /// over all doors.
             pub fn gauges(&self) -> (usize, usize) {
                 let per_door = [$(self.$name.as_ref().map_or((0, 0), Door::gauges)),*];
                 per_door.into_iter().fold((0, 0), |sum, gauges| (sum.0 + gauges.0, sum.1 + gauges.1))

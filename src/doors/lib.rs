@@ -1,7 +1,8 @@
-//! The list of all doors. The pipeline reaches every protocol through this crate and depends on none of them directly.
+//! The list of all doors. The pipeline reaches every protocol through this crate and depends on
+//! none of them directly.
 //!
-//! Start with [`Doors`], the doors of one edge, and [`Servers`], their node-wide parts. The crate re-exports the interface that
-//! doors implement (`quorate-door`) and each door's own crate.
+//! Start with [`Doors`], the doors of one edge, and [`Servers`], their node-wide parts. The crate
+//! re-exports the interface that doors implement (`quorate-door`) and each door's own crate.
 
 #[macro_use]
 mod dispatch;
@@ -14,7 +15,8 @@ mod browse;
 mod memcached;
 
 pub use all::{
-    AllSessions, AnySession, Args, Configs, Doors, DowncastSession, NAMES, Servers, door_index, listener, listeners,
+    AllSessions, AnySession, Args, Configs, Doors, DowncastSession, NAMES, Servers, door_index,
+    listener, listeners,
 };
 pub use browse::{SessionRef, StateView, TopN};
 pub use quorate_consul as consul;
@@ -24,5 +26,6 @@ pub use quorate_etcd as etcd;
 pub use quorate_native as native;
 pub use quorate_zk as zk;
 
-// ZooKeeper's protocol has no error for an oversized request, so each frame that its door accepts must fit into a command.
+// ZooKeeper's protocol has no error for an oversized request, so each frame that its door accepts
+// must fit into a command.
 const _: () = assert!(zk::FRAME_LIMIT as usize + zk::IDS_MAX + 32 <= quorate_state::PAYLOAD_MAX);

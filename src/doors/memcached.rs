@@ -1,5 +1,5 @@
-//! A minimal door for tests. It serves memcached's `get` and `set` from the `kv` realm, one request at a time, and ignores flags
-//! and expiry times.
+//! A minimal door for tests. It serves memcached's `get` and `set` from the `kv` realm, one request
+//! at a time, and ignores flags and expiry times.
 
 use std::net::SocketAddr;
 
@@ -12,8 +12,8 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
 use super::{
-    Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings, Outcome, ReadResult,
-    StopReason, TlsMode, Usage, WriteHeader,
+    Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings,
+    Outcome, ReadResult, StopReason, TlsMode, Usage, WriteHeader,
 };
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
@@ -34,8 +34,8 @@ pub struct Session {
     has_pending_request: bool,
 }
 
-/// Parses the first request and returns it with its length in bytes. The request is `None` if it is unknown or invalid. If it is
-/// incomplete, `Err` holds the minimum number of bytes needed.
+/// Parses the first request and returns it with its length in bytes. The request is `None` if it is
+/// unknown or invalid. If it is incomplete, `Err` holds the minimum number of bytes needed.
 fn parse_request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
     let line_len = bytes.windows(2).position(|end| end == b"\r\n").ok_or(bytes.len() + 1)?;
     let words: Vec<&[u8]> = bytes[..line_len].split(|byte| *byte == b' ').collect();
@@ -63,10 +63,21 @@ enum Request<'a> {
 impl Door for Memcached {
     type Session = Session;
 
-    const LISTENERS: &'static [ListenerSpec] =
-        &[ListenerSpec { name: "memcached", tls: TlsMode::Off, http2: false, dev_port: None, datagrams: false }];
+    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
+        name: "memcached",
+        tls: TlsMode::Off,
+        http2: false,
+        dev_port: None,
+        datagrams: false,
+    }];
 
-    fn open(&mut self, _: &mut Cx<'_>, _: Listener, _: SocketAddr, _: Option<&Identity>) -> Session {
+    fn open(
+        &mut self,
+        _: &mut Cx<'_>,
+        _: Listener,
+        _: SocketAddr,
+        _: Option<&Identity>,
+    ) -> Session {
         Session::default()
     }
 
@@ -92,12 +103,17 @@ impl Door for Memcached {
             session.has_pending_request = true;
             match request {
                 Some(Request::Set(key, value)) if (1..=ops::KEY_MAX).contains(&key.len()) => {
-                    let put = Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() }).encode();
+                    let put =
+                        Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() })
+                            .encode();
                     cx.write(&PUT, 0, |payload| payload.extend_from_slice(&put));
                 }
                 Some(Request::Get(key)) if (1..=ops::KEY_MAX).contains(&key.len()) => {
-                    let query = Query::Range(Range { key: key.into(), ..Range::default() }).encode();
-                    cx.read(RealmId::Kv, Consistency::Linearizable, 0, |out| out.extend_from_slice(&query));
+                    let query =
+                        Query::Range(Range { key: key.into(), ..Range::default() }).encode();
+                    cx.read(RealmId::Kv, Consistency::Linearizable, 0, |out| {
+                        out.extend_from_slice(&query)
+                    });
                 }
                 _ => respond(session, cx, b"ERROR\r\n"),
             }
@@ -107,19 +123,29 @@ impl Door for Memcached {
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, outcome: Outcome<'_>) {
         match outcome.reply() {
             Some(Reply { status: Status::Ok, .. }) => respond(session, cx, b"STORED\r\n"),
-            Some(reply) => respond(session, cx, format!("SERVER_ERROR {}\r\n", reply.status).as_bytes()),
+            Some(reply) => {
+                respond(session, cx, format!("SERVER_ERROR {}\r\n", reply.status).as_bytes())
+            }
             None => cx.close("the outcome of the write is unknown"),
         }
     }
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, response: ReadResult<'_>) {
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _: u64,
+        response: ReadResult<'_>,
+    ) {
         let ReadResult::Reply(mut bytes) = response else {
             return respond(session, cx, b"SERVER_ERROR no quorum\r\n");
         };
-        let first_record = Reply::decode(&mut bytes).and_then(|reply| RangeResult::parse(reply.body)?.first());
+        let first_record =
+            Reply::decode(&mut bytes).and_then(|reply| RangeResult::parse(reply.body)?.first());
         if let Some(record) = first_record {
             let key = String::from_utf8_lossy(record.key);
-            cx.out().extend_from_slice(format!("VALUE {key} 0 {}\r\n", record.value.len()).as_bytes());
+            cx.out()
+                .extend_from_slice(format!("VALUE {key} 0 {}\r\n", record.value.len()).as_bytes());
             cx.out().extend_from_slice(record.value);
             cx.out().extend_from_slice(b"\r\n");
         }
@@ -178,25 +204,43 @@ mod tests {
         let address = "127.0.0.1:11211".parse().unwrap();
         let args = crate::Args::from_toml("memcached = '127.0.0.1:11211'").unwrap();
         let doors = &args.per_door();
-        let node = NodeSettings { id: NodeId(1), data_dir: "data".as_ref(), peer: None, has_tls: false, doors };
+        let node = NodeSettings {
+            id: NodeId(1),
+            data_dir: "data".as_ref(),
+            peer: None,
+            has_tls: false,
+            doors,
+        };
         assert!(args.validate(&node).unwrap().0.contains(&(LISTENER, address)));
 
         let mut doors = Doors { memcached: Some(Memcached), ..Doors::default() };
-        let mut pending = PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
+        let mut pending =
+            PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
         let conn = ConnId { slot: 0, generation: 1 };
         let mut link = Link::default();
         let mut machine = Machine::new();
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         let session = &mut doors.open(&mut cx, LISTENER, address, None).unwrap();
-        assert_eq!(doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes, 0, "the value is incomplete");
+        assert_eq!(
+            doors.on_bytes(session, &mut cx, b"set a 0 0 5\r\nhel").bytes,
+            0,
+            "the value is incomplete"
+        );
         doors.on_bytes(session, &mut cx, b"drop a\r\nset a 0 0 5\r\nhello\r\n");
 
         let (_, _, commands) = pending.take_commands(Vec::new());
         let context = ApplyContext { index: Index(1), level: 1, ..ApplyContext::default() };
         let mut effects = Effects::new(true);
-        let _ = machine.apply(&context, &Command::decode_all(&commands).next().unwrap(), true, &mut effects).unwrap();
+        let _ = machine
+            .apply(&context, &Command::decode_all(&commands).next().unwrap(), true, &mut effects)
+            .unwrap();
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
-        doors.on_outcome(session, &mut cx, 0, Outcome::Done { index: context.index, reply: &effects.reply });
+        doors.on_outcome(
+            session,
+            &mut cx,
+            0,
+            Outcome::Done { index: context.index, reply: &effects.reply },
+        );
         doors.on_bytes(session, &mut cx, b"get a\r\n");
 
         let mut reply = Vec::new();

@@ -1,4 +1,5 @@
-//! Generates the per-node types from the list of doors: listeners, configuration, metrics and admin pages.
+//! Generates the per-node types from the list of doors: listeners, configuration, metrics and admin
+//! pages.
 
 macro_rules! servers {
     ($($name:ident $Door:ident;)*) => {
@@ -14,7 +15,8 @@ macro_rules! servers {
         /// The names of all doors, in the order of the list in `all.rs`.
         pub const NAMES: &[&str] = &[$(stringify!($name)),*];
 
-        /// The position in `NAMES` of the door with this id, or `NAMES.len()` if there is no such door.
+        /// The position in `NAMES` of the door with this id, or `NAMES.len()` if there is no such
+        /// door.
         pub fn door_index(door: u32) -> usize {
             [$(super::$name::Session::DOOR_ID),*].iter().position(|id| *id == door).unwrap_or(NAMES.len())
         }
@@ -60,7 +62,8 @@ macro_rules! servers {
             $(pub $name: <super::$name::Server as Server>::Config,)*
         }
 
-        /// The node-wide parts of all doors. Only doors with an open listener provide admin pages and metrics.
+        /// The node-wide parts of all doors. Only doors with an open listener provide admin pages
+        /// and metrics.
         pub struct Servers {
             $($name: super::$name::Server,)*
             listening_doors: Vec<u32>,
@@ -100,7 +103,8 @@ macro_rules! servers {
                 })*
             }
 
-            /// Returns the id and the path prefix of each door that has an open listener and provides admin pages.
+            /// Returns the id and the path prefix of each door that has an open listener and
+            /// provides admin pages.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
                 let prefixes = [$((super::$name::Session::DOOR_ID, <super::$name::Server as Server>::PAGE_PREFIX)),*];
                 let listening_doors = self.listening_doors.clone();

@@ -1,21 +1,23 @@
 //! A batch is one entry of the log. It has an index, an epoch and any number of commands.
 //!
-//! A batch has the same encoding on the network, on disk and in the apply stage, so all its copies are identical. Data that
-//! differs between nodes, such as the durable index and the batch's location on disk, is stored separately in a `Frame`.
+//! A batch has the same encoding on the network, on disk and in the apply stage, so all its copies
+//! are identical. Data that differs between nodes, such as the durable index and the batch's
+//! location on disk, is stored separately in a `Frame`.
 
 use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, checksum};
 
 /// The size of the header. The commands follow directly, each 16-byte aligned.
 pub const BATCH_HEADER_BYTES: usize = 128;
 
-/// The maximum size of a batch in bytes, including the header. Larger batches would take too much of `Params::window_bytes`, and
-/// a smaller limit would make disk writes less efficient.
+/// The maximum size of a batch in bytes, including the header. Larger batches would take too much
+/// of `Params::window_bytes`, and a smaller limit would make disk writes less efficient.
 pub const BATCH_MAX: usize = 2 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QBAT");
 const VERSION: u16 = 1;
 
-/// The bits of `BatchHeader::flags`. They tell the consensus code what a batch holds, so that it need not parse the commands.
+/// The bits of `BatchHeader::flags`. They tell the consensus code what a batch holds, so that it
+/// need not parse the commands.
 pub mod flag {
     /// The batch is the first of its epoch, and has no client command.
     pub const EPOCH_START: u16 = 1;
@@ -23,7 +25,8 @@ pub mod flag {
     pub const CONFIG: u16 = 2;
     /// Nodes take a snapshot at this batch's index.
     pub const SNAPSHOT: u16 = 4;
-    /// The batch holds exactly one command, which drops lost keys. The apply stage needs it ahead of the earlier batches.
+    /// The batch holds exactly one command, which drops lost keys. The apply stage needs it ahead
+    /// of the earlier batches.
     pub const DROP: u16 = 8;
 }
 
@@ -40,8 +43,8 @@ pub struct BatchHeader {
     pub cluster: ClusterId,
     pub epoch: Epoch,
     pub index: Index,
-    /// The leader's wall-clock time when it sealed the batch, in milliseconds since the Unix epoch. It can jump, so deadlines use
-    /// `ticks`.
+    /// The leader's wall-clock time when it sealed the batch, in milliseconds since the Unix epoch.
+    /// It can jump, so deadlines use `ticks`.
     pub wall_ms: u64,
     /// The cluster time, which is monotonic across leaders. All deadlines use it.
     pub ticks: Nanos,
@@ -49,14 +52,15 @@ pub struct BatchHeader {
     pub count: u32,
     /// The size of header and body in bytes, always a multiple of 16.
     pub length: u32,
-    /// The chain hash of the previous batch. `chain` is the hash of the log up to and including this batch.
+    /// The chain hash of the previous batch. `chain` is the hash of the log up to and including
+    /// this batch.
     pub prev: Chain,
     pub chain: Chain,
     pub body_crc: u32,
 }
 
-/// The reason why some bytes are not a valid batch. If they came from a peer, the connection is closed. If they came from the
-/// disk, they indicate damage.
+/// The reason why some bytes are not a valid batch. If they came from a peer, the connection is
+/// closed. If they came from the disk, they indicate damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     #[error("no batch starts here")]
@@ -77,9 +81,12 @@ impl BatchHeader {
         let Some(header) = bytes.first_chunk::<BATCH_HEADER_BYTES>() else {
             return Err(BatchError::Length { claimed: BATCH_HEADER_BYTES, actual: bytes.len() });
         };
-        let u32_at = |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
-        let u64_at = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
-        let u128_at = |offset: usize| u128::from_le_bytes(header[offset..offset + 16].try_into().unwrap());
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
+        let u128_at =
+            |offset: usize| u128::from_le_bytes(header[offset..offset + 16].try_into().unwrap());
         let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
         if u32_at(0) != MAGIC {
             return Err(BatchError::Magic);
@@ -131,7 +138,8 @@ impl BatchHeader {
 
     /// Computes the value that `chain` must have for this header and `body`.
     fn chain_hash(&self, body: &[u8]) -> Chain {
-        // Hash only the header fields before `chain`. The checksums after it are derived from the rest.
+        // Hash only the header fields before `chain`. The checksums after it are derived from the
+        // rest.
         checksum::chain_hash(self.prev, &self.encode()[..80], body)
     }
 }
@@ -144,7 +152,8 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Parses a batch from a disk or a peer. Verifies the header, the length, the body checksum and the chain hash.
+    /// Parses a batch from a disk or a peer. Verifies the header, the length, the body checksum and
+    /// the chain hash.
     pub fn from_block(block: Block) -> Result<Batch, BatchError> {
         Ok(Batch { header: Batch::verify(&block)?, block })
     }
@@ -153,7 +162,10 @@ impl Batch {
     pub fn verify(bytes: &[u8]) -> Result<BatchHeader, BatchError> {
         let header = BatchHeader::decode(bytes)?;
         if header.length as usize != bytes.len() {
-            return Err(BatchError::Length { claimed: header.length as usize, actual: bytes.len() });
+            return Err(BatchError::Length {
+                claimed: header.length as usize,
+                actual: bytes.len(),
+            });
         }
         let body = &bytes[BATCH_HEADER_BYTES..];
         if checksum::crc32c(body) != header.body_crc || header.chain_hash(body) != header.chain {
@@ -182,7 +194,8 @@ impl Batch {
         self.header.flags & flag != 0
     }
 
-    /// The encoded header and body. They are sent to peers as they are, and padded to whole pages when written to disk.
+    /// The encoded header and body. They are sent to peers as they are, and padded to whole pages
+    /// when written to disk.
     pub fn block(&self) -> &Block {
         &self.block
     }
@@ -213,10 +226,14 @@ impl BatchBuilder {
         BatchBuilder { block, count: 0 }
     }
 
-    /// Appends `commands`, which must consist of `count` encoded commands, each padded to a multiple of 16 bytes.
+    /// Appends `commands`, which must consist of `count` encoded commands, each padded to a
+    /// multiple of 16 bytes.
     pub fn push(&mut self, commands: &[u8], count: u32) {
         assert!(commands.len().is_multiple_of(16), "commands are padded to 16 bytes");
-        assert!(self.len() + commands.len() <= BATCH_MAX, "a batch holds at most {BATCH_MAX} bytes");
+        assert!(
+            self.len() + commands.len() <= BATCH_MAX,
+            "a batch holds at most {BATCH_MAX} bytes"
+        );
         self.block.extend(commands);
         self.count += count;
     }
@@ -287,6 +304,8 @@ mod tests {
 
     #[test]
     fn every_flipped_byte_is_detected() {
-        assert_detects_bit_flips(sample().block(), |bytes| Batch::from_block(Block::from_slice(bytes)).is_err());
+        assert_detects_bit_flips(sample().block(), |bytes| {
+            Batch::from_block(Block::from_slice(bytes)).is_err()
+        });
     }
 }

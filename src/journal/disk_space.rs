@@ -1,23 +1,28 @@
-//! Divides the disk space that a data directory may use between the log and the snapshots. The space for snapshots in turn limits
-//! the size of the state. The log gives up most of its share as the state grows.
+//! Divides the disk space that a data directory may use between the log and the snapshots. The
+//! space for snapshots in turn limits the size of the state. The log gives up most of its share as
+//! the state grows.
 
 use crate::layout::Params;
 
-/// The space set aside for the superblock, the lock file, directory entries, and the file system's overhead for each file.
+/// The space set aside for the superblock, the lock file, directory entries, and the file system's
+/// overhead for each file.
 const OVERHEAD_BYTES: u64 = 2 << 20;
 
-/// The possible segment sizes, largest first. Small directories get small segments, so that their log still has enough segments
-/// to reuse them one at a time.
+/// The possible segment sizes, largest first. Small directories get small segments, so that their
+/// log still has enough segments to reuse them one at a time.
 const SEGMENT_SIZES: [u64; 3] = [32 << 20, 16 << 20, 8 << 20];
 
-/// The minimum number of segments in the log. With fewer, the log would fill up before the next snapshot.
+/// The minimum number of segments in the log. With fewer, the log would fill up before the next
+/// snapshot.
 const SEGMENTS_MIN: u32 = 7;
 
-/// The upper bound on the log's share of the disk, in bytes. A snapshot is taken before the log has used up its share.
+/// The upper bound on the log's share of the disk, in bytes. A snapshot is taken before the log has
+/// used up its share.
 const LOG_MAX: u64 = 4 << 30;
 
-/// The number of bytes by which the log may exceed its share while a large snapshot is being written. Without this allowance, the
-/// log could fill up before the snapshot is complete. The allowance is also limited to a tenth of the space outside the log.
+/// The number of bytes by which the log may exceed its share while a large snapshot is being
+/// written. Without this allowance, the log could fill up before the snapshot is complete. The
+/// allowance is also limited to a tenth of the space outside the log.
 const LOG_EXTRA_MAX: u64 = 8 << 30;
 
 /// The log keeps at least the disk limit divided by this number.
@@ -46,10 +51,12 @@ pub struct LimitTooSmall {
 }
 
 impl DiskSpace {
-    /// Chooses the segment size for a directory that is about to be formatted, and divides `disk_limit`.
+    /// Chooses the segment size for a directory that is about to be formatted, and divides
+    /// `disk_limit`.
     pub fn for_new_directory(disk_limit: u64) -> Result<DiskSpace, LimitTooSmall> {
         let fits = |size: &&u64| disk_limit / LOG_MIN_DIVISOR >= u64::from(SEGMENTS_MIN) * **size;
-        let size = SEGMENT_SIZES.iter().find(fits).unwrap_or(&SEGMENT_SIZES[SEGMENT_SIZES.len() - 1]);
+        let size =
+            SEGMENT_SIZES.iter().find(fits).unwrap_or(&SEGMENT_SIZES[SEGMENT_SIZES.len() - 1]);
         DiskSpace::new(disk_limit, *size)
     }
 
@@ -59,17 +66,20 @@ impl DiskSpace {
         if disk_limit < required_bytes {
             return Err(LimitTooSmall { required_bytes });
         }
-        let segments_max = (log_share(disk_limit) / segment_bytes).max(u64::from(SEGMENTS_MIN)) as u32;
+        let segments_max =
+            (log_share(disk_limit) / segment_bytes).max(u64::from(SEGMENTS_MIN)) as u32;
         Ok(DiskSpace { disk_limit, segment_bytes, segments_max })
     }
 
-    /// The size to which client writes may grow the state, for a log with these `params`. It leaves room for a checkpoint with its
-    /// garbage, and for a whole second state that deletions have enlarged by half.
+    /// The size to which client writes may grow the state, for a log with these `params`. It leaves
+    /// room for a checkpoint with its garbage, and for a whole second state that deletions have
+    /// enlarged by half.
     pub fn state_limit_for(disk_limit: u64, params: &Params) -> u64 {
         page_file_bytes(disk_limit, params) / 20 * 7
     }
 
-    /// Like `state_limit_for`, but without the room for deletions. Use this only if the file system has that room beyond the limit.
+    /// Like `state_limit_for`, but without the room for deletions. Use this only if the file system
+    /// has that room beyond the limit.
     pub fn dense_state_limit(disk_limit: u64, params: &Params) -> u64 {
         match disk_limit {
             DENSE_LIMIT_MIN.. => page_file_bytes(disk_limit, params) / 25 * 11,
@@ -77,12 +87,15 @@ impl DiskSpace {
         }
     }
 
-    /// Returns `params` with as many segments as fit beside a state of `state_bytes`. The margin is wide, because the log needs
-    /// several checkpoints to shrink, and the state may grow meanwhile.
+    /// Returns `params` with as many segments as fit beside a state of `state_bytes`. The margin is
+    /// wide, because the log needs several checkpoints to shrink, and the state may grow meanwhile.
     pub fn fit_log(disk_limit: u64, params: &Params, state_bytes: u64) -> Params {
-        let log_bytes = disk_limit.saturating_sub(state_bytes.saturating_mul(4)).max(disk_limit / LOG_MIN_DIVISOR);
-        let file_count =
-            (log_bytes / params.segment_bytes).max(SEGMENTS_MIN.into()).min(params.files_max().into()) as u32;
+        let log_bytes = disk_limit
+            .saturating_sub(state_bytes.saturating_mul(4))
+            .max(disk_limit / LOG_MIN_DIVISOR);
+        let file_count = (log_bytes / params.segment_bytes)
+            .max(SEGMENTS_MIN.into())
+            .min(params.files_max().into()) as u32;
         let segments_max = params.segments_max.min(file_count);
         Params { segments_max, extra_segments: file_count - segments_max, ..*params }
     }
@@ -102,12 +115,14 @@ impl DiskSpace {
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
         let DiskSpace { segment_bytes, segments_max, .. } = *self;
         let params = Params { segment_bytes, header_slots, segments_max, ..Params::default() };
-        // The reserved segments must be able to hold the batches that are in flight when the log fills up.
-        let reserved_segments = (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
+        // The reserved segments must be able to hold the batches that are in flight when the log
+        // fills up.
+        let reserved_segments =
+            (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
         let non_log_bytes = self.disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes());
         let extra_segments = ((non_log_bytes / 10).min(LOG_EXTRA_MAX) / self.segment_bytes) as u32;
-        // Preallocate two segments in addition to the reserved ones, so that the log can reuse its segments even if the disk has
-        // no room for another file.
+        // Preallocate two segments in addition to the reserved ones, so that the log can reuse its
+        // segments even if the disk has no room for another file.
         Params { reserved_segments, segments: reserved_segments + 2, extra_segments, ..params }
     }
 }
@@ -126,8 +141,8 @@ fn log_share(disk_limit: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// For disk limits of all sizes, the log and two snapshots must fit within the limit, and the log must have enough segments
-    /// to reuse them.
+    /// For disk limits of all sizes, the log and two snapshots must fit within the limit, and the
+    /// log must have enough segments to reuse them.
     #[test]
     fn plans_of_all_sizes_fit() {
         let mut disk_limit = 1 << 20;
@@ -144,13 +159,24 @@ mod tests {
                         let params = DiskSpace::fit_log(disk_limit, &space.params(), state_bytes);
                         assert_eq!(params.validate(), Ok(()), "{disk_limit}");
                         let log_bytes = u64::from(params.files_max()) * params.segment_bytes;
-                        assert!(log_bytes + state_bytes / 4 * 9 + OVERHEAD_BYTES <= disk_limit, "{space:?}");
+                        assert!(
+                            log_bytes + state_bytes / 4 * 9 + OVERHEAD_BYTES <= disk_limit,
+                            "{space:?}"
+                        );
                         assert!(params.segments_max >= params.reserved_segments + 4, "{params:?}");
                     }
                     assert!(
-                        state_limit >= if disk_limit < 1_000_000_000 { STATE_MIN / 8 * 7 } else { disk_limit / 5 * 2 }
+                        state_limit
+                            >= if disk_limit < 1_000_000_000 {
+                                STATE_MIN / 8 * 7
+                            } else {
+                                disk_limit / 5 * 2
+                            }
                     );
-                    assert!(state_limit * 5 / 4 >= previous_limit, "a larger disk has less state: {space:?}");
+                    assert!(
+                        state_limit * 5 / 4 >= previous_limit,
+                        "a larger disk has less state: {space:?}"
+                    );
                     previous_limit = state_limit;
                 }
             }

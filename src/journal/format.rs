@@ -1,5 +1,5 @@
-//! Formats a data directory. The superblock is written last, so that a directory whose formatting was interrupted is not mistaken
-//! for a valid one.
+//! Formats a data directory. The superblock is written last, so that a directory whose formatting
+//! was interrupted is not mistaken for a valid one.
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BootCount, Build, ClusterId, MemberId, Membership};
@@ -9,11 +9,12 @@ use crate::layout::Params;
 use crate::message::{Base, HardState};
 use crate::superblock::{FILE_BYTES, Superblock};
 
-/// Creates an empty log. `config` is the initial membership, or is empty for a node that will join an existing cluster. Such a
-/// node does not vote until the log records its incarnation, because an earlier node with its id may already have voted.
+/// Creates an empty log. `config` is the initial membership, or is empty for a node that will join
+/// an existing cluster. Such a node does not vote until the log records its incarnation, because an
+/// earlier node with its id may already have voted.
 ///
-/// `boot` must exceed every earlier boot count of this node id, or the node's commands are mistaken for duplicates. The current
-/// wall-clock time in milliseconds meets this requirement.
+/// `boot` must exceed every earlier boot count of this node id, or the node's commands are mistaken
+/// for duplicates. The current wall-clock time in milliseconds meets this requirement.
 pub fn format(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
@@ -28,8 +29,8 @@ pub fn format(
     format_at_base(disk, (cluster, member_id), config, boot, Base::default(), params)
 }
 
-/// Like `format`, but the log starts after the checkpoint at `base`. That checkpoint must already be on the disk, because a
-/// directory with a superblock counts as complete.
+/// Like `format`, but the log starts after the checkpoint at `base`. That checkpoint must already
+/// be on the disk, because a directory with a superblock counts as complete.
 pub fn format_at_base(
     disk: &mut impl BlockingDisk,
     (cluster, member_id): (ClusterId, MemberId),
@@ -39,8 +40,10 @@ pub fn format_at_base(
     params: &Params,
 ) -> Result<(), OpenError> {
     params.validate().map_err(OpenError::InvalidParams)?;
-    let is_checkpoint_file = |file| matches!(file, File::Pages(_)) || file == File::Snapshot(base.index);
-    if let Some((file, _)) = disk.files()?.into_iter().find(|(file, _)| !is_checkpoint_file(*file)) {
+    let is_checkpoint_file =
+        |file| matches!(file, File::Pages(_)) || file == File::Snapshot(base.index);
+    if let Some((file, _)) = disk.files()?.into_iter().find(|(file, _)| !is_checkpoint_file(*file))
+    {
         return Err(OpenError::Exists { file });
     }
     for index in 0..params.segments {
@@ -74,6 +77,7 @@ pub fn format_at_base(
     };
     disk.create(File::Superblock, FILE_BYTES)?;
     superblock.write(disk)?;
-    // Write the superblock's second generation right away, so that `choose_newest` needs no special case for a new directory.
+    // Write the superblock's second generation right away, so that `choose_newest` needs no special
+    // case for a new directory.
     superblock.successor().write(disk)
 }

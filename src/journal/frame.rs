@@ -1,11 +1,11 @@
 //! A frame is a 4 KiB block of log metadata in a segment's header zone.
 //!
-//! Each batch has a frame, which is written concurrently with the batch's body. The batch is durable once both writes have
-//! completed. A frame holds the header and location of its own batch and of the preceding batches, so several frames have a copy
-//! of each header.
+//! Each batch has a frame, which is written concurrently with the batch's body. The batch is
+//! durable once both writes have completed. A frame holds the header and location of its own batch
+//! and of the preceding batches, so several frames have a copy of each header.
 //!
-//! A *state* frame belongs to no batch. It is written when a segment starts, and to record the durable index when no batches are
-//! in flight.
+//! A *state* frame belongs to no batch. It is written when a segment starts, and to record the
+//! durable index when no batches are in flight.
 
 use std::collections::VecDeque;
 
@@ -31,9 +31,12 @@ impl Entry {
     pub fn new(header: &BatchHeader, location: BatchLocation) -> Entry {
         let mut bytes = [0; ENTRY_BYTES];
         bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header.encode());
-        bytes[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + 4].copy_from_slice(&location.file.to_le_bytes());
-        bytes[BATCH_HEADER_BYTES + 4..BATCH_HEADER_BYTES + 8].copy_from_slice(&location.slot.to_le_bytes());
-        bytes[BATCH_HEADER_BYTES + 8..BATCH_HEADER_BYTES + 12].copy_from_slice(&location.page.to_le_bytes());
+        bytes[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + 4]
+            .copy_from_slice(&location.file.to_le_bytes());
+        bytes[BATCH_HEADER_BYTES + 4..BATCH_HEADER_BYTES + 8]
+            .copy_from_slice(&location.slot.to_le_bytes());
+        bytes[BATCH_HEADER_BYTES + 8..BATCH_HEADER_BYTES + 12]
+            .copy_from_slice(&location.page.to_le_bytes());
         Entry(bytes)
     }
 }
@@ -55,12 +58,12 @@ pub struct Frame {
     pub boot: BootCount,
     /// The sequence number of the frame's segment. Each reuse of a file gets a new number.
     pub sequence: u64,
-    /// The file for which the frame was written; `slot` is its intended slot. A frame found anywhere else was misdirected by the
-    /// disk.
+    /// The file for which the frame was written; `slot` is its intended slot. A frame found
+    /// anywhere else was misdirected by the disk.
     pub file: u32,
     pub slot: u32,
-    /// A new *era* begins whenever the log is opened, truncated or restarted from a snapshot. Batches above `era_start` that were
-    /// written in an older era are no longer part of the log.
+    /// A new *era* begins whenever the log is opened, truncated or restarted from a snapshot.
+    /// Batches above `era_start` that were written in an older era are no longer part of the log.
     pub era: u64,
     pub era_start: Index,
     /// All batches up to this index were durable when the frame was written.
@@ -69,12 +72,13 @@ pub struct Frame {
     pub index: Index,
     /// The index of the first batch in the frame's segment.
     pub first_index: Index,
-    /// The superblock's generation when the frame was written. If the superblock on disk has a lower generation, it was rolled
-    /// back.
+    /// The superblock's generation when the frame was written. If the superblock on disk has a
+    /// lower generation, it was rolled back.
     pub generation: u64,
     /// All batches up to this index were committed and durable when the frame was written.
     pub commit: Index,
-    /// The number of batch headers in the frame. `encode` ignores this field, and derives the number from its `headers` argument.
+    /// The number of batch headers in the frame. `encode` ignores this field, and derives the
+    /// number from its `headers` argument.
     pub count: u32,
 }
 
@@ -96,7 +100,8 @@ pub enum FrameError {
 }
 
 impl Frame {
-    /// Encodes the frame with the last `HEADERS_MAX` entries of `headers`, which must be ordered by ascending index.
+    /// Encodes the frame with the last `HEADERS_MAX` entries of `headers`, which must be ordered by
+    /// ascending index.
     pub fn encode(&self, headers: &VecDeque<Entry>) -> Block {
         let mut block = BlockMut::zeroed(PAGE);
         let out = block.bytes_mut();
@@ -130,13 +135,16 @@ impl Frame {
         block.freeze()
     }
 
-    /// Decodes a page of a header zone. The caller must compare `file` and `slot` with the page's location to detect a
-    /// misdirected write.
+    /// Decodes a page of a header zone. The caller must compare `file` and `slot` with the page's
+    /// location to detect a misdirected write.
     pub fn decode(page: &[u8]) -> Result<Frame, FrameError> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Err(FrameError::Damaged) };
-        let u16_at = |offset: usize| u16::from_le_bytes(page[offset..offset + 2].try_into().unwrap());
-        let u32_at = |offset: usize| u32::from_le_bytes(page[offset..offset + 4].try_into().unwrap());
-        let u64_at = |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
+        let u16_at =
+            |offset: usize| u16::from_le_bytes(page[offset..offset + 2].try_into().unwrap());
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(page[offset..offset + 4].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
         if u32_at(0) != MAGIC {
             let is_blank = page.iter().all(|&byte| byte == 0);
             return Err(if is_blank { FrameError::Blank } else { FrameError::Damaged });
@@ -175,11 +183,16 @@ impl Frame {
         })
     }
 
-    /// Iterates over the batch headers, newest first. `page` must be the page from which this frame was decoded.
-    pub fn headers<'a>(&self, page: &'a [u8]) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
+    /// Iterates over the batch headers, newest first. `page` must be the page from which this frame
+    /// was decoded.
+    pub fn headers<'a>(
+        &self,
+        page: &'a [u8],
+    ) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
         let entries = &page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES];
         entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
-            let u32_at = |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
+            let u32_at =
+                |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
             let header = BatchHeader::decode(entry).ok()?;
             let file = u32_at(BATCH_HEADER_BYTES);
             let slot = u32_at(BATCH_HEADER_BYTES + 4);
@@ -202,7 +215,15 @@ mod tests {
 
     fn headers(count: u64) -> VecDeque<Entry> {
         let make_entry = |n| {
-            let batch = BatchBuilder::default().seal(ClusterId(1), Epoch(1), Index(n), Chain(0), 0, 0, Nanos(0));
+            let batch = BatchBuilder::default().seal(
+                ClusterId(1),
+                Epoch(1),
+                Index(n),
+                Chain(0),
+                0,
+                0,
+                Nanos(0),
+            );
             Entry::new(batch.header(), BatchLocation { file: 3, slot: n as u32, page: 7 })
         };
         (1..=count).map(make_entry).collect()
@@ -232,7 +253,10 @@ mod tests {
         assert_eq!(decoded, Frame { count: HEADERS_MAX as u32, ..sample() });
         let indexes: Vec<u64> = decoded.headers(&page).map(|(header, _)| header.index.0).collect();
         assert_eq!(indexes, (7..=30).rev().collect::<Vec<_>>());
-        assert_eq!(decoded.headers(&page).next().unwrap().1, BatchLocation { file: 3, slot: 30, page: 7 });
+        assert_eq!(
+            decoded.headers(&page).next().unwrap().1,
+            BatchLocation { file: 3, slot: 30, page: 7 }
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The layout of the files in a data directory: sizes, zones, slots.
 //!
-//! A segment consists of a header zone of 4 KiB frames and a body zone. The first two slots hold *state* frames, which are
-//! written alternately so that a torn write leaves one intact. Slot `2 + (index - first_index)` always belongs to batch `index`,
-//! even after a truncation.
+//! A segment consists of a header zone of 4 KiB frames and a body zone. The first two slots hold
+//! *state* frames, which are written alternately so that a torn write leaves one intact. Slot
+//! `2 + (index - first_index)` always belongs to batch `index`, even after a truncation.
 
 use quorate_base::{Index, PAGE};
 
@@ -11,15 +11,17 @@ use crate::BATCH_MAX;
 /// The number of state frames in a header zone.
 pub const STATE_SLOTS: u32 = 2;
 
-/// Sizes and limits of a log. `segment_bytes` and `header_slots` are fixed when a directory is formatted; the rest can change
-/// with each run. Recovery still uses the `window_batches` of the previous run, which the superblock records.
+/// Sizes and limits of a log. `segment_bytes` and `header_slots` are fixed when a directory is
+/// formatted; the rest can change with each run. Recovery still uses the `window_batches` of the
+/// previous run, which the superblock records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Params {
     /// The size of a segment file, which is a multiple of the page size.
     pub segment_bytes: u64,
     /// The number of frames in a segment's header zone, including the two state frames.
     pub header_slots: u32,
-    /// The maximum number of batches whose writes are in flight. Recovery may therefore discard at most this many as torn writes.
+    /// The maximum number of batches whose writes are in flight. Recovery may therefore discard at
+    /// most this many as torn writes.
     pub window_batches: u32,
     /// The maximum number of bytes whose writes are in flight. A single batch may exceed it.
     pub window_bytes: usize,
@@ -27,11 +29,11 @@ pub struct Params {
     pub segments: u32,
     /// The maximum number of segment files: the log's quota on the disk.
     pub segments_max: u32,
-    /// The number of segment files allowed beyond `segments_max`, for writes that arrive while a large snapshot is being written.
-    /// They do not count towards `log_bytes`.
+    /// The number of segment files allowed beyond `segments_max`, for writes that arrive while a
+    /// large snapshot is being written. They do not count towards `log_bytes`.
     pub extra_segments: u32,
-    /// The number of free segments that are held back for batches whose commands free disk space. The reserve applies only once
-    /// no more segment files can be created.
+    /// The number of free segments that are held back for batches whose commands free disk space.
+    /// The reserve applies only once no more segment files can be created.
     pub reserved_segments: u32,
 }
 
@@ -51,8 +53,8 @@ impl Default for Params {
 }
 
 impl Params {
-    /// Sizes for tests. They are so small that segment files are reused often: a segment holds at most four batches, in ten
-    /// pages.
+    /// Sizes for tests. They are so small that segment files are reused often: a segment holds at
+    /// most four batches, in ten pages.
     pub fn tiny() -> Params {
         Params {
             segment_bytes: 64 << 10,
@@ -71,11 +73,18 @@ impl Params {
         if !self.segment_bytes.is_multiple_of(page_bytes) || self.segment_bytes > 1 << 32 {
             return Err("segment_bytes must be whole pages of 4096 bytes, and at most 4 GiB");
         }
-        if self.header_slots <= STATE_SLOTS || u64::from(self.header_slots) * page_bytes >= self.segment_bytes {
-            return Err("header_slots must leave space for a batch in the header zone and in the body zone");
+        if self.header_slots <= STATE_SLOTS
+            || u64::from(self.header_slots) * page_bytes >= self.segment_bytes
+        {
+            return Err(
+                "header_slots must leave space for a batch in the header zone and in the body zone",
+            );
         }
         if self.window_batches == 0 || self.segments < 2 || self.segments_max < self.segments {
-            return Err("window_batches must be at least 1, segments at least 2, segments_max at least segments");
+            return Err(
+                "window_batches must be at least 1, segments at least 2, segments_max at least \
+                 segments",
+            );
         }
         Ok(())
     }
@@ -99,10 +108,11 @@ impl Params {
         self.segment_bytes * u64::from(self.segments_max)
     }
 
-    /// The part of `log_bytes` that ordinary batches can rely on. It excludes the reserved segments, and one more segment because
-    /// a snapshot may make only part of a segment obsolete.
+    /// The part of `log_bytes` that ordinary batches can rely on. It excludes the reserved
+    /// segments, and one more segment because a snapshot may make only part of a segment obsolete.
     pub fn usable_bytes(&self) -> u64 {
-        self.segment_bytes * u64::from(self.segments_max.saturating_sub(self.reserved_segments + 1).max(1))
+        self.segment_bytes
+            * u64::from(self.segments_max.saturating_sub(self.reserved_segments + 1).max(1))
     }
 
     /// The maximum number of segment files, including the extra ones.
@@ -116,7 +126,8 @@ impl Params {
     }
 }
 
-/// The location of a batch in the segment file `file`. The batch starts at page `page`, and its frame is in slot `slot`.
+/// The location of a batch in the segment file `file`. The batch starts at page `page`, and its
+/// frame is in slot `slot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchLocation {
     pub file: u32,
@@ -133,7 +144,8 @@ impl BatchLocation {
         u64::from(self.slot) * PAGE as u64
     }
 
-    /// Whether `slot` is a batch's slot in the header zone, and `page` lies in the body zone, of a segment with these `params`.
+    /// Whether `slot` is a batch's slot in the header zone, and `page` lies in the body zone, of a
+    /// segment with these `params`.
     pub fn is_within(self, params: &Params) -> bool {
         (STATE_SLOTS..params.header_slots).contains(&self.slot)
             && (params.header_slots..params.segment_pages()).contains(&self.page)
@@ -149,8 +161,8 @@ pub fn page_count(length: u32) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
     pub file: u32,
-    /// Each new segment gets a higher sequence number. The number distinguishes current frames from those that remain from
-    /// earlier uses of the file.
+    /// Each new segment gets a higher sequence number. The number distinguishes current frames from
+    /// those that remain from earlier uses of the file.
     pub sequence: u64,
     /// The index of the batch whose frame is in the first slot after the state frames.
     pub first_index: Index,
@@ -159,7 +171,8 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The slot for the frame of batch `index`, or `None` if that index is outside the range that this segment can hold.
+    /// The slot for the frame of batch `index`, or `None` if that index is outside the range that
+    /// this segment can hold.
     pub fn slot_of(&self, index: Index, params: &Params) -> Option<u32> {
         let offset = index.0.checked_sub(self.first_index.0)?;
         (offset < u64::from(params.slots())).then(|| STATE_SLOTS + offset as u32)

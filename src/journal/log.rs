@@ -1,7 +1,8 @@
-//! The in-memory index of the log. It tracks the location of each batch and the segment files in use.
+//! The in-memory index of the log. It tracks the location of each batch and the segment files in
+//! use.
 //!
-//! [`Log`] assigns locations and encodes frames. It does no I/O and does not track writes in flight. The store stage schedules
-//! the writes, and `recover` rebuilds the index from disk.
+//! [`Log`] assigns locations and encodes frames. It does no I/O and does not track writes in
+//! flight. The store stage schedules the writes, and `recover` rebuilds the index from disk.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -27,11 +28,12 @@ pub struct Slot {
 pub enum SlotState {
     /// The batch is readable and intact.
     Present,
-    /// A batch was written here but cannot be read. The node must never report the batch as absent, because it may have
-    /// acknowledged it. Other members must either supply an intact copy or prove that the batch was never committed.
+    /// A batch was written here but cannot be read. The node must never report the batch as absent,
+    /// because it may have acknowledged it. Other members must either supply an intact copy or
+    /// prove that the batch was never committed.
     Unknown {
-        /// True if nothing on disk proves that the batch was ever durable. It may then be an unacknowledged write that a power
-        /// loss has torn.
+        /// True if nothing on disk proves that the batch was ever durable. It may then be an
+        /// unacknowledged write that a power loss has torn.
         torn: bool,
     },
 }
@@ -42,8 +44,9 @@ impl Slot {
     }
 }
 
-/// A slot and the location of its batch. The location is `None` if no frame of the batch survived, and the batch is known to have
-/// existed only because the disk records its index, or a higher one, as durable.
+/// A slot and the location of its batch. The location is `None` if no frame of the batch survived,
+/// and the batch is known to have existed only because the disk records its index, or a higher one,
+/// as durable.
 #[derive(Clone, Copy, Debug)]
 pub struct LogEntry {
     pub slot: Slot,
@@ -74,7 +77,8 @@ pub struct Write {
 pub enum PlacementError {
     /// No segment file is free.
     Full,
-    /// The location for a repaired batch cannot be inferred until the previous or the next batch has been repaired.
+    /// The location for a repaired batch cannot be inferred until the previous or the next batch
+    /// has been repaired.
     NeighbourUnknown,
 }
 
@@ -94,15 +98,15 @@ pub struct Log {
     /// Whether the next batch opens a new segment.
     pub is_segment_closed: bool,
     pub next_sequence: u64,
-    /// The sequence number of the first segment that held batches above the base when the log was opened. `used_bytes` counts
-    /// from it.
+    /// The sequence number of the first segment that held batches above the base when the log was
+    /// opened. `used_bytes` counts from it.
     pub first_sequence: u64,
     /// The headers of the newest batches. Each new frame includes a copy of them.
     pub recent_headers: VecDeque<Entry>,
     /// Every batch up to this index is durable and intact. The store stage advances this field.
     pub durable: Index,
-    /// The highest index that the disk recorded as durable, as found by recovery. A damaged batch at or below it is not a torn
-    /// write.
+    /// The highest index that the disk recorded as durable, as found by recovery. A damaged batch
+    /// at or below it is not a torn write.
     pub recovered_watermark: Index,
     /// Every batch up to this index is known to be committed. The store stage advances this field.
     pub commit: Index,
@@ -173,10 +177,17 @@ impl Log {
     pub fn set_superblock(&mut self, superblock: Superblock) {
         let old = &self.superblock;
         let new = &superblock;
-        assert_eq!(new.generation, old.generation + 1, "a generation of the superblock was skipped");
+        assert_eq!(
+            new.generation,
+            old.generation + 1,
+            "a generation of the superblock was skipped"
+        );
         assert!(new.era >= old.era, "the era fell from {} to {}", old.era, new.era);
         assert!(new.file_count >= self.file_count, "the superblock forgets segment files");
-        assert!(new.recycled_index <= new.hard_state.base.index, "the log is recycled above its base");
+        assert!(
+            new.recycled_index <= new.hard_state.base.index,
+            "the log is recycled above its base"
+        );
         self.superblock = superblock;
     }
 
@@ -193,8 +204,8 @@ impl Log {
         }
     }
 
-    /// Returns the header of the batch at `index`, its segment file, and its first page. Returns `None` unless the batch is
-    /// intact.
+    /// Returns the header of the batch at `index`, its segment file, and its first page. Returns
+    /// `None` unless the batch is intact.
     pub fn locate_present(&self, index: Index) -> Option<(BatchHeader, u32, u32)> {
         self.locate(index).filter(|_| self.slot(index).is_some_and(Slot::is_present))
     }
@@ -226,11 +237,14 @@ impl Log {
         self.params = Params { segments_max: count, extra_segments: 0, ..self.params };
     }
 
-    /// Gives up the last segment file if the log can do without it. The superblock must record the new count before the file is
-    /// removed. Otherwise moves the end of the log to the first free file, so that the last files become free.
+    /// Gives up the last segment file if the log can do without it. The superblock must record the
+    /// new count before the file is removed. Otherwise moves the end of the log to the first free
+    /// file, so that the last files become free.
     pub fn shrink(&mut self) -> bool {
         let kept_count = self.params.segments + 1;
-        if self.file_count <= kept_count || self.free_files.len() <= self.params.reserved_segments as usize + 1 {
+        if self.file_count <= kept_count
+            || self.free_files.len() <= self.params.reserved_segments as usize + 1
+        {
             return false;
         }
         self.free_files.make_contiguous().sort_unstable();
@@ -239,8 +253,10 @@ impl Log {
             self.file_count -= 1;
             return true;
         }
-        self.is_segment_closed =
-            self.segments.back().is_some_and(|segment| segment.file >= kept_count.max(self.free_files[0]));
+        self.is_segment_closed = self
+            .segments
+            .back()
+            .is_some_and(|segment| segment.file >= kept_count.max(self.free_files[0]));
         false
     }
 
@@ -249,25 +265,28 @@ impl Log {
         (self.segments.len(), self.free_files.len())
     }
 
-    /// The segment space in bytes that the log has consumed since it was opened, plus the space that it then used above the base.
-    /// Recycling does not decrease the value; only a truncation does. A segment's consumption is the larger of its used share of
-    /// slots and its used share of pages.
+    /// The segment space in bytes that the log has consumed since it was opened, plus the space
+    /// that it then used above the base. Recycling does not decrease the value; only a truncation
+    /// does. A segment's consumption is the larger of its used share of slots and its used share of
+    /// pages.
     pub fn used_bytes(&self) -> u64 {
-        (self.next_sequence - self.first_sequence) * self.params.segment_bytes - self.segment_free_bytes()
+        (self.next_sequence - self.first_sequence) * self.params.segment_bytes
+            - self.segment_free_bytes()
     }
 
-    /// The space left for the log in bytes, excluding reserved segments. If `can_grow` is true, it includes the segment files
-    /// that the quota still allows to be created.
+    /// The space left for the log in bytes, excluding reserved segments. If `can_grow` is true, it
+    /// includes the segment files that the quota still allows to be created.
     pub fn free_bytes(&self, can_grow: bool) -> u64 {
         let params = &self.params;
-        let creatable_files = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
-        let free_segments =
-            (self.free_files.len() as u64 + u64::from(creatable_files)).saturating_sub(params.reserved_segments.into());
+        let creatable_files =
+            if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
+        let free_segments = (self.free_files.len() as u64 + u64::from(creatable_files))
+            .saturating_sub(params.reserved_segments.into());
         free_segments * params.segment_bytes + self.segment_free_bytes()
     }
 
-    /// The free space in the current segment: the segment's size times the fraction of free slots or of free pages, whichever is
-    /// smaller.
+    /// The free space in the current segment: the segment's size times the fraction of free slots
+    /// or of free pages, whichever is smaller.
     fn segment_free_bytes(&self) -> u64 {
         let Some(segment) = self.segments.back() else { return 0 };
         let used_slot_bytes = self.last_index().next().0.saturating_sub(segment.first_index.0)
@@ -275,34 +294,61 @@ impl Log {
             / u64::from(self.params.slots());
         let last_entry = self.entries.back().filter(|entry| entry.is_in_file(segment.file));
         let end = last_entry.and_then(LogEntry::end_page).unwrap_or(0);
-        let used_page_bytes = u64::from(end.saturating_sub(self.params.header_slots)) * self.params.segment_bytes
+        let used_page_bytes = u64::from(end.saturating_sub(self.params.header_slots))
+            * self.params.segment_bytes
             / u64::from(self.params.segment_pages() - self.params.header_slots);
         self.params.segment_bytes.saturating_sub(used_slot_bytes.max(used_page_bytes))
     }
 
-    /// Assigns a location to the next batch and returns the required writes. The batch may be acknowledged once all of them are
-    /// durable.
+    /// Assigns a location to the next batch and returns the required writes. The batch may be
+    /// acknowledged once all of them are durable.
     pub fn append(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
         let header = *batch.header();
         assert_eq!(header.index, self.last_index().next(), "a batch would leave a gap in the log");
-        assert_eq!(header.cluster, self.cluster(), "batch {} belongs to another cluster", header.index);
-        assert!(batch.block().len() <= self.params.batch_max(), "batch {} does not fit a segment", header.index);
-        if let Some(prev) = self.entries.back().map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain)) {
+        assert_eq!(
+            header.cluster,
+            self.cluster(),
+            "batch {} belongs to another cluster",
+            header.index
+        );
+        assert!(
+            batch.block().len() <= self.params.batch_max(),
+            "batch {} does not fit a segment",
+            header.index
+        );
+        if let Some(prev) = self
+            .entries
+            .back()
+            .map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain))
+        {
             assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
         }
         let mut writes = Vec::with_capacity(3);
         let is_closed = std::mem::take(&mut self.is_segment_closed);
-        let location = match self.next_location(header.index, header.length).filter(|_| !is_closed) {
+        let location = match self.next_location(header.index, header.length).filter(|_| !is_closed)
+        {
             Some(location) => location,
             None => {
                 let segment = self.open_segment(header.index).ok_or(PlacementError::Full)?;
                 self.segments.push_back(segment);
                 writes.push(self.state_frame());
-                BatchLocation { file: segment.file, slot: STATE_SLOTS, page: self.params.header_slots }
+                BatchLocation {
+                    file: segment.file,
+                    slot: STATE_SLOTS,
+                    page: self.params.header_slots,
+                }
             }
         };
-        assert!(location.slot >= STATE_SLOTS, "the frame of batch {} would overwrite a state frame", header.index);
-        assert!(location.page >= self.params.header_slots, "batch {} would overwrite frames", header.index);
+        assert!(
+            location.slot >= STATE_SLOTS,
+            "the frame of batch {} would overwrite a state frame",
+            header.index
+        );
+        assert!(
+            location.page >= self.params.header_slots,
+            "batch {} would overwrite frames",
+            header.index
+        );
         let slot = Slot { index: header.index, header: Some(header), state: SlotState::Present };
         self.entries.push_back(LogEntry { slot, location: Some(location) });
         self.recent_headers.push_back(Entry::new(&header, location));
@@ -310,12 +356,17 @@ impl Log {
             self.recent_headers.pop_front();
         }
         writes.push(body_write(location, batch));
-        writes.push(self.frame_write(header.index, location, self.segments.len() - 1, &self.recent_headers));
+        writes.push(self.frame_write(
+            header.index,
+            location,
+            self.segments.len() - 1,
+            &self.recent_headers,
+        ));
         Ok(writes)
     }
 
-    /// Returns the disk write for a new state frame, which records the current watermark. It replaces the older of the current
-    /// segment's two state frames.
+    /// Returns the disk write for a new state frame, which records the current watermark. It
+    /// replaces the older of the current segment's two state frames.
     pub fn state_frame(&mut self) -> Write {
         let segment_index = self.segments.len() - 1;
         let slot = self.segments[segment_index].state_slot;
@@ -346,7 +397,8 @@ impl Log {
         }
     }
 
-    /// The location for appending batch `index` of `length` bytes, or `None` if that batch does not fit into the current segment.
+    /// The location for appending batch `index` of `length` bytes, or `None` if that batch does not
+    /// fit into the current segment.
     fn next_location(&self, index: Index, length: u32) -> Option<BatchLocation> {
         let segment = self.segments.back()?;
         let page = match self.entries.back() {
@@ -362,13 +414,18 @@ impl Log {
     fn open_segment(&mut self, first_index: Index) -> Option<Segment> {
         let file = self.free_files.pop_front()?;
         assert!(file < self.file_count, "the free segment file {file} was never created");
-        assert_eq!(self.segment_position(file), None, "the free segment file {file} is still in use");
+        assert_eq!(
+            self.segment_position(file),
+            None,
+            "the free segment file {file} is still in use"
+        );
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         Some(Segment { file, sequence, first_index, state_slot: 0 })
     }
 
-    /// Returns the disk writes that restore the lost `batch` in its slot. The caller must have checked it with `matches_slot`.
+    /// Returns the disk writes that restore the lost `batch` in its slot. The caller must have
+    /// checked it with `matches_slot`.
     pub fn repair(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
         let header = *batch.header();
         let location = match self.entry(header.index).expect("checked by the caller").location {
@@ -401,15 +458,17 @@ impl Log {
             && next_header.is_none_or(|next| next.prev == header.chain)
     }
 
-    /// Returns the disk write that re-creates the frame of batch `index`. The frame includes the headers of the preceding
-    /// batches, back to the first one whose header or location is unknown.
+    /// Returns the disk write that re-creates the frame of batch `index`. The frame includes the
+    /// headers of the preceding batches, back to the first one whose header or location is unknown.
     pub fn rebuild_frame(&self, index: Index) -> Write {
         let location = self.location(index).expect("only a batch with a location has a frame");
-        let segment_index = self.segment_position(location.file).expect("a location lies in a segment in use");
+        let segment_index =
+            self.segment_position(location.file).expect("a location lies in a segment in use");
         self.frame_write(index, location, segment_index, &self.headers_up_to(index))
     }
 
-    /// Returns the disk write for the frame of batch `index`. The batch lies in `self.segments[segment_index]`.
+    /// Returns the disk write for the frame of batch `index`. The batch lies in
+    /// `self.segments[segment_index]`.
     fn frame_write(
         &self,
         index: Index,
@@ -418,7 +477,11 @@ impl Log {
         headers: &VecDeque<Entry>,
     ) -> Write {
         let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, index, segment_index) };
-        Write { file: File::Segment(location.file), offset: location.frame_offset(), block: frame.encode(headers) }
+        Write {
+            file: File::Segment(location.file),
+            offset: location.frame_offset(),
+            block: frame.encode(headers),
+        }
     }
 
     fn headers_up_to(&self, index: Index) -> VecDeque<Entry> {
@@ -442,28 +505,42 @@ impl Log {
         self.segments.iter().position(|segment| segment.file == file)
     }
 
-    /// Infers where a lost batch was stored, from the locations of the previous and the next batch. If it fits into no existing
-    /// segment, opens a new segment for it.
-    fn infer_location(&mut self, index: Index, length: u32) -> Result<BatchLocation, PlacementError> {
+    /// Infers where a lost batch was stored, from the locations of the previous and the next batch.
+    /// If it fits into no existing segment, opens a new segment for it.
+    fn infer_location(
+        &mut self,
+        index: Index,
+        length: u32,
+    ) -> Result<BatchLocation, PlacementError> {
         let params = self.params;
-        let segment_and_slot =
-            self.segments.iter().rev().find_map(|segment| Some((*segment, segment.slot_of(index, &params)?)));
+        let segment_and_slot = self
+            .segments
+            .iter()
+            .rev()
+            .find_map(|segment| Some((*segment, segment.slot_of(index, &params)?)));
         if let Some((segment, slot)) = segment_and_slot {
-            let previous_entry = self.entry(index.prev()).filter(|entry| entry.is_in_file(segment.file));
-            let next_location = self.location(index.next()).filter(|location| location.file == segment.file);
+            let previous_entry =
+                self.entry(index.prev()).filter(|entry| entry.is_in_file(segment.file));
+            let next_location =
+                self.location(index.next()).filter(|location| location.file == segment.file);
             let page = match previous_entry.and_then(LogEntry::end_page) {
                 Some(page) => Some(page),
                 None if segment.first_index == index => Some(params.header_slots),
-                None => next_location.and_then(|location| location.page.checked_sub(page_count(length))),
+                None => {
+                    next_location.and_then(|location| location.page.checked_sub(page_count(length)))
+                }
             };
-            // The body must end before the next batch of this segment, or before the end of the segment.
+            // The body must end before the next batch of this segment, or before the end of the
+            // segment.
             let page_limit = next_location.map_or(params.segment_pages(), |location| location.page);
             match page {
-                Some(page) if page >= params.header_slots && page + page_count(length) <= page_limit => {
+                Some(page)
+                    if page >= params.header_slots && page + page_count(length) <= page_limit =>
+                {
                     return Ok(BatchLocation { file: segment.file, slot, page });
                 }
-                // Either the neighbouring batches' locations are inconsistent, or this segment was full and the batch was in
-                // another segment.
+                // Either the neighbouring batches' locations are inconsistent, or this segment was
+                // full and the batch was in another segment.
                 Some(_) => {}
                 None => return Err(PlacementError::NeighbourUnknown),
             }
@@ -474,7 +551,8 @@ impl Log {
         Ok(BatchLocation { file: segment.file, slot: STATE_SLOTS, page: params.header_slots })
     }
 
-    /// Drops all batches above `after`. The truncation must be durable in the superblock before another batch is appended.
+    /// Drops all batches above `after`. The truncation must be durable in the superblock before
+    /// another batch is appended.
     pub fn truncate(&mut self, after: Index) {
         let new_len = after.0.saturating_sub(self.start.index.0) as usize;
         self.entries.truncate(new_len);
@@ -486,7 +564,11 @@ impl Log {
 
     /// Drops all batches, so that the next batch is the one that follows `base`.
     pub fn restart(&mut self, base: Base) {
-        assert!(base.index >= self.start.index, "the log restarts at {}, below its start", base.index);
+        assert!(
+            base.index >= self.start.index,
+            "the log restarts at {}, below its start",
+            base.index
+        );
         self.entries.clear();
         self.start = base;
         self.durable = base.index;
@@ -495,12 +577,19 @@ impl Log {
         self.refresh_recent_headers();
     }
 
-    /// Frees the segments that hold only batches with an index below `below`. Returns the number of freed segments.
+    /// Frees the segments that hold only batches with an index below `below`. Returns the number of
+    /// freed segments.
     pub fn recycle(&mut self, below: Index) -> usize {
         let free_count_before = self.free_files.len();
         // A segment ends where the next one begins.
-        let ends = self.segments.iter().skip(1).map(|segment| segment.first_index).take_while(|end| *end <= below);
-        // The new start of the log is derived from a segment's last header. If that is lost, the segment waits for a later one.
+        let ends = self
+            .segments
+            .iter()
+            .skip(1)
+            .map(|segment| segment.first_index)
+            .take_while(|end| *end <= below);
+        // The new start of the log is derived from a segment's last header. If that is lost, the
+        // segment waits for a later one.
         if let Some(header) = ends.filter_map(|end| self.entry(end.prev())?.slot.header).last() {
             self.entries.drain(..(header.index.0 - self.start.index.0) as usize);
             self.start = Base::from_header(&header);
@@ -513,7 +602,8 @@ impl Log {
 
     /// Moves the segments that hold no retained batch to the free list.
     pub fn release_segments(&mut self) {
-        let used_files: BTreeSet<u32> = self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
+        let used_files: BTreeSet<u32> =
+            self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
         self.segments.retain(|segment| {
             let is_in_use = used_files.contains(&segment.file);
             if !is_in_use {
@@ -525,5 +615,9 @@ impl Log {
 }
 
 fn body_write(location: BatchLocation, batch: &Batch) -> Write {
-    Write { file: File::Segment(location.file), offset: location.body_offset(), block: batch.block().clone() }
+    Write {
+        file: File::Segment(location.file),
+        offset: location.body_offset(),
+        block: batch.block().clone(),
+    }
 }

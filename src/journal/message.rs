@@ -8,23 +8,25 @@ use crate::{Batch, BatchHeader};
 /// Requests from the order stage to the store stage.
 #[derive(Clone, Debug)]
 pub enum StoreIn {
-    /// Write the next batch. `epoch` is the epoch of the leader that sent it, and is echoed in the response.
+    /// Write the next batch. `epoch` is the epoch of the leader that sent it, and is echoed in the
+    /// response.
     Append {
         epoch: Epoch,
         batch: Batch,
     },
-    /// Drop all batches above `after`. The store waits for writes in flight, and appends nothing until the truncation completes.
+    /// Drop all batches above `after`. The store waits for writes in flight, and appends nothing
+    /// until the truncation completes.
     Truncate {
         epoch: Epoch,
         after: Index,
     },
-    /// All batches up to this index are committed. The store records the index in later frames, so that it is known after a
-    /// restart.
+    /// All batches up to this index are committed. The store records the index in later frames, so
+    /// that it is known after a restart.
     Committed(Index),
     /// Persist the hard state in the superblock.
     SaveHardState(HardState),
-    /// Read batches with a total size of about `bytes`, starting at the index `from`. They are needed by a lagging follower or by
-    /// this node's apply stage.
+    /// Read batches with a total size of about `bytes`, starting at the index `from`. They are
+    /// needed by a lagging follower or by this node's apply stage.
     Fetch {
         request_id: u64,
         from: Index,
@@ -34,7 +36,8 @@ pub enum StoreIn {
     Repair {
         batch: Batch,
     },
-    /// The batches below this index are no longer needed. Free the segments that hold only such batches.
+    /// The batches below this index are no longer needed. Free the segments that hold only such
+    /// batches.
     Recycle {
         below: Index,
     },
@@ -42,7 +45,8 @@ pub enum StoreIn {
     ResetLog {
         epoch: Epoch,
         base: Base,
-        /// The membership in effect at `base`. The superblock must record it atomically with `base`.
+        /// The membership in effect at `base`. The superblock must record it atomically with
+        /// `base`.
         config: Membership,
         config_index: Index,
     },
@@ -56,7 +60,8 @@ pub enum StoreIn {
 /// The progress of a checkpoint. The log may grow only in step with it.
 #[derive(Clone, Copy, Debug)]
 pub enum CheckpointPacing {
-    /// A checkpoint of about `total_bytes` begins. `log_allowance_bytes` limits how much the log may grow until it is complete.
+    /// A checkpoint of about `total_bytes` begins. `log_allowance_bytes` limits how much the log
+    /// may grow until it is complete.
     Begin {
         attempt_id: u32,
         total_bytes: u64,
@@ -70,15 +75,15 @@ pub enum CheckpointPacing {
 /// Responses from the store stage to the order stage.
 #[derive(Debug)]
 pub enum StoreOut {
-    /// Every batch up to `up_to` is durable. `epoch` comes from the `Append` of the last of these batches, and `used_bytes` is
-    /// the value of `Log::used_bytes`.
+    /// Every batch up to `up_to` is durable. `epoch` comes from the `Append` of the last of these
+    /// batches, and `used_bytes` is the value of `Log::used_bytes`.
     Durable { epoch: Epoch, up_to: Index, used_bytes: u64 },
     /// The response to `Truncate`.
     Truncated { epoch: Epoch, after: Index },
     /// The response to `SaveHardState`.
     HardStateSaved(HardState),
-    /// The response to `Fetch`. The batches stop early at the end of the log, or before a damaged batch, whose index is then in
-    /// `damaged`.
+    /// The response to `Fetch`. The batches stop early at the end of the log, or before a damaged
+    /// batch, whose index is then in `damaged`.
     Fetched { request_id: u64, batches: Vec<Batch>, damaged: Option<Index> },
     /// The response to `Repair`.
     Repaired { index: Index },
@@ -86,12 +91,12 @@ pub enum StoreOut {
     LogReset { epoch: Epoch },
     /// The log has grown so much that this many bytes of the checkpoint should be written by now.
     CheckpointDue { attempt_id: u32, bytes: u64 },
-    /// Whether the log has only its reserved segments left, because the disk or the quota is full. New client writes are held
-    /// back until `LogFull(false)` follows. The reserved segments are for commands already in progress, and for commands that
-    /// free space.
+    /// Whether the log has only its reserved segments left, because the disk or the quota is full.
+    /// New client writes are held back until `LogFull(false)` follows. The reserved segments are
+    /// for commands already in progress, and for commands that free space.
     LogFull(bool),
-    /// Whether unrelated files have filled the file system, so that a segment could not be written although it was
-    /// within this node's quota.
+    /// Whether unrelated files have filled the file system, so that a segment could not be written
+    /// although it was within this node's quota.
     DiskFull(bool),
     /// The disk has failed. The store has stopped.
     Failed(DiskFault),
@@ -100,8 +105,8 @@ pub enum StoreOut {
 /// The consensus state that the superblock persists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The highest epoch that this node has seen, like Raft's `currentTerm`. The node has promised to reject messages of lower
-    /// epochs.
+    /// The highest epoch that this node has seen, like Raft's `currentTerm`. The node has promised
+    /// to reject messages of lower epochs.
     pub promised: Epoch,
     /// The candidate that this node has voted for in the epoch `promised`.
     pub vote: Option<MemberId>,
@@ -111,15 +116,18 @@ pub struct HardState {
     pub commit: Index,
     /// The position of the snapshot after which the log starts.
     pub base: Base,
-    /// The newest membership that is known to be committed. `config_index` is the index of the batch that holds it.
+    /// The newest membership that is known to be committed. `config_index` is the index of the
+    /// batch that holds it.
     pub config: Membership,
     pub config_index: Index,
-    /// The membership at `base` with the index of its batch, if `config` has replaced it since. It is `None` if it is unknown.
+    /// The membership at `base` with the index of its batch, if `config` has replaced it since. It
+    /// is `None` if it is unknown.
     pub base_config: Option<(Index, Membership)>,
     /// Identifies this data directory.
     pub incarnation: Incarnation,
     pub boot: BootCount,
-    /// Whether the node has reached feature level 5. The superblock then has a format that releases before 0.4.0 refuse.
+    /// Whether the node has reached feature level 5. The superblock then has a format that releases
+    /// before 0.4.0 refuse.
     pub rejects_old_releases: bool,
 }
 

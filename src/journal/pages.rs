@@ -1,19 +1,21 @@
 //! Page files, and the root file that makes a checkpoint valid.
 //!
-//! Page files consist of equally sized *slots*, each of which can hold one extent of a checkpoint. In the order of their numbers,
-//! the extents form the checkpoint's *stream* of bytes. The checkpoint's [`Root`] maps its extents to slots. The root file is
-//! named `snapshot-INDEX`, and has the same footer as a snapshot. A slot is free if no root on disk lists it.
+//! Page files consist of equally sized *slots*, each of which can hold one extent of a checkpoint.
+//! In the order of their numbers, the extents form the checkpoint's *stream* of bytes. The
+//! checkpoint's [`Root`] maps its extents to slots. The root file is named `snapshot-INDEX`, and
+//! has the same footer as a snapshot. A slot is free if no root on disk lists it.
 //!
 //! ```text
 //! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 extent size u32 | 20 extents u32 | 24 manifest length u32
 //!       28 zero u32 | 32 crc u32 of the body | 36 crc u32 of bytes 0..36 | 40 extents | manifest
 //! extent 0 number u64 | 8 checksum u64 | 16 slot u32
 //! ```
-//! The root's header has the same magic number and checksum layout as a snapshot's chunks. An older build therefore reports an
-//! unknown format instead of damage.
+//! The root's header has the same magic number and checksum layout as a snapshot's chunks. An older
+//! build therefore reports an unknown format instead of damage.
 //!
-//! A root file has two halves: `root | footer | root | footer`. Each half is enough to open the checkpoint. The last footer covers
-//! all that precedes it, so releases that write only one half can read the file.
+//! A root file has two halves: `root | footer | root | footer`. Each half is enough to open the
+//! checkpoint. The last footer covers all that precedes it, so releases that write only one half
+//! can read the file.
 
 use quorate_base::ports::File;
 use quorate_base::{Block, BlockMut, ClusterId, Index, PAGE, checksum};
@@ -28,14 +30,15 @@ pub const VERSION: u16 = 6;
 const HEADER_BYTES: usize = 40;
 const EXTENT_ENTRY_BYTES: usize = 20;
 
-/// The maximum size of an extent, in bytes. It is small enough that a log write queued behind an extent waits only about a
-/// millisecond on a 250 MB/s disk.
+/// The maximum size of an extent, in bytes. It is small enough that a log write queued behind an
+/// extent waits only about a millisecond on a 250 MB/s disk.
 pub const EXTENT_MAX: u64 = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Extent {
     pub number: u64,
-    /// The checksum of the whole extent, including any leaves in it that later checkpoints have replaced.
+    /// The checksum of the whole extent, including any leaves in it that later checkpoints have
+    /// replaced.
     pub checksum: u64,
     pub slot: u32,
 }
@@ -46,12 +49,14 @@ pub struct Root {
     pub extent_bytes: u64,
     /// The extents, sorted by number.
     pub extents: Vec<Extent>,
-    /// The description of the checkpoint's contents, which the crate `state` encodes. It is opaque to this crate.
+    /// The description of the checkpoint's contents, which the crate `state` encodes. It is opaque
+    /// to this crate.
     pub manifest: Vec<u8>,
 }
 
 impl Params {
-    /// The extent size. It is derived from the segment size, so a small directory has small extents.
+    /// The extent size. It is derived from the segment size, so a small directory has small
+    /// extents.
     pub fn extent_bytes(&self) -> u64 {
         (self.segment_bytes / 128).next_power_of_two().clamp(PAGE as u64, EXTENT_MAX)
     }
@@ -102,32 +107,43 @@ impl Root {
     /// Returns the contents of the root's file, up to the last footer.
     pub fn encode_twice(&self, cluster: ClusterId, base: &Base) -> Block {
         let root = self.encode();
-        Block::from_slice(&[root.padded(), &encode_footer(cluster, base, root.padded()), root.padded()].concat())
+        Block::from_slice(
+            &[root.padded(), &encode_footer(cluster, base, root.padded()), root.padded()].concat(),
+        )
     }
 
     /// Decodes one half of a root file.
     pub fn decode_half(cluster: ClusterId, half: &[u8]) -> Option<(Base, Root)> {
         let (root, footer) = half.split_last_chunk::<{ 2 * PAGE }>()?;
-        let trailer = Trailer::decode(&footer[PAGE..]).ok()?.filter(|trailer| trailer.cluster == cluster)?;
-        let seal =
-            footer.get(..trailer.seal_length as usize).filter(|seal| checksum::hash128(seal) == trailer.seal_hash)?;
+        let trailer =
+            Trailer::decode(&footer[PAGE..]).ok()?.filter(|trailer| trailer.cluster == cluster)?;
+        let seal = footer
+            .get(..trailer.seal_length as usize)
+            .filter(|seal| checksum::hash128(seal) == trailer.seal_hash)?;
         decode_seal(seal).zip(Root::decode(root)).filter(|(base, root)| base.index == root.index)
     }
 
-    /// Returns the encoded length of the root, or `None` if `bytes` does not start with a valid root header.
+    /// Returns the encoded length of the root, or `None` if `bytes` does not start with a valid
+    /// root header.
     pub fn peek_len(bytes: &[u8]) -> Option<usize> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let is_root = u32_at(header, 0) == MAGIC && u32_at(header, 4) == u32::from(VERSION);
-        (is_root && u32_at(header, 36) == checksum::crc32c(&header[..36]))
-            .then(|| HEADER_BYTES + EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize + u32_at(header, 24) as usize)
+        (is_root && u32_at(header, 36) == checksum::crc32c(&header[..36])).then(|| {
+            HEADER_BYTES
+                + EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize
+                + u32_at(header, 24) as usize
+        })
     }
 
     /// Returns `None` if `bytes` does not start with a valid root.
     pub fn decode(bytes: &[u8]) -> Option<Root> {
         let (header, rest) = bytes.get(..Root::peek_len(bytes)?)?.split_at(HEADER_BYTES);
         let (extents, manifest) = rest.split_at(EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize);
-        let decode_extent =
-            |bytes: &[u8]| Extent { number: u64_at(bytes, 0), checksum: u64_at(bytes, 8), slot: u32_at(bytes, 16) };
+        let decode_extent = |bytes: &[u8]| Extent {
+            number: u64_at(bytes, 0),
+            checksum: u64_at(bytes, 8),
+            slot: u32_at(bytes, 16),
+        };
         let root = Root {
             index: Index(u64_at(header, 8)),
             extent_bytes: u32_at(header, 16).into(),
@@ -151,11 +167,14 @@ impl Root {
     }
 
     pub fn extent(&self, number: u64) -> Option<Extent> {
-        self.extents.binary_search_by_key(&number, |extent| extent.number).ok().map(|index| self.extents[index])
+        self.extents
+            .binary_search_by_key(&number, |extent| extent.number)
+            .ok()
+            .map(|index| self.extents[index])
     }
 
-    /// Maps `len` bytes at `position` in the checkpoint's stream to disk reads. Returns `None` if the range overlaps an extent
-    /// that this root does not list.
+    /// Maps `len` bytes at `position` in the checkpoint's stream to disk reads. Returns `None` if
+    /// the range overlaps an extent that this root does not list.
     pub fn plan_reads(&self, mut position: u64, len: usize) -> Option<Vec<AlignedRead>> {
         let extent_bytes = self.extent_bytes;
         let end = position + len as u64;
@@ -175,7 +194,8 @@ impl Root {
     }
 }
 
-/// A page-aligned read within one extent. The requested data is the `len` bytes after the first `skip` bytes.
+/// A page-aligned read within one extent. The requested data is the `len` bytes after the first
+/// `skip` bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct AlignedRead {
     pub file: File,
@@ -192,24 +212,39 @@ mod tests {
     use crate::test_disk::assert_detects_bit_flips;
 
     fn root() -> Root {
-        let extents = [(3, 70), (4, 2), (9, 0)].map(|(number, slot)| Extent { number, checksum: number << 40, slot });
-        Root { index: Index(12), extent_bytes: 8192, extents: extents.to_vec(), manifest: vec![7; 300] }
+        let extents = [(3, 70), (4, 2), (9, 0)].map(|(number, slot)| Extent {
+            number,
+            checksum: number << 40,
+            slot,
+        });
+        Root {
+            index: Index(12),
+            extent_bytes: 8192,
+            extents: extents.to_vec(),
+            manifest: vec![7; 300],
+        }
     }
 
     #[test]
     fn root_round_trips_and_detects_every_flipped_byte() {
         let bytes = root().encode();
         assert_eq!(Root::decode(bytes.padded()), Some(root()));
-        assert_detects_bit_flips(&bytes, |bytes| Root::decode(Block::from_slice(bytes).padded()).is_none());
+        assert_detects_bit_flips(&bytes, |bytes| {
+            Root::decode(Block::from_slice(bytes).padded()).is_none()
+        });
     }
 
     #[test]
     fn range_across_two_extents_reads_both_slots() {
         let root = root();
         let reads = root.plan_reads(4 * 8192 - 100, 4300).unwrap();
-        let reads: Vec<_> = reads.iter().map(|e| (e.file, e.offset, e.aligned_len, e.skip, e.len)).collect();
+        let reads: Vec<_> =
+            reads.iter().map(|e| (e.file, e.offset, e.aligned_len, e.skip, e.len)).collect();
         let file = File::Pages(0);
-        assert_eq!(reads, [(file, 70 * 8192 + 4096, 4096, 3996, 100), (file, 2 * 8192, 8192, 0, 4200)]);
+        assert_eq!(
+            reads,
+            [(file, 70 * 8192 + 4096, 4096, 3996, 100), (file, 2 * 8192, 8192, 0, 4200)]
+        );
         assert!(root.plan_reads(5 * 8192 - 1, 2).is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! Scans the header zones on disk and collects the contents of all frames. `recover` interprets the result.
+//! Scans the header zones on disk and collects the contents of all frames. `recover` interprets the
+//! result.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -13,8 +14,8 @@ use crate::{BatchHeader, OpenError};
 /// The minimum number of bytes that `BufferedReader` reads at once.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
-/// The scan of a header zone stops after `GAP_WINDOWS * Params::window_batches` consecutive slots without a current frame. A
-/// power loss cannot leave such a long gap between frames.
+/// The scan of a header zone stops after `GAP_WINDOWS * Params::window_batches` consecutive slots
+/// without a current frame. A power loss cannot leave such a long gap between frames.
 const GAP_WINDOWS: u32 = 4;
 
 /// Reads a file's pages through a buffer, so that a log of small batches is not read page by page.
@@ -24,7 +25,8 @@ pub(crate) struct BufferedReader<'a, M> {
     first_page: u32,
     buffered_pages: u32,
     buffer: BlockMut,
-    /// The number of pages that could not be read. The reader returns zeros for them, so they count as damaged.
+    /// The number of pages that could not be read. The reader returns zeros for them, so they count
+    /// as damaged.
     pub unreadable_pages: u64,
 }
 
@@ -40,16 +42,22 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
         }
     }
 
-    /// Returns `count` pages starting at `page`, or fewer at the end of the file. `file_pages` is the file's length in pages.
+    /// Returns `count` pages starting at `page`, or fewer at the end of the file. `file_pages` is
+    /// the file's length in pages.
     pub fn read_pages(&mut self, file: File, file_pages: u32, page: u32, count: u32) -> &[u8] {
         let count = count.min(file_pages.saturating_sub(page));
-        let is_buffered =
-            file == self.file && page >= self.first_page && page + count <= self.first_page + self.buffered_pages;
+        let is_buffered = file == self.file
+            && page >= self.first_page
+            && page + count <= self.first_page + self.buffered_pages;
         if !is_buffered {
-            // When the caller moves backwards, it will need the preceding pages as well as the rest of this batch, so center the
-            // buffer on `page`.
+            // When the caller moves backwards, it will need the preceding pages as well as the rest
+            // of this batch, so center the buffer on `page`.
             let is_backward = file == self.file && page < self.first_page;
-            let start = if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
+            let start = if is_backward {
+                page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32)
+            } else {
+                page
+            };
             let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
             self.fill(file, start, count.min(file_pages.saturating_sub(start)));
         }
@@ -85,7 +93,8 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
 pub(crate) struct BatchRecord {
     pub header: BatchHeader,
     pub location: BatchLocation,
-    /// The era and index of the frame from which this record was taken. If several frames record a batch, the highest pair wins.
+    /// The era and index of the frame from which this record was taken. If several frames record a
+    /// batch, the highest pair wins.
     pub rank: (u64, Index),
 }
 
@@ -108,7 +117,8 @@ pub(crate) struct LogScan {
     /// All known eras (see `Frame::era`), each with the log index after which it began.
     pub eras: BTreeMap<u64, Index>,
     pub records: BTreeMap<Index, BatchRecord>,
-    /// For each batch whose own frame is intact: the frame's era and the batch's chain hash, by the batch's index.
+    /// For each batch whose own frame is intact: the frame's era and the batch's chain hash, by the
+    /// batch's index.
     pub own_frames: BTreeMap<Index, (u64, Chain)>,
     /// The chain hashes of truncated batches.
     pub truncated_chains: HashSet<Chain>,
@@ -123,37 +133,45 @@ pub(crate) struct LogScan {
 }
 
 impl LogScan {
-    /// The highest index up to which the frames of `era` are still valid. It is the lowest index after which any later era began.
+    /// The highest index up to which the frames of `era` are still valid. It is the lowest index
+    /// after which any later era began.
     pub fn era_end(&self, era: u64) -> Index {
         self.eras.range(era + 1..).map(|(_, &era_start)| era_start).min().unwrap_or(Index(u64::MAX))
     }
 }
 
-/// Reads the header zones of all segment files. Unless `full_scan` is true, each zone is read only up to the end of its frames.
+/// Reads the header zones of all segment files. Unless `full_scan` is true, each zone is read only
+/// up to the end of its frames.
 ///
-/// Frames are written in slot order, so a long run of slots without a current frame normally marks the end. It does not if the
-/// disk has lost more adjacent writes than were ever in flight, so two rules cover that case. A zone is read completely if the
-/// first frames of another segment refer to one of its unread slots. The newest segment has no successor that could do so, and is
-/// therefore always read completely.
+/// Frames are written in slot order, so a long run of slots without a current frame normally marks
+/// the end. It does not if the disk has lost more adjacent writes than were ever in flight, so two
+/// rules cover that case. A zone is read completely if the first frames of another segment refer to
+/// one of its unread slots. The newest segment has no successor that could do so, and is therefore
+/// always read completely.
 pub(crate) fn scan_log(
     disk: &mut impl BlockingDisk,
     superblock: &Superblock,
     params: &Params,
     full_scan: bool,
 ) -> Result<LogScan, OpenError> {
-    let mut log_scan = LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
+    let mut log_scan =
+        LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
     log_scan.eras.insert(superblock.era, superblock.era_start);
     let mut reader = BufferedReader::new(disk);
     let max_gap = if full_scan { u32::MAX } else { GAP_WINDOWS * params.window_batches };
-    // Collect all sequence numbers and eras first, because they determine which frames are still valid.
-    let results = (0..superblock.file_count).map(|file| read_frames(&mut reader, superblock, params, file, max_gap));
+    // Collect all sequence numbers and eras first, because they determine which frames are still
+    // valid.
+    let results = (0..superblock.file_count)
+        .map(|file| read_frames(&mut reader, superblock, params, file, max_gap));
     let mut zones = results.collect::<Result<Vec<HeaderZone>, _>>()?;
     let max_sequence = zones.iter().map(|zone| zone.scan.sequence).max().unwrap_or_default();
     for i in 0..zones.len() {
         let zone = &zones[i];
         let is_complete = zone.end_slot == params.header_slots;
         let is_newest = zone.scan.sequence == max_sequence;
-        if !is_complete && (is_newest || zones.iter().any(|other| other.references_unread_slot_of(zone))) {
+        if !is_complete
+            && (is_newest || zones.iter().any(|other| other.references_unread_slot_of(zone)))
+        {
             zones[i] = read_frames(&mut reader, superblock, params, zone.scan.file, u32::MAX)?;
         }
     }
@@ -167,7 +185,10 @@ pub(crate) fn scan_log(
     for (frame, _) in &frames {
         log_scan.eras.insert(frame.era, frame.era_start);
     }
-    log_scan.watermark = superblock.watermark.max(superblock.hard_state.commit).max(superblock.hard_state.base.index);
+    log_scan.watermark = superblock
+        .watermark
+        .max(superblock.hard_state.commit)
+        .max(superblock.hard_state.base.index);
     log_scan.commit = superblock.hard_state.commit;
     for (frame, headers) in &frames {
         record_frame(&mut log_scan, params, frame, headers);
@@ -188,7 +209,8 @@ struct HeaderZone {
 }
 
 impl HeaderZone {
-    /// Whether the first frames of this segment locate a batch in `other`, in a slot that the scan of `other` has not read.
+    /// Whether the first frames of this segment locate a batch in `other`, in a slot that the scan
+    /// of `other` has not read.
     fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
         let mut headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
         let file = other.scan.file;
@@ -201,7 +223,8 @@ impl HeaderZone {
     }
 }
 
-/// Reads a file's header zone. Stops after `max_gap` consecutive slots without a current frame, unless it has found damage.
+/// Reads a file's header zone. Stops after `max_gap` consecutive slots without a current frame,
+/// unless it has found damage.
 fn read_frames<M: BlockingDisk>(
     reader: &mut BufferedReader<M>,
     superblock: &Superblock,
@@ -217,7 +240,10 @@ fn read_frames<M: BlockingDisk>(
     // The slot that follows the last current frame so far.
     let mut gap_start = 0;
     for slot in 0..params.header_slots {
-        if slot - gap_start >= max_gap && scan.bad_frames == 0 && reader.unreadable_pages == unreadable_pages_before {
+        if slot - gap_start >= max_gap
+            && scan.bad_frames == 0
+            && reader.unreadable_pages == unreadable_pages_before
+        {
             return Ok(HeaderZone { scan, frames, end_slot: slot });
         }
         let page = reader.read_pages(segment, params.segment_pages(), slot, 1);
@@ -230,7 +256,13 @@ fn read_frames<M: BlockingDisk>(
                 continue;
             }
             Err(FrameError::Version(found)) => {
-                return Err(OpenError::unsupported_format(segment, offset, found, frame::VERSION, superblock.build));
+                return Err(OpenError::unsupported_format(
+                    segment,
+                    offset,
+                    found,
+                    frame::VERSION,
+                    superblock.build,
+                ));
             }
         };
         if frame.cluster != superblock.cluster {
@@ -239,7 +271,12 @@ fn read_frames<M: BlockingDisk>(
             return Err(OpenError::WrongCluster { file: segment, offset, found, expected });
         }
         if frame.node != superblock.node {
-            return Err(OpenError::WrongNode { file: segment, offset, found: frame.node, expected: superblock.node });
+            return Err(OpenError::WrongNode {
+                file: segment,
+                offset,
+                found: frame.node,
+                expected: superblock.node,
+            });
         }
         if frame.era > superblock.era || frame.generation > superblock.generation {
             return Err(OpenError::RolledBack { file: segment, offset });
@@ -280,7 +317,8 @@ fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers:
     if frame.kind == Kind::Batch && frame.index <= era_end {
         log_scan.last_index = log_scan.last_index.max(frame.index);
         if let Some((header, _)) = headers.first() {
-            let own_frame = log_scan.own_frames.entry(frame.index).or_insert((frame.era, header.chain));
+            let own_frame =
+                log_scan.own_frames.entry(frame.index).or_insert((frame.era, header.chain));
             if frame.era > own_frame.0 {
                 *own_frame = (frame.era, header.chain);
             }

@@ -1,11 +1,11 @@
-//! The footer of a snapshot file. It consists of a *seal*, which records the snapshot's log position, and a trailer with the
-//! lengths and hashes of the data and the seal.
+//! The footer of a snapshot file. It consists of a *seal*, which records the snapshot's log
+//! position, and a trailer with the lengths and hashes of the data and the seal.
 //!
 //! ```text
 //! data (as given) | zeros to a page | seal bytes (as given) | zeros to a page | trailer, one page
 //! ```
-//! The trailer is written last, after everything before it has been read back and verified. A file with an intact trailer was
-//! therefore once complete. A file without a trailer was never finished.
+//! The trailer is written last, after everything before it has been read back and verified. A file
+//! with an intact trailer was therefore once complete. A file without a trailer was never finished.
 
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
@@ -15,7 +15,8 @@ use crate::message::Base;
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
 /// Version 2 added the build that wrote the file.
 const VERSION: u16 = 2;
-/// Where the trailer records the build that wrote the file. This offset is the same in every format version.
+/// Where the trailer records the build that wrote the file. This offset is the same in every format
+/// version.
 const BUILD_OFFSET: usize = 96;
 
 /// The last page of a snapshot file.
@@ -43,10 +44,17 @@ pub enum SnapshotFileError {
     #[error("{file} is damaged: {reason}; another copy must come from a peer")]
     Damaged { file: File, reason: &'static str },
     #[error(
-        "{file} has format {found}, written by {written_by}; this is {current_build}, which reads format {supported}. It is left as it is: \
-         start {written_by} again, or a build that reads both"
+        "{file} has format {found}, written by {written_by}; this is {current_build}, which reads \
+         format {supported}. It is left as it is: start {written_by} again, or a build that reads \
+         both"
     )]
-    UnsupportedVersion { file: File, found: u16, supported: u16, written_by: Build, current_build: Build },
+    UnsupportedVersion {
+        file: File,
+        found: u16,
+        supported: u16,
+        written_by: Build,
+        current_build: Build,
+    },
     #[error("{0}")]
     Disk(#[from] DiskFault),
 }
@@ -71,12 +79,15 @@ impl Trailer {
         block.freeze()
     }
 
-    /// Decodes the last page of a snapshot file. Returns `Ok(None)` if the page is not a valid trailer. If the trailer has an
-    /// unknown format, the error holds the format version and the build that wrote the file.
+    /// Decodes the last page of a snapshot file. Returns `Ok(None)` if the page is not a valid
+    /// trailer. If the trailer has an unknown format, the error holds the format version and the
+    /// build that wrote the file.
     pub fn decode(page: &[u8]) -> Result<Option<Trailer>, (u16, Build)> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Ok(None) };
-        let u64_at = |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
-        let u128_at = |offset: usize| u128::from_le_bytes(page[offset..offset + 16].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
+        let u128_at =
+            |offset: usize| u128::from_le_bytes(page[offset..offset + 16].try_into().unwrap());
         let crc = u32::from_le_bytes(page[4..8].try_into().unwrap());
         if page[..4] != MAGIC.to_le_bytes() || crc != checksum::crc32c(&page[8..]) {
             return Ok(None);
@@ -138,7 +149,8 @@ pub fn encode_footer(cluster: ClusterId, base: &Base, data: &[u8]) -> Block {
 
 const SEAL_BYTES: usize = 40;
 
-/// Decodes a seal. Returns `None` for a seal in an earlier format, which does not record the log position.
+/// Decodes a seal. Returns `None` for a seal in an earlier format, which does not record the log
+/// position.
 pub fn decode_seal(seal: &[u8]) -> Option<Base> {
     let seal: &[u8; SEAL_BYTES] = seal.try_into().ok()?;
     let u64_at = |offset: usize| u64::from_le_bytes(seal[offset..offset + 8].try_into().unwrap());
@@ -154,8 +166,8 @@ pub fn round_up_to_page(bytes: u64) -> u64 {
     bytes.div_ceil(PAGE as u64).saturating_mul(PAGE as u64)
 }
 
-/// The trailer and seal of a snapshot file. They show that the file was once complete, but its data has not been checked for
-/// later damage.
+/// The trailer and seal of a snapshot file. They show that the file was once complete, but its data
+/// has not been checked for later damage.
 #[derive(Clone, Copy, Debug)]
 pub struct SealedSnapshot {
     pub trailer: Trailer,
@@ -190,8 +202,15 @@ pub fn write(
     let seal = self::encode_seal(&base);
     let seal_length = seal.len() as u64;
     let seal_hash = checksum::hash128(&seal);
-    let trailer =
-        Trailer { cluster, index: base.index, length, seal_length, data_hash, seal_hash, build: Build::current() };
+    let trailer = Trailer {
+        cluster,
+        index: base.index,
+        length,
+        seal_length,
+        data_hash,
+        seal_hash,
+        build: Build::current(),
+    };
     disk.write(file, trailer.seal_offset(), &seal)?;
     disk.write(file, trailer.offset(), &trailer.encode())?;
     verify_file(disk, cluster, file, |_| {})?;
@@ -199,15 +218,24 @@ pub fn write(
 }
 
 /// Reads the trailer and the seal, without verifying the data.
-pub fn inspect(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Result<SealedSnapshot> {
+pub fn inspect(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    file: File,
+) -> Result<SealedSnapshot> {
     let (trailer, seal) = read_trailer(disk, cluster, file)?;
     Ok(SealedSnapshot { trailer, base: decode_seal(&seal) })
 }
 
 /// Returns the trailer and the seal, and checks that they belong to `file`.
-fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Result<(Trailer, Vec<u8>)> {
+fn read_trailer(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    file: File,
+) -> Result<(Trailer, Vec<u8>)> {
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
-    let file_len = disk.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, file_len)| *file_len);
+    let file_len =
+        disk.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, file_len)| *file_len);
     let page_bytes = PAGE as u64;
     if file_len < page_bytes || !file_len.is_multiple_of(page_bytes) {
         return Err(SnapshotFileError::Unsealed(file));
@@ -220,7 +248,13 @@ fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) ->
         Err((found, written_by)) => {
             let supported = VERSION;
             let current_build = Build::current();
-            return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
+            return Err(SnapshotFileError::UnsupportedVersion {
+                file,
+                found,
+                supported,
+                written_by,
+                current_build,
+            });
         }
     };
     if (trailer.cluster, Some(trailer.index), trailer.offset())
@@ -237,9 +271,9 @@ fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) ->
     Ok((trailer, seal))
 }
 
-/// Reads the whole snapshot at `index`, passes its data to `on_data` piece by piece, and verifies it. The caller must not rely on
-/// the data until this function has returned `Ok`. If the index has two files, the function uses the alternative file if that is
-/// intact.
+/// Reads the whole snapshot at `index`, passes its data to `on_data` piece by piece, and verifies
+/// it. The caller must not rely on the data until this function has returned `Ok`. If the index has
+/// two files, the function uses the alternative file if that is intact.
 pub fn read_verified(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
@@ -250,7 +284,8 @@ pub fn read_verified(
     let exists = |file: File, files: &[(File, u64)]| files.iter().any(|(name, _)| *name == file);
     let files = disk.files()?;
     let use_alt = exists(alt_file, &files)
-        && (!exists(File::Snapshot(index), &files) || verify_file(disk, cluster, alt_file, |_| {}).is_ok());
+        && (!exists(File::Snapshot(index), &files)
+            || verify_file(disk, cluster, alt_file, |_| {}).is_ok());
     verify_file(disk, cluster, if use_alt { alt_file } else { File::Snapshot(index) }, on_data)
 }
 
@@ -266,7 +301,8 @@ pub fn verify_file(
     let mut chunk = BlockMut::zeroed(1 << 20);
     let mut offset = 0;
     while offset < trailer.length {
-        let read_bytes = (round_up_to_page(trailer.length) - offset).min(chunk.len() as u64) as usize;
+        let read_bytes =
+            (round_up_to_page(trailer.length) - offset).min(chunk.len() as u64) as usize;
         let buf = &mut chunk.bytes_mut()[..read_bytes];
         disk.read(file, offset, buf)?;
         let data = &buf[..read_bytes.min((trailer.length - offset) as usize)];

@@ -1,34 +1,38 @@
-//! The superblock holds a node's durable metadata. The file stores the last two generations, with two copies each.
+//! The superblock holds a node's durable metadata. The file stores the last two generations, with
+//! two copies each.
 //!
-//! A new generation overwrites the two copies of the older generation, one copy at a time, and contains the hash of its
-//! predecessor. A crash therefore tears at most one copy, and leaves the previous generation intact. The newest generation stays
-//! readable even if one more copy is damaged. Writing both copies at once would save a flush, but two torn copies plus one
-//! corrupt copy would leave recovery unable to tell which generation is the newest.
+//! A new generation overwrites the two copies of the older generation, one copy at a time, and
+//! contains the hash of its predecessor. A crash therefore tears at most one copy, and leaves the
+//! previous generation intact. The newest generation stays readable even if one more copy is
+//! damaged. Writing both copies at once would save a flush, but two torn copies plus one corrupt
+//! copy would leave recovery unable to tell which generation is the newest.
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{
-    Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, NodeId, PAGE,
-    checksum,
+    Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId,
+    Membership, NodeId, PAGE, checksum,
 };
 
 use crate::OpenError;
 use crate::layout::Params;
 use crate::message::{Base, HardState};
 
-/// The size of one copy. It is large enough for 16 members with keys and 255-byte addresses, and a membership `Plan` of 12 steps.
+/// The size of one copy. It is large enough for 16 members with keys and 255-byte addresses, and a
+/// membership `Plan` of 12 steps.
 pub const COPY_BYTES: usize = 2 * PAGE;
 pub const COPIES: usize = 4;
 pub const FILE_BYTES: u64 = (COPY_BYTES * COPIES) as u64;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSUP");
 pub const VERSION: u16 = 4;
-/// The format of release 0.3, which has the same layout. It is written until `HardState::rejects_old_releases` is set.
+/// The format of release 0.3, which has the same layout. It is written until
+/// `HardState::rejects_old_releases` is set.
 const OLD_VERSION: u16 = 3;
 const ERAS_OFFSET: usize = 224;
 /// The maximum length of `Superblock::older_eras`.
 const ERAS_MAX: usize = 8;
-/// Where a copy records the build that wrote it. The offset is the same in every format version, so that an error about an
-/// unknown format can name that build.
+/// Where a copy records the build that wrote it. The offset is the same in every format version, so
+/// that an error about an unknown format can name that build.
 const BUILD_OFFSET: usize = ERAS_OFFSET + 16 * ERAS_MAX;
 const FIXED_BYTES: usize = BUILD_OFFSET + 32;
 
@@ -56,18 +60,21 @@ pub struct Superblock {
     /// The current era (see `Frame::era`), which began after the index `era_start`.
     pub era: u64,
     pub era_start: Index,
-    /// Earlier eras, each with the index after which it began. An era is dropped once a later era begins at or below that index.
-    /// The superblock stores them because all frames that record them may have been overwritten.
+    /// Earlier eras, each with the index after which it began. An era is dropped once a later era
+    /// begins at or below that index. The superblock stores them because all frames that record
+    /// them may have been overwritten.
     pub older_eras: Vec<(u64, Index)>,
     pub segment_bytes: u64,
     pub header_slots: u32,
     pub window_batches: u32,
-    /// The batches up to this index are no longer needed, and their segments may have been reused. The field is updated only when
-    /// the superblock is written for another reason.
+    /// The batches up to this index are no longer needed, and their segments may have been reused.
+    /// The field is updated only when the superblock is written for another reason.
     pub recycled_index: Index,
-    /// All batches up to this index were once durable, so damage to them is corruption and not a torn write.
+    /// All batches up to this index were once durable, so damage to them is corruption and not a
+    /// torn write.
     pub watermark: Index,
-    /// The number of segment files that may have been written to. If one of them is missing or too short, data is lost.
+    /// The number of segment files that may have been written to. If one of them is missing or too
+    /// short, data is lost.
     pub file_count: u32,
     pub hard_state: HardState,
     /// The build that wrote this generation.
@@ -81,7 +88,8 @@ pub enum CopyError {
     /// The copy is torn, corrupt, or was not written by quorate.
     BadMagic,
     Damaged,
-    /// The copy has an unknown format. The fields are its format version and the build that wrote it.
+    /// The copy has an unknown format. The fields are its format version and the build that wrote
+    /// it.
     UnsupportedVersion(u16, Build),
 }
 
@@ -90,7 +98,11 @@ impl Superblock {
         let mut config = Vec::new();
         self.hard_state.config.encode(&mut config);
         let length = FIXED_BYTES + config.len();
-        assert!(length <= COPY_BYTES, "a configuration of {} bytes does not fit the superblock", config.len());
+        assert!(
+            length <= COPY_BYTES,
+            "a configuration of {} bytes does not fit the superblock",
+            config.len()
+        );
         let mut block = BlockMut::zeroed(COPY_BYTES);
         let out = block.bytes_mut();
         let hard_state = &self.hard_state;
@@ -144,10 +156,14 @@ impl Superblock {
 
     pub fn decode(bytes: &[u8], copy: u16) -> Result<Superblock, CopyError> {
         let Some(bytes) = bytes.first_chunk::<COPY_BYTES>() else { return Err(CopyError::Damaged) };
-        let u16_at = |offset: usize| u16::from_le_bytes(bytes[offset..offset + 2].try_into().unwrap());
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
-        let u128_at = |offset: usize| u128::from_le_bytes(bytes[offset..offset + 16].try_into().unwrap());
+        let u16_at =
+            |offset: usize| u16::from_le_bytes(bytes[offset..offset + 2].try_into().unwrap());
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
+        let u128_at =
+            |offset: usize| u128::from_le_bytes(bytes[offset..offset + 16].try_into().unwrap());
         if u32_at(0) != MAGIC {
             let is_blank = bytes.iter().all(|&byte| byte == 0);
             return Err(if is_blank { CopyError::Blank } else { CopyError::BadMagic });
@@ -156,11 +172,17 @@ impl Superblock {
             return Err(CopyError::Damaged);
         }
         if ![OLD_VERSION, VERSION].contains(&u16_at(8)) {
-            return Err(CopyError::UnsupportedVersion(u16_at(8), Build::from_bytes(&bytes[BUILD_OFFSET..])));
+            return Err(CopyError::UnsupportedVersion(
+                u16_at(8),
+                Build::from_bytes(&bytes[BUILD_OFFSET..]),
+            ));
         }
         let length = u32_at(12) as usize;
         let era_count = u32_at(196) as usize;
-        if u16_at(10) != copy || !(FIXED_BYTES..=COPY_BYTES).contains(&length) || era_count > ERAS_MAX {
+        if u16_at(10) != copy
+            || !(FIXED_BYTES..=COPY_BYTES).contains(&length)
+            || era_count > ERAS_MAX
+        {
             return Err(CopyError::Damaged);
         }
         let mut rest = &bytes[FIXED_BYTES..length];
@@ -184,8 +206,11 @@ impl Superblock {
             build: Build::from_bytes(&bytes[BUILD_OFFSET..]),
             hard_state: HardState {
                 promised: Epoch(u64_at(96)),
-                vote: Some(MemberId { id: NodeId(bytes[33]), incarnation: Incarnation(u64_at(208)) })
-                    .filter(|vote| vote.id.0 != 0),
+                vote: Some(MemberId {
+                    id: NodeId(bytes[33]),
+                    incarnation: Incarnation(u64_at(208)),
+                })
+                .filter(|vote| vote.id.0 != 0),
                 last_epoch: Epoch(u64_at(104)),
                 commit: Index(u64_at(112)),
                 base: Base {
@@ -204,8 +229,9 @@ impl Superblock {
         })
     }
 
-    /// Returns the hash that the next generation stores as `parent_hash`. It is the same for both copies. It excludes the
-    /// members' keys and the base's configuration, so that it equals the hash computed by releases whose format lacked them.
+    /// Returns the hash that the next generation stores as `parent_hash`. It is the same for both
+    /// copies. It excludes the members' keys and the base's configuration, so that it equals the
+    /// hash computed by releases whose format lacked them.
     pub fn hash(&self) -> u128 {
         let mut superblock = self.without_base_config();
         superblock.hard_state.config = self.hard_state.config.without_keys();
@@ -218,7 +244,8 @@ impl Superblock {
         superblock
     }
 
-    /// Whether both are copies of one generation. A copy that an older release has repaired lacks the base's configuration.
+    /// Whether both are copies of one generation. A copy that an older release has repaired lacks
+    /// the base's configuration.
     fn is_copy_of(&self, other: &Superblock) -> bool {
         self.without_base_config() == other.without_base_config()
     }
@@ -230,7 +257,8 @@ impl Superblock {
         Superblock { generation, parent_hash, build: Build::current(), ..self.clone() }
     }
 
-    /// Starts a new era. Batches above `era_start` that were written in earlier eras are no longer part of the log.
+    /// Starts a new era. Batches above `era_start` that were written in earlier eras are no longer
+    /// part of the log.
     pub fn begin_era(&mut self, era_start: Index) {
         self.older_eras.push((self.era, self.era_start));
         self.older_eras.retain(|era| era.1 < era_start);
@@ -240,8 +268,8 @@ impl Superblock {
         self.era_start = era_start;
     }
 
-    /// The numbers of the two copies to which this generation is written. The second write must not start until the first is
-    /// durable.
+    /// The numbers of the two copies to which this generation is written. The second write must not
+    /// start until the first is durable.
     pub fn target_copies(&self) -> [u16; 2] {
         let first_copy = (self.generation % 2) as u16 * 2;
         [first_copy, first_copy + 1]
@@ -251,7 +279,8 @@ impl Superblock {
         u64::from(copy) * COPY_BYTES as u64
     }
 
-    /// Writes both copies of this generation. The call blocks, so it must not be used after the event loop has started.
+    /// Writes both copies of this generation. The call blocks, so it must not be used after the
+    /// event loop has started.
     pub fn write(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
         for copy in self.target_copies() {
             disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
@@ -259,11 +288,16 @@ impl Superblock {
         Ok(())
     }
 
-    /// Rewrites a copy of this generation that is damaged or was never written. Call this before the successor overwrites the
-    /// previous generation, so that a second crash does not leave two copies torn.
+    /// Rewrites a copy of this generation that is damaged or was never written. Call this before
+    /// the successor overwrites the previous generation, so that a second crash does not leave two
+    /// copies torn.
     pub fn repair(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
         let copies = read(disk);
-        for copy in self.target_copies().into_iter().filter(|copy| copies[usize::from(*copy)].as_ref() != Ok(self)) {
+        for copy in self
+            .target_copies()
+            .into_iter()
+            .filter(|copy| copies[usize::from(*copy)].as_ref() != Ok(self))
+        {
             disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
         }
         Ok(())
@@ -313,17 +347,25 @@ pub fn read(disk: &mut impl BlockingDisk) -> Copies {
     })
 }
 
-/// Returns the newest generation. It is accepted if both of its copies are intact, or if one copy and a copy of its parent
-/// generation are. One torn write and one damaged copy then explain all missing copies. With fewer intact copies, an even newer
-/// generation may have been lost, so the function returns an error.
+/// Returns the newest generation. It is accepted if both of its copies are intact, or if one copy
+/// and a copy of its parent generation are. One torn write and one damaged copy then explain all
+/// missing copies. With fewer intact copies, an even newer generation may have been lost, so the
+/// function returns an error.
 ///
-/// Two boots can write the same generation number, if the first boot's write was torn and the second boot did not see it. The
-/// copy with the higher boot count then wins, both for the newest generation and for its parent.
+/// Two boots can write the same generation number, if the first boot's write was torn and the
+/// second boot did not see it. The copy with the higher boot count then wins, both for the newest
+/// generation and for its parent.
 pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     for (copy, result) in (0..).zip(copies) {
         if let Err(CopyError::UnsupportedVersion(found, build)) = result {
             let offset = Superblock::offset(copy);
-            return Err(OpenError::unsupported_format(File::Superblock, offset, *found, VERSION, *build));
+            return Err(OpenError::unsupported_format(
+                File::Superblock,
+                offset,
+                *found,
+                VERSION,
+                *build,
+            ));
         }
     }
     if copies.iter().all(|copy| copy == &Err(CopyError::Blank)) {
@@ -333,14 +375,16 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
         return Err(OpenError::ForeignFile { file: File::Superblock, offset: 0 });
     }
     let intact_copies = || copies.iter().flatten();
-    let damage_error = |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
+    let damage_error =
+        |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
     let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
     let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
     let newest_count = intact_copies().filter(|copy| copy.is_copy_of(newest)).count();
     if intact_copies().any(|copy| rank(&copy) == rank(&newest) && !copy.is_copy_of(newest)) {
         return Err(damage_error("two copies of one generation differ"));
     }
-    let parent = intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
+    let parent =
+        intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
     if parent.is_some_and(|parent| parent.hash() != newest.parent_hash) {
         return Err(damage_error("the newest generation does not continue the one before"));
     }
@@ -366,7 +410,8 @@ mod tests {
         let mut disk = TestDisk::default();
         let config = Membership::with_voters(3);
         let member_id = MemberId { id: NodeId(2), incarnation: Incarnation(2) };
-        crate::format(&mut disk, ClusterId(5), member_id, config, BootCount(0), &Params::tiny()).unwrap();
+        crate::format(&mut disk, ClusterId(5), member_id, config, BootCount(0), &Params::tiny())
+            .unwrap();
         disk
     }
 
@@ -377,21 +422,23 @@ mod tests {
     fn write_torn(disk: &mut TestDisk, block: &Block, copy: u16, sectors: usize) {
         let offset = Superblock::offset(copy) as usize;
         let bytes = &block.padded()[..sectors * 512];
-        disk.files.get_mut(&File::Superblock).unwrap()[offset..offset + bytes.len()].copy_from_slice(bytes);
+        disk.files.get_mut(&File::Superblock).unwrap()[offset..offset + bytes.len()]
+            .copy_from_slice(bytes);
     }
 
     fn corrupt(disk: &mut TestDisk, copy: u16) {
-        disk.files.get_mut(&File::Superblock).unwrap()[Superblock::offset(copy) as usize + 100] ^= 4;
+        disk.files.get_mut(&File::Superblock).unwrap()[Superblock::offset(copy) as usize + 100] ^=
+            4;
     }
 
-    /// After one crash and one damaged copy, recovery reads either the last acknowledged generation or the generation that was
-    /// being written.
+    /// After one crash and one damaged copy, recovery reads either the last acknowledged generation
+    /// or the generation that was being written.
     #[test]
     fn one_torn_write_and_one_damaged_copy_are_survived() {
         const ALL_SECTORS: usize = COPY_BYTES / 512;
         for generations in 0..3 {
-            // How many sectors of the two copies reach the disk. The cases are: none, part of the first copy, all of the first
-            // copy, and all of the first with part of the second.
+            // How many sectors of the two copies reach the disk. The cases are: none, part of the
+            // first copy, all of the first copy, and all of the first with part of the second.
             for sectors in [[0, 0], [3, 0], [ALL_SECTORS, 0], [ALL_SECTORS, 1]] {
                 for corrupted_copy in 0..5 {
                     let mut disk = formatted_disk();
@@ -402,7 +449,8 @@ mod tests {
                     }
                     let mut next_superblock = acked_superblock.successor();
                     next_superblock.hard_state.promised = Epoch(9);
-                    for (copy, sectors) in next_superblock.target_copies().into_iter().zip(sectors) {
+                    for (copy, sectors) in next_superblock.target_copies().into_iter().zip(sectors)
+                    {
                         write_torn(&mut disk, &next_superblock.encode(copy), copy, sectors);
                     }
                     if corrupted_copy < 4 {
@@ -410,7 +458,8 @@ mod tests {
                     }
                     let newest_generation = read_newest(&mut disk);
                     assert!(
-                        newest_generation == acked_superblock || newest_generation == next_superblock,
+                        newest_generation == acked_superblock
+                            || newest_generation == next_superblock,
                         "{generations} {sectors:?} {corrupted_copy}"
                     );
                 }
@@ -429,9 +478,10 @@ mod tests {
         }
     }
 
-    /// A crash interrupts the write of a generation after one copy. The next boot cannot read that copy, and writes its own
-    /// generation with the same number. The disk then loses one of these confirmed writes, so the first boot's copy reappears.
-    /// Recovery must still choose the later boot's generation.
+    /// A crash interrupts the write of a generation after one copy. The next boot cannot read that
+    /// copy, and writes its own generation with the same number. The disk then loses one of these
+    /// confirmed writes, so the first boot's copy reappears. Recovery must still choose the later
+    /// boot's generation.
     #[test]
     fn later_boot_wins_on_equal_generation() {
         for stale_copy in 0..2 {
@@ -446,8 +496,8 @@ mod tests {
             write_torn(&mut disk, &torn_superblock.encode(copy), copy, COPY_BYTES / 512);
             assert_eq!(read_newest(&mut disk), next_superblock);
 
-            // The first boot's copy is still on the disk while the next generation is written, and must not be taken for its
-            // parent.
+            // The first boot's copy is still on the disk while the next generation is written, and
+            // must not be taken for its parent.
             next_superblock.successor().write(&mut disk).unwrap();
             assert_eq!(read_newest(&mut disk), next_superblock.successor());
         }
@@ -485,7 +535,8 @@ mod tests {
         let build = Build::from_bytes(&[&b"0.2.1"[..], &[0; Build::LENGTH]].concat());
         Superblock { build, ..read_newest(&mut disk).successor() }.write(&mut disk).unwrap();
         let files_before = disk.files.clone();
-        let result = crate::open(&mut disk, &crate::Params::tiny(), crate::ExpectedOwner::default(), 0);
+        let result =
+            crate::open(&mut disk, &crate::Params::tiny(), crate::ExpectedOwner::default(), 0);
         assert_eq!(result.unwrap_err(), OpenError::OldRelease { written_by: build });
         assert!(disk.files == files_before);
     }
@@ -503,7 +554,10 @@ mod tests {
         let mut superblock = read_newest(&mut formatted_disk());
         superblock.hard_state.config = config.clone();
         superblock.hard_state.base_config = Some((Index(1), config));
-        assert_eq!(Superblock::decode(&superblock.encode(0), 0), Ok(superblock.without_base_config()));
+        assert_eq!(
+            Superblock::decode(&superblock.encode(0), 0),
+            Ok(superblock.without_base_config())
+        );
     }
 
     #[test]
@@ -521,17 +575,29 @@ mod tests {
         assert_eq!(old_view.hash(), superblock.hash());
     }
 
-    /// One crash tears the newest copy, and another one tears a write of the recovery. Then any copy is damaged.
+    /// One crash tears the newest copy, and another one tears a write of the recovery. Then any
+    /// copy is damaged.
     #[test]
     fn two_crashes_and_a_damaged_copy_leave_a_generation() {
         use crate::test_disk::TestDisk;
-        let damage =
-            |disk: &mut TestDisk, offset: u64| disk.files.get_mut(&File::Superblock).unwrap()[offset as usize] = 0;
+        let damage = |disk: &mut TestDisk, offset: u64| {
+            disk.files.get_mut(&File::Superblock).unwrap()[offset as usize] = 0
+        };
         let open = |disk: &mut TestDisk| crate::open(disk, &Params::tiny(), Default::default(), 1);
-        for (write_count, damaged_copy) in (0..3).flat_map(|count| (0..4).map(move |copy| (count, copy))) {
+        for (write_count, damaged_copy) in
+            (0..3).flat_map(|count| (0..4).map(move |copy| (count, copy)))
+        {
             let disk = &mut TestDisk::default();
             let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-            crate::format(disk, ClusterId(1), member, Membership::default(), BootCount(1), &Params::tiny()).unwrap();
+            crate::format(
+                disk,
+                ClusterId(1),
+                member,
+                Membership::default(),
+                BootCount(1),
+                &Params::tiny(),
+            )
+            .unwrap();
             let last_copy = open(disk).unwrap().log.superblock().target_copies()[1];
             damage(disk, Superblock::offset(last_copy));
             disk.writes_left = Some(write_count);
@@ -539,7 +605,10 @@ mod tests {
                 damage(disk, fault.offset);
             }
             damage(disk, Superblock::offset(damaged_copy));
-            assert!(choose_newest(&read(disk)).is_ok(), "{write_count} writes, copy {damaged_copy}");
+            assert!(
+                choose_newest(&read(disk)).is_ok(),
+                "{write_count} writes, copy {damaged_copy}"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! An in-memory disk for tests of the journal. In a crash, a write in flight may be lost, or torn at 512-byte sector boundaries.
-//! A test can also make individual requests fail.
+//! An in-memory disk for tests of the journal. In a crash, a write in flight may be lost, or torn
+//! at 512-byte sector boundaries. A test can also make individual requests fail.
 
 use std::collections::BTreeMap;
 
@@ -28,12 +28,13 @@ pub struct CrashModel {
 pub struct TestDisk {
     pub files: BTreeMap<File, Vec<u8>>,
     pub in_flight: Vec<(u64, DiskRequest)>,
-    /// The contents of the most recently removed snapshot file, without its trailer. The next snapshot file starts with these
-    /// stale bytes, as a reused file would.
+    /// The contents of the most recently removed snapshot file, without its trailer. The next
+    /// snapshot file starts with these stale bytes, as a reused file would.
     pub spare_file: Option<Vec<u8>>,
     /// The maximum number of bytes that all files may take together.
     pub capacity: Option<u64>,
-    /// If set, the number of `BlockingDisk` writes until the power fails. The last of these writes is torn.
+    /// If set, the number of `BlockingDisk` writes until the power fails. The last of these writes
+    /// is torn.
     pub writes_left: Option<u64>,
     pub read_only: bool,
     pub writes: u64,
@@ -41,7 +42,8 @@ pub struct TestDisk {
     pub bytes_read: u64,
 }
 
-/// For each byte of `bytes`, flips one of its bits in a copy, and asserts that `is_rejected` returns true for that copy.
+/// For each byte of `bytes`, flips one of its bits in a copy, and asserts that `is_rejected`
+/// returns true for that copy.
 #[cfg(test)]
 pub(crate) fn assert_detects_bit_flips(bytes: &[u8], is_rejected: impl Fn(&[u8]) -> bool) {
     for offset in 0..bytes.len() {
@@ -81,13 +83,15 @@ impl TestDisk {
             }
             DiskRequest::Read { file, offset, len } => {
                 let mut block = BlockMut::zeroed(len);
-                let result = BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
+                let result = BlockingDisk::read(self, file, offset, block.bytes_mut())
+                    .map(|()| block.freeze());
                 DiskEvent::Read { token, result }
             }
             DiskRequest::Create { file, len } => {
                 let result = BlockingDisk::create(self, file, len);
                 if result.is_ok()
-                    && let Some(spare_file) = self.spare_file.take_if(|_| file.snapshot_index().is_some())
+                    && let Some(spare_file) =
+                        self.spare_file.take_if(|_| file.snapshot_index().is_some())
                 {
                     self.files.insert(file, spare_file);
                 }
@@ -100,8 +104,10 @@ impl TestDisk {
                 DiskEvent::Written { token, result: Ok(()) }
             }
             DiskRequest::Remove { file } => {
-                let removed_snapshot = self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
-                self.spare_file = removed_snapshot.map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
+                let removed_snapshot =
+                    self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
+                self.spare_file = removed_snapshot
+                    .map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
                 DiskEvent::Removed { token, result: Ok(()) }
             }
         }
@@ -124,7 +130,9 @@ impl TestDisk {
             DiskRequest::Truncate { file, len } => {
                 DiskEvent::Written { token, result: Err(make_fault("end", file, len)) }
             }
-            DiskRequest::Remove { file } => DiskEvent::Removed { token, result: Err(make_fault("remove", file, 0)) },
+            DiskRequest::Remove { file } => {
+                DiskEvent::Removed { token, result: Err(make_fault("remove", file, 0)) }
+            }
         }
     }
 
@@ -140,7 +148,8 @@ impl TestDisk {
                     let is_torn = sample < model.loss_probability + model.tear_probability;
                     self.write_sectors(rng, file, offset, block.padded(), is_torn);
                 }
-                // A file that was being created is left either missing or with a random part of its length.
+                // A file that was being created is left either missing or with a random part of its
+                // length.
                 DiskRequest::Create { file, len } if rng.chance(0.5) => {
                     let created_len = rng.below(len / PAGE as u64 + 1) as usize * PAGE;
                     self.files.insert(file, vec![0; created_len]);
@@ -153,7 +162,14 @@ impl TestDisk {
         }
     }
 
-    fn write_sectors(&mut self, rng: &mut Rng, file: File, offset: u64, bytes: &[u8], is_torn: bool) {
+    fn write_sectors(
+        &mut self,
+        rng: &mut Rng,
+        file: File,
+        offset: u64,
+        bytes: &[u8],
+        is_torn: bool,
+    ) {
         for (index, sector) in bytes.chunks(SECTOR).enumerate() {
             if !is_torn || rng.chance(0.5) {
                 self.write_at(file, offset + (index * SECTOR) as u64, sector);
@@ -171,7 +187,10 @@ impl Disk for TestDisk {
                 let is_disjoint = *other_file != file
                     || end <= *other_offset
                     || offset >= *other_offset + block.padded().len() as u64;
-                assert!(is_disjoint, "{file} at {offset} is written again before the old write came back");
+                assert!(
+                    is_disjoint,
+                    "{file} at {offset} is written again before the old write came back"
+                );
             }
         }
         self.in_flight.push((token, DiskRequest::Write { file, offset, block }));
@@ -204,7 +223,10 @@ impl BlockingDisk for TestDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        let source = self.files.get(&file).and_then(|bytes| bytes.get(offset as usize..offset as usize + buf.len()));
+        let source = self
+            .files
+            .get(&file)
+            .and_then(|bytes| bytes.get(offset as usize..offset as usize + buf.len()));
         let source = source.ok_or_else(|| fault("read", file, offset, "beyond the end"))?;
         buf.copy_from_slice(source);
         self.bytes_read += buf.len() as u64;

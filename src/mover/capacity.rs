@@ -1,5 +1,5 @@
-//! Measures how fast etcd would take revisions after a switch. The requests have the shape of real ones and pass through etcd's
-//! log, but their compares fail, so they change nothing.
+//! Measures how fast etcd would take revisions after a switch. The requests have the shape of real
+//! ones and pass through etcd's log, but their compares fail, so they change nothing.
 
 use std::collections::VecDeque;
 
@@ -23,12 +23,17 @@ pub async fn measure(shared: &Shared, member: usize) -> Result<String> {
     let write_rate = shared.source_revision(member).await?.saturating_sub(first_revision);
     let mut replay_rate = 0;
     shared.timeout(DURATION, send_probes(shared, member, &mut replay_rate)).await.transpose()?;
-    let rates =
-        format!("etcd gets {write_rate} writes/s, and beside them it can replay about {replay_rate} revisions/s");
+    let rates = format!(
+        "etcd gets {write_rate} writes/s, and beside them it can replay about {replay_rate} \
+         revisions/s"
+    );
     Ok(match replay_rate >= write_rate {
         true => rates,
         false => {
-            format!("{rates}. etcd may fall behind after a switch, and `move back` must then slow the writes down")
+            format!(
+                "{rates}. etcd may fall behind after a switch, and `move back` must then slow the \
+                 writes down"
+            )
         }
     })
 }
@@ -37,12 +42,19 @@ async fn send_probes(shared: &Shared, member: usize, completed_count: &mut u64) 
     let probe = ReplayRequest::probe();
     let token = shared.token.borrow().clone();
     let mut calls = VecDeque::<Call>::new();
-    let spec = CallSpec { path: probe.path, messages: &[&probe.request], token: &token, timeout: Some(CALL_TIMEOUT) };
+    let spec = CallSpec {
+        path: probe.path,
+        messages: &[&probe.request],
+        token: &token,
+        timeout: Some(CALL_TIMEOUT),
+    };
     loop {
         let echo = shared.start_call(member, &ECHO);
         calls.extend(probe.revisions.clone().map(|_| shared.start_call(member, &spec)));
         _ = shared.wait_for(|| echo.take_result()).await;
-        while let Some(call) = calls.front().filter(|call| calls.len() > CALLS_MAX || call.peek(|_| ()).is_some()) {
+        while let Some(call) =
+            calls.front().filter(|call| calls.len() > CALLS_MAX || call.peek(|_| ()).is_some())
+        {
             shared.wait_for(|| call.take_result()).await.map_err(Error::Call)?;
             calls.pop_front();
             *completed_count += 1;

@@ -1,4 +1,5 @@
-//! Executes operator commands one at a time. The module `switch` implements the two commands that change the primary.
+//! Executes operator commands one at a time. The module `switch` implements the two commands that
+//! change the primary.
 
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
@@ -53,8 +54,12 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
             return switch::switch_back(shared, pause_max).await.map(Some);
         }
         (MoveCommand::Finish { detach: false }, Phase::Leading) => finish(shared).await?,
-        (MoveCommand::Finish { detach: true }, Phase::Loading | Phase::Following) => detach(shared).await?,
-        (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => return Err(Error::NotSwitched),
+        (MoveCommand::Finish { detach: true }, Phase::Loading | Phase::Following) => {
+            detach(shared).await?
+        }
+        (MoveCommand::Finish { detach: false }, Phase::Loading | Phase::Following) => {
+            return Err(Error::NotSwitched);
+        }
         (MoveCommand::Compare { sample_interval }, _) if phase != Phase::None => {
             _ = shared.commit(&MoveOp::SetSampling { sample_interval }).await?
         }
@@ -64,8 +69,8 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
     Ok(None)
 }
 
-/// Checks that etcd and this cluster are ready for a move, and returns etcd's cluster id. Only `move check` compares the members'
-/// hashes and measures etcd, which is slow.
+/// Checks that etcd and this cluster are ready for a move, and returns etcd's cluster id. Only
+/// `move check` compares the members' hashes and measures etcd, which is slow.
 async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
     let is_thorough = command == MoveCommand::Check;
     let servers = &shared.config.servers;
@@ -101,27 +106,40 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
             problems.push(format!("{url} belongs to another cluster; correct `move-servers`"));
         } else {
             let is_hashed = is_thorough && *db_size <= HASHED_BYTES_MAX;
-            let hash = if is_hashed { verification::fetch_hash(shared, *member, revision).await.ok() } else { None };
-            let hash_text = hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
+            let hash = if is_hashed {
+                verification::fetch_hash(shared, *member, revision).await.ok()
+            } else {
+                None
+            };
+            let hash_text = hash.map_or(String::new(), |hash| {
+                format!(", hash {} at revision {revision}", hash.value)
+            });
             let size_mb = *db_size as f64 / 1e6;
-            shared.mailbox.add_note(format!("{url}: member {id:x}, etcd {version}, {size_mb:.1} MB{hash_text}"));
+            shared.mailbox.add_note(format!(
+                "{url}: member {id:x}, etcd {version}, {size_mb:.1} MB{hash_text}"
+            ));
             hashes.extend(hash);
         }
     }
     if is_thorough && statuses.iter().any(|(_, status)| status.db_size > HASHED_BYTES_MAX) {
         shared.mailbox.add_note(
-            "the members' hashes were not compared, because a member applies no writes while it hashes this much data. Each \
-             verification will stall one follower and its clients, for up to 10 s per GB",
+            "the members' hashes were not compared, because a member applies no writes while it \
+             hashes this much data. Each verification will stall one follower and its clients, for \
+             up to 10 s per GB",
         );
     }
-    if hashes.iter().any(|hash| hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value) {
+    if hashes.iter().any(|hash| {
+        hash.compact_revision == hashes[0].compact_revision && hash.value != hashes[0].value
+    }) {
         problems.push("etcd's members hold different data: repair that cluster first".into());
     }
-    let member_list = shared.call(first_voter, rpc::MEMBER_LIST, &MemberListRequest::default()).await?;
+    let member_list =
+        shared.call(first_voter, rpc::MEMBER_LIST, &MemberListRequest::default()).await?;
     for Member { id, .. } in member_list.members {
         if statuses.iter().all(|(_, status)| status.id != id) {
             shared.mailbox.add_note(format!(
-                "member {id:x} has not responded, or is not in `move-servers`: its clients cannot be counted"
+                "member {id:x} has not responded, or is not in `move-servers`: its clients cannot \
+                 be counted"
             ));
         }
     }
@@ -129,21 +147,32 @@ async fn check(shared: &Shared, command: MoveCommand) -> Result<u64> {
         return Err(Error::Blocked(problems)); // Such a member lacks the calls below.
     }
     if shared.auth_status(first_voter).await?.enabled && !shared.move_state().is_sealed {
-        shared.mailbox.add_note("authentication is on: close etcd's client port to other clients before the switch");
+        shared.mailbox.add_note(
+            "authentication is on: close etcd's client port to other clients before the switch",
+        );
     }
     fence::lift(shared, first_voter, 0).await?;
     if is_thorough && matches!(shared.move_state().phase, Phase::None | Phase::Following) {
         let note = capacity::measure(shared, first_voter).await;
-        shared.mailbox.add_note(note.unwrap_or_else(|error| format!("etcd's speed cannot be measured: {error}")));
+        shared.mailbox.add_note(
+            note.unwrap_or_else(|error| format!("etcd's speed cannot be measured: {error}")),
+        );
     }
-    problems.extend(monitor::alarm(shared).filter(|alarm| is_thorough && !report::alarms(shared).contains(alarm)));
+    problems.extend(
+        monitor::alarm(shared)
+            .filter(|alarm| is_thorough && !report::alarms(shared).contains(alarm)),
+    );
     problems.extend(report::alarms(shared));
     let applied_state = shared.applied();
     let state = shared.move_state();
     if state.phase == Phase::None
-        && (applied_state.revision > 1 || applied_state.leases > 0 || applied_state.auth_revision > 1)
+        && (applied_state.revision > 1
+            || applied_state.leases > 0
+            || applied_state.auth_revision > 1)
     {
-        problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
+        problems.push(
+            "this cluster has keys, leases or users of its own; move into a new cluster".into(),
+        );
     }
     if problems.is_empty() { Ok(cluster_id) } else { Err(Error::Blocked(problems)) }
 }
@@ -166,12 +195,15 @@ async fn finish(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::CloseRollback { reason: FINISHING.into() }).await?;
     shared.mailbox.add_note(match fence::keep_final(shared).await {
         Ok(_) => "etcd is fenced by a CORRUPT alarm, and can be shut down".into(),
-        Err(error) => format!("etcd could not be fenced ({error}): make sure that it stays shut down"),
+        Err(error) => {
+            format!("etcd could not be fenced ({error}): make sure that it stays shut down")
+        }
     });
     shared.commit(&MoveOp::Finish).await.map(drop)
 }
 
-/// Ends the move while etcd is the primary. Keeps the local copy if the copy is complete, and removes the copy otherwise.
+/// Ends the move while etcd is the primary. Keeps the local copy if the copy is complete, and
+/// removes the copy otherwise.
 async fn detach(shared: &Shared) -> Result<()> {
     if shared.move_state().is_sealed {
         return Err(Error::StillSealed);
@@ -179,9 +211,12 @@ async fn detach(shared: &Shared) -> Result<()> {
     if let Ok(member) = shared.best_member() {
         let fence_count = shared.move_state().fences;
         fence::lift(shared, member, fence_count).await?;
-        // This fails if another cluster has sealed etcd, which must not prevent the end of this move.
+        // This fails if another cluster has sealed etcd, which must not prevent the end of this
+        // move.
         if let Err(error) = fence::release_unused_lock(shared).await {
-            shared.mailbox.add_note(format!("etcd could not be checked for this cluster's seal lock: {error}"));
+            shared.mailbox.add_note(format!(
+                "etcd could not be checked for this cluster's seal lock: {error}"
+            ));
         }
     }
     shared.leader.borrow_mut().is_paused = true;
@@ -196,8 +231,8 @@ async fn detach(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::Finish).await.map(drop)
 }
 
-/// Claims the move for this leader, after which the realm rejects the commands of earlier movers. Aborts any switch or rollback
-/// in progress, which is always safe.
+/// Claims the move for this leader, after which the realm rejects the commands of earlier movers.
+/// Aborts any switch or rollback in progress, which is always safe.
 pub async fn claim(shared: &Shared) -> Result<()> {
     let _guard = shared.copy_lock.lock(shared).await;
     shared.commit(&MoveOp::Claim).await?;

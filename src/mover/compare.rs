@@ -1,5 +1,6 @@
-//! Repeats a sample of client reads on etcd, at the revision at which this node served them, and compares the responses. The
-//! counts and the latest mismatches are written to the log, so they survive restarts and leader changes.
+//! Repeats a sample of client reads on etcd, at the revision at which this node served them, and
+//! compares the responses. The counts and the latest mismatches are written to the log, so they
+//! survive restarts and leader changes.
 
 use std::collections::VecDeque;
 
@@ -14,8 +15,8 @@ use serde_json::{Value, json};
 use crate::ms;
 use crate::shared::Shared;
 
-/// The maximum number and total size of the queued samples. The queue can fill up because the mover repeats only one read at a
-/// time on etcd. Further samples are then skipped.
+/// The maximum number and total size of the queued samples. The queue can fill up because the mover
+/// repeats only one read at a time on etcd. Further samples are then skipped.
 const SAMPLES_MAX: usize = 256;
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 /// How long a sample waits for etcd to reach its revision.
@@ -75,8 +76,8 @@ pub async fn run(shared: &Shared) {
     or(compare_samples, record_results).await;
 }
 
-/// Repeats a read on etcd, and compares the responses. Returns `None` if the sample must be skipped, `Some(None)` if the
-/// responses match, and otherwise a description of the mismatch.
+/// Repeats a read on etcd, and compares the responses. Returns `None` if the sample must be
+/// skipped, `Some(None)` if the responses match, and otherwise a description of the mismatch.
 async fn compare_sample(
     shared: &Shared,
     queued_at: Nanos,
@@ -87,7 +88,8 @@ async fn compare_sample(
     if request.revision as i64 <= 0 {
         request.revision = header_revision(local_response);
     }
-    request.serializable = true; // The revision is fixed, so any member that has reached it may respond.
+    // The revision is fixed, so any member that has reached it may respond.
+    request.serializable = true;
     while shared.now().since(queued_at) < WAIT_MAX {
         match shared.call(shared.best_member().ok()?, rpc::RANGE, &request).await {
             Err(error) if error.contains("future revision") => shared.sleep(ms(20)).await,
@@ -118,8 +120,12 @@ fn find_mismatch(
     {
         return None;
     }
-    let index =
-        local_response.kvs.iter().zip(&etcd_response.kvs).take_while(|(local_kv, etcd_kv)| local_kv == etcd_kv).count();
+    let index = local_response
+        .kvs
+        .iter()
+        .zip(&etcd_response.kvs)
+        .take_while(|(local_kv, etcd_kv)| local_kv == etcd_kv)
+        .count();
     let describe = |response: &RangeResponse| {
         let record = response.kvs.get(index).map(|record| {
             json!({
@@ -162,10 +168,16 @@ mod tests {
     fn a_mismatch_shows_the_key_both_responses_and_both_revisions() {
         let request = RangeRequest { key: "a".into(), ..RangeRequest::default() };
         let local_response = response(7, &["same", "new"]);
-        assert_eq!(find_mismatch(&request, &local_response, &response(9, &["same", "new"])), None, "etcd may be ahead");
-        let mismatch = find_mismatch(&request, &local_response, &response(9, &["same", "old"])).unwrap();
-        let revision_and_value =
-            |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
+        assert_eq!(
+            find_mismatch(&request, &local_response, &response(9, &["same", "new"])),
+            None,
+            "etcd may be ahead"
+        );
+        let mismatch =
+            find_mismatch(&request, &local_response, &response(9, &["same", "old"])).unwrap();
+        let revision_and_value = |name: &str| {
+            (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str())
+        };
         assert_eq!(
             [revision_and_value("quorate"), revision_and_value("etcd")],
             [(Some(7), Some("new")), (Some(9), Some("old"))]

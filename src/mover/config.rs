@@ -13,7 +13,8 @@ pub struct Endpoint {
 #[derive(Clone, Debug, Default)]
 pub struct Config {
     pub servers: Vec<Endpoint>,
-    /// Whether the mover presents a certificate. If so, etcd probably authenticates its clients by theirs.
+    /// Whether the mover presents a certificate. If so, etcd probably authenticates its clients by
+    /// theirs.
     pub has_client_cert: bool,
 }
 
@@ -39,7 +40,8 @@ impl Endpoint {
 }
 
 impl Config {
-    /// Validates the configuration keys `move-from` and `move-servers`. `has_tls` is true if `move-tls-ca` is set.
+    /// Validates the configuration keys `move-from` and `move-servers`. `has_tls` is true if
+    /// `move-tls-ca` is set.
     pub fn new(
         source_kind: Option<&str>,
         servers: &[String],
@@ -48,16 +50,27 @@ impl Config {
     ) -> Result<Option<Config>, ConfigError> {
         match (source_kind, servers) {
             (None, []) => return Ok(None),
-            (Some("etcd"), []) => return Err(config_error("move-servers", "name the client URLs of all etcd members")),
+            (Some("etcd"), []) => {
+                return Err(config_error(
+                    "move-servers",
+                    "name the client URLs of all etcd members",
+                ));
+            }
             (Some("etcd"), _) => {}
             _ => {
                 let text = "only \"etcd\" can be followed; for other systems use `quorate import`";
                 return Err(config_error("move-from", text));
             }
         }
-        let servers = servers.iter().map(|url| Endpoint::parse(url, has_tls)).collect::<Result<Vec<_>, _>>()?;
+        let servers = servers
+            .iter()
+            .map(|url| Endpoint::parse(url, has_tls))
+            .collect::<Result<Vec<_>, _>>()?;
         if !has_tls && servers.iter().any(|server| server.is_tls) {
-            return Err(config_error("move-tls-ca", "name the CA of etcd's certificates, because a URL uses https"));
+            return Err(config_error(
+                "move-tls-ca",
+                "name the CA of etcd's certificates, because a URL uses https",
+            ));
         }
         Ok(Some(Config { servers, has_client_cert }))
     }

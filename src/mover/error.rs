@@ -60,8 +60,8 @@ pub enum Error {
     #[error("the snapshot from {0} does not match its checksum")]
     SnapshotChecksum(Rc<str>),
     #[error(
-        "revision {revision} has a key of {key_bytes} bytes with a value of {value_bytes}. The limits are {KEY_MAX} and \
-         {limit} bytes: delete it, and compact etcd beyond that deletion"
+        "revision {revision} has a key of {key_bytes} bytes with a value of {value_bytes}. The \
+         limits are {KEY_MAX} and {limit} bytes: delete it, and compact etcd beyond that deletion"
     )]
     ChangeTooLarge { revision: u64, key_bytes: usize, value_bytes: usize, limit: usize },
     #[error("etcd's users and roles take more than {limit} bytes; use `quorate import etcd`")]
@@ -88,8 +88,8 @@ pub enum Error {
     UnreadableHistory,
     #[error("etcd had revision {0} already")]
     AlreadyReplayed(u64),
-    /// etcd has changes that did not come from this cluster, or it can never accept the next revision. This error ends reverse
-    /// replication.
+    /// etcd has changes that did not come from this cluster, or it can never accept the next
+    /// revision. This error ends reverse replication.
     #[error("{0}")]
     Diverged(String),
 
@@ -100,24 +100,29 @@ pub enum Error {
     #[error("`move-servers` names this cluster itself; name the client URLs of etcd's members")]
     SourceIsSelf,
     #[error(
-        "`move-servers` leads to the cluster {cluster_id:x}, but the move began with {expected_id:x}; correct it, or see \
-         `quorate move status` if etcd was replaced"
+        "`move-servers` leads to the cluster {cluster_id:x}, but the move began with \
+         {expected_id:x}; correct it, or see `quorate move status` if etcd was replaced"
     )]
     OtherCluster { cluster_id: u64, expected_id: u64 },
     #[error("no move has been started; run `quorate move start`")]
     NotStarted,
     #[error("this step is not possible while this cluster is {0}")]
     WrongPhase(&'static str),
-    #[error("etcd is still the primary: switch first, or pass --detach to end the move with two separate clusters")]
+    #[error(
+        "etcd is still the primary: switch first, or pass --detach to end the move with two \
+         separate clusters"
+    )]
     NotSwitched,
     #[error("etcd is still sealed from the last switch; try again when it responds")]
     StillSealed,
     #[error(
-        "another quorate cluster is switching from this etcd; if it is not, delete etcd's role {0:?} and try again"
+        "another quorate cluster is switching from this etcd; if it is not, delete etcd's role \
+         {0:?} and try again"
     )]
     SealLocked(String),
     #[error(
-        "verification has failed meanwhile, or a connection to etcd was lost; try again after the next verification"
+        "verification has failed meanwhile, or a connection to etcd was lost; try again after the \
+         next verification"
     )]
     NotVerified,
     #[error("etcd's data is in doubt; try again after the next verification")]

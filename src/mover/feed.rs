@@ -1,7 +1,8 @@
 //! The watch on all of etcd's keys, with a backlog on disk.
 //!
-//! For each thousand revisions that a watch has missed, etcd reads all later revisions again, and blocks its writes meanwhile. A
-//! watch that began after a long load would never catch up. It therefore begins before the load, and its responses wait in a file.
+//! For each thousand revisions that a watch has missed, etcd reads all later revisions again, and
+//! blocks its writes meanwhile. A watch that began after a long load would never catch up. It
+//! therefore begins before the load, and its responses wait in a file.
 
 use quorate_wire::etcd::WatchResponse;
 
@@ -41,17 +42,22 @@ impl Feed {
     }
 
     pub fn has_response(&self) -> bool {
-        self.call.has_message() || self.backlog.as_ref().is_some_and(|(file, offset)| *offset < file.length())
+        self.call.has_message()
+            || self.backlog.as_ref().is_some_and(|(file, offset)| *offset < file.length())
     }
 
     pub async fn next(&mut self, shared: &Shared) -> Result<WatchResponse> {
         self.backlog.take_if(|(file, offset)| *offset == file.length());
         self.extend_backlog()?;
         let Some((file, offset)) = &mut self.backlog else {
-            return shared.next_message(&self.call).await?.ok_or_else(|| Error::WatchEnded(self.call.url.clone()));
+            return shared
+                .next_message(&self.call)
+                .await?
+                .ok_or_else(|| Error::WatchEnded(self.call.url.clone()));
         };
-        let mut read =
-            |bytes: &mut [u8]| file.read(*offset, bytes).map(|()| *offset += bytes.len() as u64).map_err(Error::Spool);
+        let mut read = |bytes: &mut [u8]| {
+            file.read(*offset, bytes).map(|()| *offset += bytes.len() as u64).map_err(Error::Spool)
+        };
         let mut length = [0; size_of::<usize>()];
         read(&mut length)?;
         let mut message = vec![0; usize::from_le_bytes(length)];

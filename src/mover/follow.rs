@@ -1,5 +1,5 @@
-//! Keeps the local copy current while etcd is the primary. One watch on all keys delivers the changes. The mover polls etcd for
-//! its leases, compactions and users.
+//! Keeps the local copy current while etcd is the primary. One watch on all keys delivers the
+//! changes. The mover polls etcd for its leases, compactions and users.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
@@ -19,7 +19,8 @@ use crate::{fence, history, leases, verification};
 /// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_TIMEOUT: Nanos = ms(3000);
 
-/// After a command with several revisions, the mover lets the next ones accumulate. Each command costs every node a write to its log.
+/// After a command with several revisions, the mover lets the next ones accumulate. Each command
+/// costs every node a write to its log.
 const LINGER_PER_REVISION: Nanos = ms(1);
 const LINGER_MAX: Nanos = ms(10);
 
@@ -32,22 +33,26 @@ pub async fn run(shared: &Shared) {
         };
         let result = or(watch(shared, member, feed), detect_stall(shared, member)).await;
         if let Err(error @ Error::ChangeTooLarge { .. }) = &result {
-            let _ = shared.report_surprise(error.to_string()).await; // If this fails, the next attempt reports it.
+            // If this fails, the next attempt reports it.
+            let _ = shared.report_surprise(error.to_string()).await;
         }
         let leader = &mut *shared.leader.borrow_mut();
         leader.watch_member = None;
-        // Behind a proxy, the end of the watch may be the only sign of a restore. The seal ends the watch too.
+        // Behind a proxy, the end of the watch may be the only sign of a restore. The seal ends the
+        // watch too.
         leader.restart_count += u64::from(!shared.move_state().is_sealed);
         result
     });
-    let lag_task = shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
+    let lag_task =
+        shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
     let lease_task = shared.run_periodically("copying leases", ms(1000), async || {
         let member = shared.best_member()?;
         let start = shared.now();
         let guard = shared.copy_lock.lock(shared).await;
         leases::copy(shared, member).await?;
         drop(guard);
-        // Back off in proportion to the time taken, so that listing many leases does not keep etcd busy.
+        // Back off in proportion to the time taken, so that listing many leases does not keep etcd
+        // busy.
         shared.sleep(Nanos(shared.now().since(start).0.min(CALL_TIMEOUT.0) * 10)).await;
         Ok(())
     });
@@ -65,7 +70,11 @@ pub async fn run(shared: &Shared) {
             match &result {
                 Err(Error::Call(error)) if error.is_denial() => shared.record_denial(),
                 Err(error @ (Error::Spool(_) | Error::UsersTooLarge { .. })) => {
-                    shared.report_surprise(format!("etcd's users have changed, and cannot be copied: {error}")).await?
+                    shared
+                        .report_surprise(format!(
+                            "etcd's users have changed, and cannot be copied: {error}"
+                        ))
+                        .await?
                 }
                 _ => {}
             }
@@ -74,21 +83,29 @@ pub async fn run(shared: &Shared) {
         shared.leader.borrow_mut().findings.denials = None;
         Ok(())
     });
-    or(or(watch_task, lag_task), or(or(lease_task, compaction_task), or(user_task, reopen_source(shared)))).await;
+    or(
+        or(watch_task, lag_task),
+        or(or(lease_task, compaction_task), or(user_task, reopen_source(shared))),
+    )
+    .await;
 }
 
 /// Removes the fences, the seal and the seal lock that earlier switches have left on etcd.
 pub async fn reopen_source(shared: &Shared) {
     let fence_task = shared.run_periodically("lifting the fence", ms(1000), async || {
-        let last_finished_fence =
-            shared.move_state().fences.saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
+        let last_finished_fence = shared
+            .move_state()
+            .fences
+            .saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
         fence::lift(shared, shared.best_member()?, last_finished_fence).await
     });
     let seal_task = shared.run_periodically("removing the seal", ms(1000), async || {
         let _guard = shared.copy_lock.lock(shared).await;
         fence::unseal(shared).await
     });
-    let lock_task = shared.run_periodically("releasing the seal lock", ms(1000), || fence::release_unused_lock(shared));
+    let lock_task = shared.run_periodically("releasing the seal lock", ms(1000), || {
+        fence::release_unused_lock(shared)
+    });
     or(fence_task, or(seal_task, lock_task)).await;
 }
 
@@ -100,7 +117,8 @@ struct Position {
     index: u32,
 }
 
-/// Watches all keys on an etcd member and applies the events to the local copy, until the watch fails.
+/// Watches all keys on an etcd member and applies the events to the local copy, until the watch
+/// fails.
 async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()> {
     let revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
     // The linearizable read makes the member catch up, and gets a token if needed.
@@ -111,7 +129,9 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
     let mut feed = feed.unwrap_or_else(|| Feed::open(shared, member, revision + 1));
     if !is_uninterrupted && !history::is_equal(shared, member, revision, revision).await? {
         return shared
-            .report_surprise(format!("etcd has another history up to revision {revision}: it was restored"))
+            .report_surprise(format!(
+                "etcd has another history up to revision {revision}: it was restored"
+            ))
             .await;
     }
     let applied_changes = shared.move_state().partial_changes;
@@ -120,8 +140,8 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
     let mut next_position = Position { revision: revision + 1, index: 0 };
     let mut batcher = ChangeBatcher::default();
     let mut complete_revision = revision;
-    // Where the last proposed command ends: the last complete revision, and the number of changes that it has of the next
-    // revision.
+    // Where the last proposed command ends: the last complete revision, and the number of changes
+    // that it has of the next revision.
     let mut proposed_end = (revision, applied_changes);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
         let after = std::mem::replace(&mut proposed_end, (complete_revision, partial_changes));
@@ -136,32 +156,47 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
         let call = &feed.call;
         if response.compact_revision != 0 {
             let revision = complete_revision + 1;
-            tracing::warn!("move: etcd has compacted revision {revision} before it was copied, so it is loaded again");
+            tracing::warn!(
+                "move: etcd has compacted revision {revision} before it was copied, so it is \
+                 loaded again"
+            );
             let cluster_id = shared.move_state().cluster_id;
             return shared.commit(&MoveOp::Start { cluster_id }).await.map(drop);
         }
         if response.canceled {
-            return Err(Error::WatchCancelled { url: call.url.clone(), reason: response.cancel_reason });
+            return Err(Error::WatchCancelled {
+                url: call.url.clone(),
+                reason: response.cancel_reason,
+            });
         }
         if response.created {
             shared.leader.borrow_mut().watch_member = Some(member);
             shared.clear_error("following");
         }
         // A watch that began before the load repeats some revisions of the snapshot.
-        for record in response.events.iter().map(event_record).filter(|record| record.mod_revision > revision) {
+        for record in
+            response.events.iter().map(event_record).filter(|record| record.mod_revision > revision)
+        {
             if record.mod_revision == next_position.revision + 1 && next_position.index > 0 {
                 complete_revision = next_position.revision;
                 next_position = Position { revision: record.mod_revision, index: 0 };
             }
             if record.mod_revision != next_position.revision {
                 let url = call.url.clone();
-                return Err(Error::RevisionGap { url, revision: record.mod_revision, previous: complete_revision });
+                return Err(Error::RevisionGap {
+                    url,
+                    revision: record.mod_revision,
+                    previous: complete_revision,
+                });
             }
             let change = KeyChange::new((record.mod_revision, next_position.index), record);
-            // The watch restarts at the beginning of a revision, so skip the changes that the copy already has.
+            // The watch restarts at the beginning of a revision, so skip the changes that the copy
+            // already has.
             if next_position.revision > revision + 1 || next_position.index >= applied_changes {
                 if batcher.is_full_for(&change)? {
-                    batcher.propose(shared, make_command(complete_revision, next_position.index)).await?;
+                    batcher
+                        .propose(shared, make_command(complete_revision, next_position.index))
+                        .await?;
                 }
                 batcher.push(&change);
             }
@@ -175,8 +210,10 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
         // Collect more changes into the same command while further responses are waiting.
         if !feed.has_response() && !batcher.is_empty() && next_position.index == 0 {
             batcher.propose(shared, make_command(complete_revision, 0)).await?;
-            let revision_count = complete_revision - std::mem::replace(&mut last_proposed_revision, complete_revision);
-            let linger = Nanos(LINGER_PER_REVISION.0 * revision_count.saturating_sub(1)).min(LINGER_MAX);
+            let revision_count = complete_revision
+                - std::mem::replace(&mut last_proposed_revision, complete_revision);
+            let linger =
+                Nanos(LINGER_PER_REVISION.0 * revision_count.saturating_sub(1)).min(LINGER_MAX);
             feed.call.pause_input(true);
             shared.sleep(linger).await;
             feed.call.pause_input(false);
@@ -184,7 +221,8 @@ async fn watch(shared: &Shared, member: usize, feed: Option<Feed>) -> Result<()>
     }
 }
 
-/// Returns an error once the copy lags and makes no progress, or once the etcd member stops responding.
+/// Returns an error once the copy lags and makes no progress, or once the etcd member stops
+/// responding.
 async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
     let copy_position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
     let stall = async {
@@ -208,14 +246,16 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
 
 /// Measures how long the copy needs to reach etcd's current revision.
 async fn measure_lag(shared: &Shared) -> Result<()> {
-    let revision = async { Ok::<_, Error>(shared.source_revision(shared.best_member()?).await?) }.await;
+    let revision =
+        async { Ok::<_, Error>(shared.source_revision(shared.best_member()?).await?) }.await;
     let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
     shared.record_lag(|| shared.applied().revision >= revision).await;
     Ok(())
 }
 
 impl Shared {
-    /// Measures and records how long the secondary cluster takes to catch up with the primary. `has_caught_up` tells when it has.
+    /// Measures and records how long the secondary cluster takes to catch up with the primary.
+    /// `has_caught_up` tells when it has.
     pub async fn record_lag(&self, has_caught_up: impl FnMut() -> bool) {
         let start = self.now();
         self.leader.borrow_mut().lagging_since = Some(start);
@@ -226,17 +266,21 @@ impl Shared {
     }
 }
 
-/// Compacts the copy to etcd's compaction revision. A compaction produces no watch event, so this function learns the revision by
-/// starting a watch at a compacted revision, which etcd rejects with its compaction revision.
+/// Compacts the copy to etcd's compaction revision. A compaction produces no watch event, so this
+/// function learns the revision by starting a watch at a compacted revision, which etcd rejects
+/// with its compaction revision.
 pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     let compact_revision = shared.applied().compacted.max(1);
     match shared.call(member, rpc::RANGE, &probe_request(compact_revision)).await {
         Err(error) if error.is_compacted() => {}
-        Err(error) if error.contains("future revision") => return Ok(()), // etcd is the secondary and lags.
+        // etcd is the secondary and lags.
+        Err(error) if error.contains("future revision") => return Ok(()),
         result => return Ok(result.map(drop)?),
     }
     let call = shared.watch(member, (PROBE_KEY, &[]), compact_revision);
-    while let Some(response) = shared.next_message_within::<WatchResponse>(&call, CALL_TIMEOUT).await? {
+    while let Some(response) =
+        shared.next_message_within::<WatchResponse>(&call, CALL_TIMEOUT).await?
+    {
         let revision = response.compact_revision;
         if revision > 0 {
             let catch_up = shared.wait_until(|| shared.applied().revision >= revision);
@@ -249,8 +293,9 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     Err(Error::NoCompactRevision(call.url.clone()))
 }
 
-/// Whether the copy has the same users and roles as etcd. While authentication is off on both sides, the auth revisions are not
-/// compared, because etcd's changes when the mover creates its own user there.
+/// Whether the copy has the same users and roles as etcd. While authentication is off on both
+/// sides, the auth revisions are not compared, because etcd's changes when the mover creates its
+/// own user there.
 pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
     let status = shared.auth_status(member).await?;
     let applied_state = shared.applied();

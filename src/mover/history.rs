@@ -1,5 +1,6 @@
-//! Compares a few revisions of etcd's history with this cluster's. This takes milliseconds, whereas a hash of a large state takes
-//! a minute. It reveals a restore or a foreign write before replication continues on top of it.
+//! Compares a few revisions of etcd's history with this cluster's. This takes milliseconds, whereas
+//! a hash of a large state takes a minute. It reveals a restore or a foreign write before
+//! replication continues on top of it.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -11,26 +12,43 @@ use crate::ms;
 use crate::shared::Shared;
 use crate::translate::event_record;
 
-/// How many revisions are compared although they are believed to be equal. It exceeds the revisions of one `ReplayRequest`.
+/// How many revisions are compared although they are believed to be equal. It exceeds the revisions
+/// of one `ReplayRequest`.
 const OVERLAP: u64 = 32;
 
 fn add_change(hasher: &mut DefaultHasher, change: &KeyChange<'_>) {
     let record = &change.record;
-    let version = (!change.is_deletion).then_some((record.value, record.create_revision, record.version, record.lease));
+    let version = (!change.is_deletion).then_some((
+        record.value,
+        record.create_revision,
+        record.version,
+        record.lease,
+    ));
     (change.revision.0, record.key, version).hash(hasher);
 }
 
-/// Whether both clusters have the same changes from shortly before `trusted_revision` up to `last_revision`. Both must have
-/// reached the latter. Compacted revisions are skipped.
-pub async fn is_equal(shared: &Shared, member: usize, trusted_revision: u64, last_revision: u64) -> Result<bool> {
+/// Whether both clusters have the same changes from shortly before `trusted_revision` up to
+/// `last_revision`. Both must have reached the latter. Compacted revisions are skipped.
+pub async fn is_equal(
+    shared: &Shared,
+    member: usize,
+    trusted_revision: u64,
+    last_revision: u64,
+) -> Result<bool> {
     // A difference has grave consequences, so it must not rest on one watch.
     Ok(compare(shared, member, trusted_revision, last_revision).await?
         || compare(shared, member, trusted_revision, last_revision).await?)
 }
 
-async fn compare(shared: &Shared, member: usize, trusted_revision: u64, last_revision: u64) -> Result<bool> {
+async fn compare(
+    shared: &Shared,
+    member: usize,
+    trusted_revision: u64,
+    last_revision: u64,
+) -> Result<bool> {
     let view = shared.read_view().await?;
-    let mut start = trusted_revision.saturating_sub(OVERLAP).max(view.compacted().min(trusted_revision)).max(1);
+    let mut start =
+        trusted_revision.saturating_sub(OVERLAP).max(view.compacted().min(trusted_revision)).max(1);
     let etcd_hash = loop {
         if start >= last_revision {
             return Ok(true);
@@ -44,10 +62,11 @@ async fn compare(shared: &Shared, member: usize, trusted_revision: u64, last_rev
     let mut cursor = view.walk_after(start);
     let mut is_past_end = false;
     loop {
-        let is_done = view.walk(&mut cursor, &mut 1024, |change| match change.revision.0 > last_revision {
-            true => is_past_end = true,
-            false => add_change(&mut hasher, change),
-        });
+        let is_done =
+            view.walk(&mut cursor, &mut 1024, |change| match change.revision.0 > last_revision {
+                true => is_past_end = true,
+                false => add_change(&mut hasher, change),
+            });
         match view.error() {
             Some(_) => return Err(Error::UnreadableHistory),
             None if is_done || is_past_end => return Ok(hasher.finish() == etcd_hash),
@@ -61,9 +80,14 @@ enum Events {
     Compacted(u64),
 }
 
-/// Hashes etcd's events after the revision `start`. The watch begins one revision earlier, because etcd may have dropped some
-/// events of its compaction revision.
-async fn hash_events(shared: &Shared, member: usize, start: u64, last_revision: u64) -> Result<Events> {
+/// Hashes etcd's events after the revision `start`. The watch begins one revision earlier, because
+/// etcd may have dropped some events of its compaction revision.
+async fn hash_events(
+    shared: &Shared,
+    member: usize,
+    start: u64,
+    last_revision: u64,
+) -> Result<Events> {
     let call = shared.watch(member, (&[0], &[0]), start);
     let mut hasher = DefaultHasher::new();
     let mut revision = 0;

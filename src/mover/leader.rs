@@ -1,5 +1,5 @@
-//! The part of the mover that runs on the leader. It claims the move, runs the tasks of the current phase, and executes operator
-//! commands.
+//! The part of the mover that runs on the leader. It claims the move, runs the tasks of the current
+//! phase, and executes operator commands.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ use crate::{commands, fence, follow, leases, load, monitor, reverse_replication,
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Idle,
-    /// The mover loads a snapshot of etcd. The field counts the loads, so that each new load is a new mode and restarts the task.
+    /// The mover loads a snapshot of etcd. The field counts the loads, so that each new load is a
+    /// new mode and restarts the task.
     Loading(u64),
     Following,
     /// etcd is the primary, and the copy differs from it.
@@ -58,7 +59,11 @@ pub async fn run(shared: &Shared) {
 /// Claims the move and runs its tasks. Returns when the claim is lost.
 async fn run_as_leader(shared: &Shared) -> Result<()> {
     let claim_and_run_modes = async {
-        shared.wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0).await;
+        shared
+            .wait_until(|| {
+                shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0
+            })
+            .await;
         if shared.leader.borrow().owner == 0 {
             commands::claim(shared).await?;
         }
@@ -67,8 +72,10 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
             Err(Error::ClaimLost)
         };
         let renewal_task = shared.run_periodically("renewing etcd's leases", ms(20), async || {
-            // Finding the leases that are due visits every lease, so do it less often if there are many leases.
-            let lease_count = shared.leader.borrow().lease_renewals.as_ref().map_or(0, BTreeMap::len) as u64;
+            // Finding the leases that are due visits every lease, so do it less often if there are
+            // many leases.
+            let lease_count =
+                shared.leader.borrow().lease_renewals.as_ref().map_or(0, BTreeMap::len) as u64;
             shared.sleep(Nanos(lease_count * 500)).await;
             leases::renew_due(shared).await
         });
@@ -89,13 +96,17 @@ async fn run_modes(shared: &Shared) {
         {
             let leader = &mut *shared.leader.borrow_mut();
             let LeaderState { owner, is_paused, restart_count, lease_sync_requests, .. } = *leader;
-            let lease_renewals = leader.lease_renewals.take().filter(|_| mode == Mode::ReverseReplicating);
+            let lease_renewals =
+                leader.lease_renewals.take().filter(|_| mode == Mode::ReverseReplicating);
             let lag_history = std::mem::take(&mut leader.lag_history);
             *leader = LeaderState {
                 owner,
                 is_paused,
                 restart_count,
-                verified: leader.verified.take().filter(|_| matches!(mode, Mode::Following | Mode::ReverseReplicating)),
+                verified: leader
+                    .verified
+                    .take()
+                    .filter(|_| matches!(mode, Mode::Following | Mode::ReverseReplicating)),
                 feed: leader.feed.take().filter(|_| mode == Mode::Following),
                 lease_sync_requests,
                 lease_renewals,
@@ -105,12 +116,20 @@ async fn run_modes(shared: &Shared) {
         }
         let phase = crate::report::phase_name(shared.move_state().phase);
         tracing::info!("move: {phase}");
-        let monitor_task =
-            async { if mode == Mode::Idle { std::future::pending().await } else { monitor::run(shared).await } };
+        let monitor_task = async {
+            if mode == Mode::Idle {
+                std::future::pending().await
+            } else {
+                monitor::run(shared).await
+            }
+        };
         let span = tracing::error_span!("move", %phase);
-        or(shared.wait_until(|| current_mode(shared) != mode), or(run_mode(shared, mode), monitor_task))
-            .instrument(span)
-            .await;
+        or(
+            shared.wait_until(|| current_mode(shared) != mode),
+            or(run_mode(shared, mode), monitor_task),
+        )
+        .instrument(span)
+        .await;
     }
 }
 
@@ -131,7 +150,9 @@ async fn run_mode(shared: &Shared, mode: Mode) {
                 let result = load::run(shared).await;
                 backoff = match result {
                     // An operator must remove the cause of these errors first.
-                    Err(Error::Spool(_) | Error::Rejected(_) | Error::ChangeTooLarge { .. }) => ms(60_000),
+                    Err(Error::Spool(_) | Error::Rejected(_) | Error::ChangeTooLarge { .. }) => {
+                        ms(60_000)
+                    }
                     Err(_) if shared.best_member().is_ok() => ms(2000),
                     _ => ms(0),
                 };
@@ -139,10 +160,14 @@ async fn run_mode(shared: &Shared, mode: Mode) {
             };
             shared.run_periodically("loading", ms(0), load).await;
         }
-        Mode::Following => or(follow::run(shared), or(verification::run(shared), client_count_task)).await,
+        Mode::Following => {
+            or(follow::run(shared), or(verification::run(shared), client_count_task)).await
+        }
         Mode::ReverseReplicating => or(reverse_replication::run(shared), client_count_task).await,
         Mode::RollbackClosed => {
-            shared.run_periodically("fencing etcd", monitor::INTERVAL, || fence::keep_final(shared)).await
+            shared
+                .run_periodically("fencing etcd", monitor::INTERVAL, || fence::keep_final(shared))
+                .await
         }
     }
 }

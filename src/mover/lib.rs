@@ -1,13 +1,15 @@
-//! The mover performs a live migration (a *move*) from a running etcd cluster, the *source*. It keeps a local copy of etcd's data
-//! until a *switch* makes this cluster the primary. Reverse replication then keeps etcd current, so that a *rollback* can make
-//! etcd the primary again. This crate performs no I/O.
+//! The mover performs a live migration (a *move*) from a running etcd cluster, the *source*. It
+//! keeps a local copy of etcd's data until a *switch* makes this cluster the primary. Reverse
+//! replication then keeps etcd current, so that a *rollback* can make etcd the primary again. This
+//! crate performs no I/O.
 //!
-//! Every node that is configured for a move has one [`Mover`]. Its driver, which is the runtime or the simulator, supplies the
-//! time and the received bytes, and executes the mover's [`IoRequest`]s. The mover communicates with its own node through
-//! `MoverChannels`, and with operators through a [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
+//! Every node that is configured for a move has one [`Mover`]. Its driver, which is the runtime or
+//! the simulator, supplies the time and the received bytes, and executes the mover's
+//! [`IoRequest`]s. The mover communicates with its own node through `MoverChannels`, and with
+//! operators through a [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
 //!
-//! The procedures are `async` functions, so that their code reads sequentially. There is no async executor. Instead, each turn
-//! polls all tasks.
+//! The procedures are `async` functions, so that their code reads sequentially. There is no async
+//! executor. Instead, each turn polls all tasks.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -64,7 +66,8 @@ pub use shared::Services;
 use shared::Shared;
 pub use snapshot::Spool;
 
-/// The maximum number of client requests that are being forwarded to etcd at the same time. Further requests are queued.
+/// The maximum number of client requests that are being forwarded to etcd at the same time. Further
+/// requests are queued.
 const RELAYS_MAX: usize = 1024;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -77,12 +80,19 @@ pub struct Mover {
 }
 
 impl Mover {
-    pub fn new(config: Config, services: Services, channels: Arc<MoverChannels>, mailbox: Arc<Mailbox>) -> Mover {
+    pub fn new(
+        config: Config,
+        services: Services,
+        channels: Arc<MoverChannels>,
+        mailbox: Arc<Mailbox>,
+    ) -> Mover {
         let shared = Rc::new(Shared::new(config, services, channels, mailbox));
         let task_shared = shared.clone();
         let main_task = Box::pin(async move {
-            let node_tasks =
-                or(relay::run_read_barrier(&task_shared), or(task_shared.poll_members(), compare::run(&task_shared)));
+            let node_tasks = or(
+                relay::run_read_barrier(&task_shared),
+                or(task_shared.poll_members(), compare::run(&task_shared)),
+            );
             or(node_tasks, or(leader::run(&task_shared), report::publish(&task_shared))).await;
         });
         Mover { shared, main_task, relays: Vec::new(), queued_relays: VecDeque::new() }
@@ -92,8 +102,8 @@ impl Mover {
         self.shared.links.borrow_mut().on_bytes(now, link, bytes);
     }
 
-    /// Reports that a connection has closed or could not be established. The mover issues no `IoRequest::Close` for that
-    /// connection.
+    /// Reports that a connection has closed or could not be established. The mover issues no
+    /// `IoRequest::Close` for that connection.
     pub fn on_closed(&mut self, link: LinkId, reason: &str) {
         self.shared.links.borrow_mut().on_closed(link, reason);
     }
@@ -103,9 +113,11 @@ impl Mover {
         self.shared.links.borrow().wants_input(link)
     }
 
-    /// Polls all tasks until none makes progress. Returns the I/O requests for the driver, and the deadline for the next turn.
+    /// Polls all tasks until none makes progress. Returns the I/O requests for the driver, and the
+    /// deadline for the next turn.
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> (Vec<IoRequest>, Nanos) {
-        // Take the messages before reading the applied state, so that the state reflects every command whose outcome has arrived.
+        // Take the messages before reading the applied state, so that the state reflects every
+        // command whose outcome has arrived.
         let inbox = self.shared.channels.take_for_mover();
         self.shared.begin_turn(now, wall_ms);
         for message in inbox {
@@ -114,10 +126,14 @@ impl Mover {
                     let shared = self.shared.clone();
                     self.queued_relays.push_back(Box::pin(async move {
                         let result = relay::relay(&shared, now, &request).await;
-                        shared.channels.send_to_edge(edge_index, ToEdge::RelayResult { request_id, result });
+                        shared
+                            .channels
+                            .send_to_edge(edge_index, ToEdge::RelayResult { request_id, result });
                     }));
                 }
-                ToMover::Sample { request, response } => self.shared.samples.borrow_mut().add(now, request, response),
+                ToMover::Sample { request, response } => {
+                    self.shared.samples.borrow_mut().add(now, request, response)
+                }
                 response => self.shared.on_response(response),
             }
         }
@@ -129,7 +145,10 @@ impl Mover {
             let _ = self.main_task.as_mut().poll(context); // The main task never completes.
         });
         let can_start_relay = !self.queued_relays.is_empty() && self.relays.len() < RELAYS_MAX;
-        (self.shared.links.borrow_mut().take_requests(), if can_start_relay { now } else { deadline })
+        (
+            self.shared.links.borrow_mut().take_requests(),
+            if can_start_relay { now } else { deadline },
+        )
     }
 }
 

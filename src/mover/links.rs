@@ -1,5 +1,6 @@
-//! The connections (links) to the source cluster. Short calls to a member share one connection. Each stream or HTTP request has
-//! its own connection, so that its input can be paused without delaying other calls.
+//! The connections (links) to the source cluster. Short calls to a member share one connection.
+//! Each stream or HTTP request has its own connection, so that its input can be paused without
+//! delaying other calls.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,10 +15,11 @@ use crate::ms;
 
 pub type LinkId = u64;
 
-/// The driver stops reading from the connection of a stream or HTTP request while it has this many bytes of unprocessed input.
+/// The driver stops reading from the connection of a stream or HTTP request while it has this many
+/// bytes of unprocessed input.
 const UNREAD_BYTES_MAX: usize = 8 << 20;
-/// The maximum total size of the partly received responses to writes on one connection. Beyond this size, the call with the
-/// largest response fails.
+/// The maximum total size of the partly received responses to writes on one connection. Beyond this
+/// size, the call with the largest response fails.
 const WRITE_RESPONSES_MAX: usize = 16 << 20;
 /// The same limit for the unprocessed input of all calls on one connection.
 const INPUT_MAX: usize = 64 << 20;
@@ -27,7 +29,8 @@ const IDLE_TIMEOUT: Nanos = ms(2500);
 /// An I/O operation for the driver to perform.
 #[derive(Debug)]
 pub enum IoRequest {
-    /// Connects to the etcd member whose index in `Config::servers` is `server`. `is_grpc` selects HTTP/2 in the TLS handshake.
+    /// Connects to the etcd member whose index in `Config::servers` is `server`. `is_grpc` selects
+    /// HTTP/2 in the TLS handshake.
     Dial {
         link: LinkId,
         server: usize,
@@ -45,8 +48,8 @@ pub enum IoRequest {
 
 #[derive(Default)]
 struct CallInput {
-    /// Whether the call is a write. A client can make the response to a write very large, so that response counts against
-    /// `WRITE_RESPONSES_MAX`.
+    /// Whether the call is a write. A client can make the response to a write very large, so that
+    /// response counts against `WRITE_RESPONSES_MAX`.
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
     unread_bytes: usize,
@@ -98,24 +101,36 @@ pub struct Call {
 }
 
 impl Link {
-    /// Cancels the call with the most input if all calls together exceed `INPUT_MAX`, or the largest write if the writes exceed
-    /// `WRITE_RESPONSES_MAX`. Returns the event that fails that call.
+    /// Cancels the call with the most input if all calls together exceed `INPUT_MAX`, or the
+    /// largest write if the writes exceed `WRITE_RESPONSES_MAX`. Returns the event that fails that
+    /// call.
     fn cancel_largest_call(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
         let find_largest = |limit: usize, size: &dyn Fn(usize, &CallInput) -> usize| {
-            let sizes =
-                self.calls.iter().map(|(stream, input)| (size(grpc.buffered_bytes(*stream), &input.borrow()), *stream));
-            if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() > limit { sizes.max() } else { None }
+            let sizes = self.calls.iter().map(|(stream, input)| {
+                (size(grpc.buffered_bytes(*stream), &input.borrow()), *stream)
+            });
+            if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() > limit {
+                sizes.max()
+            } else {
+                None
+            }
         };
-        let (_, stream) = find_largest(WRITE_RESPONSES_MAX, &|partial, input| if input.is_write { partial } else { 0 })
-            .or_else(|| {
-                find_largest(INPUT_MAX, &|partial, input| {
-                    partial + input.unread_bytes + input.messages.len() * size_of::<Vec<u8>>()
-                })
-            })?;
+        let (_, stream) = find_largest(WRITE_RESPONSES_MAX, &|partial, input| {
+            if input.is_write { partial } else { 0 }
+        })
+        .or_else(|| {
+            find_largest(INPUT_MAX, &|partial, input| {
+                partial + input.unread_bytes + input.messages.len() * size_of::<Vec<u8>>()
+            })
+        })?;
         grpc.cancel(&mut self.out, stream);
-        Some(GrpcEvent::Ended(stream, RESOURCE_EXHAUSTED, "the response exceeds the memory for a move".into()))
+        Some(GrpcEvent::Ended(
+            stream,
+            RESOURCE_EXHAUSTED,
+            "the response exceeds the memory for a move".into(),
+        ))
     }
 }
 
@@ -126,15 +141,27 @@ impl Links {
             address: server.address.clone(),
             shared_link: None,
         });
-        Links { servers: servers.collect(), by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }
+        Links {
+            servers: servers.collect(),
+            by_id: BTreeMap::new(),
+            last_id: 0,
+            requests: Vec::new(),
+        }
     }
 
     fn dial(&mut self, now: Nanos, server: usize, is_grpc: bool, is_shared: bool) -> LinkId {
         self.last_id += 1;
         let mut grpc = is_grpc.then(GrpcClient::default);
         let out = grpc.as_mut().map(GrpcClient::connect).unwrap_or_default();
-        let link =
-            Link { server, grpc, is_ready: false, is_shared, last_received_at: now, out, calls: BTreeMap::new() };
+        let link = Link {
+            server,
+            grpc,
+            is_ready: false,
+            is_shared,
+            last_received_at: now,
+            out,
+            calls: BTreeMap::new(),
+        };
         self.by_id.insert(self.last_id, link);
         self.requests.push(IoRequest::Dial { link: self.last_id, server, is_grpc });
         self.last_id
@@ -144,7 +171,8 @@ impl Links {
         self.by_id.get(&self.servers[server].shared_link?)
     }
 
-    /// The id of the connection that the short calls to a server share, if it exists. Ids are never reused.
+    /// The id of the connection that the short calls to a server share, if it exists. Ids are never
+    /// reused.
     pub fn shared_id(&self, server: usize) -> Option<LinkId> {
         self.servers[server].shared_link.filter(|id| self.by_id.contains_key(id))
     }
@@ -156,10 +184,17 @@ impl Links {
 
     /// Whether the server's limit on concurrent streams allows another call.
     pub fn has_capacity(&self, server: usize) -> bool {
-        self.shared_link(server).and_then(|link| link.grpc.as_ref()).is_none_or(GrpcClient::can_start_call)
+        self.shared_link(server)
+            .and_then(|link| link.grpc.as_ref())
+            .is_none_or(GrpcClient::can_start_call)
     }
 
-    pub fn start_call(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, spec: &CallSpec<'_>) -> Call {
+    pub fn start_call(
+        links: &Rc<RefCell<Links>>,
+        now: Nanos,
+        server: usize,
+        spec: &CallSpec<'_>,
+    ) -> Call {
         let all_links = &mut *links.borrow_mut();
         let is_shared = spec.timeout.is_some();
         let id = all_links
@@ -174,7 +209,8 @@ impl Links {
         };
         grpc.authority.clone_from(&all_links.servers[server].address);
         spec.token.clone_into(&mut grpc.token);
-        grpc.timeout = spec.timeout.map(|duration| format!("{}m", duration.as_millis())).unwrap_or_default();
+        grpc.timeout =
+            spec.timeout.map(|duration| format!("{}m", duration.as_millis())).unwrap_or_default();
         grpc.needs_leader = true;
         let stream = grpc.start_call(out, spec.path);
         // Do not half-close a watch, because that would end the watch.
@@ -185,13 +221,15 @@ impl Links {
         call
     }
 
-    /// Sends an HTTP/1.1 GET request. The call's messages are fragments of the raw response. The call ends with an error when the
-    /// server closes the connection.
+    /// Sends an HTTP/1.1 GET request. The call's messages are fragments of the raw response. The
+    /// call ends with an error when the server closes the connection.
     pub fn http_get(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, path: &str) -> Call {
         let all_links = &mut *links.borrow_mut();
         let id = all_links.dial(now, server, false, false);
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", all_links.servers[server].address);
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n",
+            all_links.servers[server].address
+        );
         all_links.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
         all_links.register_call(links, id, 0)
     }
@@ -200,7 +238,13 @@ impl Links {
         let link = self.by_id.get_mut(&id).expect("the link was found or created above");
         let input = Rc::default();
         link.calls.insert(stream, Rc::clone(&input));
-        Call { links: links.clone(), link: id, stream, url: self.servers[link.server].url.clone(), input }
+        Call {
+            links: links.clone(),
+            link: id,
+            stream,
+            url: self.servers[link.server].url.clone(),
+            input,
+        }
     }
 
     pub fn on_bytes(&mut self, now: Nanos, id: LinkId, bytes: &[u8]) {
@@ -219,7 +263,8 @@ impl Links {
             match event {
                 GrpcEvent::Ready => link.is_ready = true,
                 GrpcEvent::Message(stream, message) => {
-                    if let Some(mut input) = link.calls.get(&stream).map(|input| input.borrow_mut()) {
+                    if let Some(mut input) = link.calls.get(&stream).map(|input| input.borrow_mut())
+                    {
                         input.unread_bytes += message.len();
                         input.messages.push_back(message);
                     }
@@ -227,7 +272,8 @@ impl Links {
                 GrpcEvent::Ended(stream, code, text) => {
                     let error = CallError { url: self.servers[link.server].url.clone(), text };
                     if let Some(input) = link.calls.remove(&stream) {
-                        input.borrow_mut().result = Some(if code == 0 { Ok(()) } else { Err(error) });
+                        input.borrow_mut().result =
+                            Some(if code == 0 { Ok(()) } else { Err(error) });
                     }
                 }
             }
@@ -237,7 +283,8 @@ impl Links {
     /// Fails all calls of a connection that no longer exists.
     pub fn on_closed(&mut self, id: LinkId, reason: &str) {
         let Some(link) = self.by_id.remove(&id) else { return };
-        let error = CallError { url: self.servers[link.server].url.clone(), text: reason.to_owned() };
+        let error =
+            CallError { url: self.servers[link.server].url.clone(), text: reason.to_owned() };
         link.calls.values().for_each(|input| input.borrow_mut().result = Some(Err(error.clone())));
     }
 
@@ -248,7 +295,9 @@ impl Links {
 
     /// Closes a server's shared connection if it has received nothing for `IDLE_TIMEOUT`.
     pub fn close_if_silent(&mut self, now: Nanos, server: usize) {
-        if self.shared_link(server).is_some_and(|link| now.since(link.last_received_at) >= IDLE_TIMEOUT)
+        if self
+            .shared_link(server)
+            .is_some_and(|link| now.since(link.last_received_at) >= IDLE_TIMEOUT)
             && let Some(id) = self.servers[server].shared_link
         {
             self.close(id, "it does not respond");
@@ -257,7 +306,9 @@ impl Links {
 
     pub fn wants_input(&self, id: LinkId) -> bool {
         let has_capacity = |link: &Link| {
-            link.calls.values().all(|input| input.borrow().unread_bytes < UNREAD_BYTES_MAX && !input.borrow().is_paused)
+            link.calls.values().all(|input| {
+                input.borrow().unread_bytes < UNREAD_BYTES_MAX && !input.borrow().is_paused
+            })
         };
         self.by_id.get(&id).is_some_and(|link| link.is_shared || has_capacity(link))
     }
@@ -271,7 +322,8 @@ impl Links {
 }
 
 impl Call {
-    /// Polls for the next message. Returns `None` while it is pending, and `Some(Ok(None))` at the end of the stream.
+    /// Polls for the next message. Returns `None` while it is pending, and `Some(Ok(None))` at the
+    /// end of the stream.
     pub fn next_message(&self) -> Option<Result<Option<Vec<u8>>, CallError>> {
         let input = &mut *self.input.borrow_mut();
         match input.messages.pop_front() {
@@ -292,10 +344,14 @@ impl Call {
         !self.input.borrow().messages.is_empty()
     }
 
-    /// Passes the response of a unary call to `read` without consuming it. Returns `None` until the call has ended.
+    /// Passes the response of a unary call to `read` without consuming it. Returns `None` until the
+    /// call has ended.
     pub fn peek<T>(&self, read: impl FnOnce(&[u8]) -> T) -> Option<Result<T, CallError>> {
         let input = self.input.borrow();
-        input.result.clone().map(|end| end.map(|()| read(input.messages.front().map_or(&[], Vec::as_slice))))
+        input
+            .result
+            .clone()
+            .map(|end| end.map(|()| read(input.messages.front().map_or(&[], Vec::as_slice))))
     }
 
     /// Takes all messages, once the call has ended.
@@ -332,16 +388,26 @@ mod tests {
     }
 
     fn check_limit(path: &str, limit: usize) {
-        let servers = vec![Server { url: "etcd".into(), address: "etcd".into(), shared_link: None }];
-        let links = Rc::new(RefCell::new(Links { servers, by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }));
+        let servers =
+            vec![Server { url: "etcd".into(), address: "etcd".into(), shared_link: None }];
+        let links = Rc::new(RefCell::new(Links {
+            servers,
+            by_id: BTreeMap::new(),
+            last_id: 0,
+            requests: Vec::new(),
+        }));
         let request = CallSpec { path, messages: &[b""], token: b"", timeout: Some(ms(1)) };
-        let [huge_call, other_call] = [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
+        let [huge_call, other_call] =
+            [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
         let mut data = Vec::new();
         put_frame_header(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge_call.stream);
         data.extend([0x7f; frame::SIZE_MAX]);
         for _ in 0..=limit / frame::SIZE_MAX {
             links.borrow_mut().on_bytes(Nanos(0), huge_call.link, &data);
         }
-        assert!(matches!((huge_call.take_result(), other_call.take_result()), (Some(Err(_)), None)));
+        assert!(matches!(
+            (huge_call.take_result(), other_call.take_result()),
+            (Some(Err(_)), None)
+        ));
     }
 }

@@ -18,8 +18,8 @@ use crate::ms;
 use crate::shared::{CommitReply, LoadProgress, Shared};
 use crate::snapshot::{self, ChecksumVerifier, Spool};
 
-/// The maximum number of changes and of bytes in one command, which keep the time to apply it short. A command with a single
-/// change may exceed `BYTES_MAX`.
+/// The maximum number of changes and of bytes in one command, which keep the time to apply it
+/// short. A command with a single change may exceed `BYTES_MAX`.
 const CHANGES_MAX: usize = 250;
 const BYTES_MAX: usize = 256 << 10;
 /// The size in bytes of the largest change, or list of users, that fits into a batch of the log.
@@ -36,17 +36,23 @@ pub struct ChangeBatcher<'a> {
 }
 
 impl<'a> ChangeBatcher<'a> {
-    /// Whether the collected changes must be proposed before `key_change` is added. Fails if the change is too large for any
-    /// command.
+    /// Whether the collected changes must be proposed before `key_change` is added. Fails if the
+    /// change is too large for any command.
     pub fn is_full_for(&self, key_change: &KeyChange<'_>) -> Result<bool> {
         let key_bytes = key_change.record.key.len();
         let value_bytes = key_change.record.value.len();
         let change_bytes = key_bytes + value_bytes;
         if key_bytes > KEY_MAX || change_bytes > CHANGE_BYTES_MAX {
             let revision = key_change.revision.0;
-            return Err(Error::ChangeTooLarge { revision, key_bytes, value_bytes, limit: CHANGE_BYTES_MAX });
+            return Err(Error::ChangeTooLarge {
+                revision,
+                key_bytes,
+                value_bytes,
+                limit: CHANGE_BYTES_MAX,
+            });
         }
-        Ok(self.change_count >= CHANGES_MAX || self.change_count > 0 && self.changes.len() + change_bytes > BYTES_MAX)
+        Ok(self.change_count >= CHANGES_MAX
+            || self.change_count > 0 && self.changes.len() + change_bytes > BYTES_MAX)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -58,10 +64,16 @@ impl<'a> ChangeBatcher<'a> {
         self.change_count += 1;
     }
 
-    /// Builds a command from the collected changes and proposes it. Waits if too many commands are in flight.
-    pub async fn propose(&mut self, shared: &'a Shared, make_command: impl FnOnce(Vec<u8>) -> MoveOp) -> Result<()> {
+    /// Builds a command from the collected changes and proposes it. Waits if too many commands are
+    /// in flight.
+    pub async fn propose(
+        &mut self,
+        shared: &'a Shared,
+        make_command: impl FnOnce(Vec<u8>) -> MoveOp,
+    ) -> Result<()> {
         self.change_count = 0;
-        self.pending_commits.push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
+        self.pending_commits
+            .push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
         self.wait_for_pending(PENDING_MAX - 1).await
     }
 
@@ -84,7 +96,8 @@ pub async fn clear(shared: &Shared) -> Result<()> {
 }
 
 pub async fn run(shared: &Shared) -> Result<()> {
-    shared.leader.borrow_mut().load_progress = LoadProgress { step: "clearing", bytes: 0, total_bytes: 0 };
+    shared.leader.borrow_mut().load_progress =
+        LoadProgress { step: "clearing", bytes: 0, total_bytes: 0 };
     clear(shared).await?;
     let member = shared.best_member()?;
     let mut feed = Feed::open(shared, member, shared.source_revision(member).await? + 1);
@@ -107,7 +120,8 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
             revision = change.revision.main.max(revision);
             let key_change = snapshot::to_key_change(&change);
             if batcher.is_full_for(&key_change)? {
-                shared.leader.borrow_mut().load_progress = LoadProgress { step: "replicating", bytes, total_bytes };
+                shared.leader.borrow_mut().load_progress =
+                    LoadProgress { step: "replicating", bytes, total_bytes };
                 batcher.propose(shared, |changes| MoveOp::Load { changes }).await?;
             }
             if !change.key.is_empty() {
@@ -122,32 +136,39 @@ async fn copy_snapshot(shared: &Shared, member: usize) -> Result<MoveOp> {
     Ok(MoveOp::Loaded { revision, compacted })
 }
 
-/// Copies etcd's users and roles. This requires downloading a whole snapshot, because etcd reveals password hashes nowhere else.
+/// Copies etcd's users and roles. This requires downloading a whole snapshot, because etcd reveals
+/// password hashes nowhere else.
 pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
     commit_users(shared, &mut download(shared, member).await?.0).await
 }
 
 async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) -> Result<()> {
-    let command = MoveOp::SetAuth { users: snapshot::read_users(database)?, secret: shared.random_bytes() };
+    let command =
+        MoveOp::SetAuth { users: snapshot::read_users(database)?, secret: shared.random_bytes() };
     if command.encode(0).len() > CHANGE_BYTES_MAX {
         return Err(Error::UsersTooLarge { limit: CHANGE_BYTES_MAX });
     }
     shared.commit(&command).await.map(drop)
 }
 
-/// Downloads a snapshot that contains all writes acknowledged so far. Returns the snapshot and its size.
+/// Downloads a snapshot that contains all writes acknowledged so far. Returns the snapshot and its
+/// size.
 async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
-    // A snapshot reflects only the member's local state, so first make the member catch up by sending it a linearizable read.
+    // A snapshot reflects only the member's local state, so first make the member catch up by
+    // sending it a linearizable read.
     shared.source_revision(member).await?;
     let mut spool = (shared.services.create_spool)().map_err(Error::Spool)?;
     let mut checksum = ChecksumVerifier::default();
     let call = shared.open_stream(member, rpc::SNAPSHOT, &EmptyRequest {});
-    while let Some(response) = shared.next_message_within::<SnapshotResponse>(&call, ms(10_000)).await? {
+    while let Some(response) =
+        shared.next_message_within::<SnapshotResponse>(&call, ms(10_000)).await?
+    {
         spool.append(&response.blob).map_err(Error::Spool)?;
         checksum.update(&response.blob);
         let bytes = spool.length();
         let total_bytes = spool.length() + response.remaining_bytes;
-        shared.leader.borrow_mut().load_progress = LoadProgress { step: "downloading", bytes, total_bytes };
+        shared.leader.borrow_mut().load_progress =
+            LoadProgress { step: "downloading", bytes, total_bytes };
     }
     if !checksum.is_valid() {
         return Err(Error::SnapshotChecksum(call.url.clone()));

@@ -1,4 +1,5 @@
-//! A thread-safe mailbox that passes operator commands to a node's mover and returns status reports.
+//! A thread-safe mailbox that passes operator commands to a node's mover and returns status
+//! reports.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -34,7 +35,8 @@ pub enum MoveCommand {
         overrides: Overrides,
         pause_max: Nanos,
     },
-    /// Makes etcd the primary again. Like a switch, this rollback is aborted if it pauses writes for longer than `pause_max`.
+    /// Makes etcd the primary again. Like a switch, this rollback is aborted if it pauses writes
+    /// for longer than `pause_max`.
     Back {
         pause_max: Nanos,
     },
@@ -60,22 +62,28 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    pub const NONE: Overrides = Overrides { ignore_clients: false, is_port_closed: false, has_no_root_cert: false };
+    pub const NONE: Overrides =
+        Overrides { ignore_clients: false, is_port_closed: false, has_no_root_cert: false };
     pub const IGNORE_CLIENTS: Overrides = Overrides { ignore_clients: true, ..Overrides::NONE };
 }
 
 impl MoveCommand {
-    /// The default limit on how long a switch or rollback pauses writes. It leaves time to abort and resume writes within one
-    /// second.
+    /// The default limit on how long a switch or rollback pauses writes. It leaves time to abort
+    /// and resume writes within one second.
     pub const PAUSE_MAX: Nanos = crate::ms(900);
     pub const SWITCH: MoveCommand =
         MoveCommand::Switch { overrides: Overrides::NONE, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
 
-    /// Parses a command from an admin request. `name` is the step, such as `switch`, and `query` is the URL's query string.
+    /// Parses a command from an admin request. `name` is the step, such as `switch`, and `query` is
+    /// the URL's query string.
     pub fn parse(name: &str, query: &str) -> Result<MoveCommand, CommandError> {
         let has_flag = |word| query.split('&').any(|param| param == word);
-        let pause_max = match query.split('&').find_map(|param| param.strip_prefix("max-pause-ms=")).map(str::parse) {
+        let pause_max = match query
+            .split('&')
+            .find_map(|param| param.strip_prefix("max-pause-ms="))
+            .map(str::parse)
+        {
             None => MoveCommand::PAUSE_MAX,
             Some(Ok(millis @ 1..=4000)) => Nanos::from_millis(millis),
             Some(_) => return Err(CommandError::InvalidPause),
@@ -95,8 +103,11 @@ impl MoveCommand {
             "back" => MoveCommand::Back { pause_max },
             "finish" => MoveCommand::Finish { detach: has_flag("detach") },
             "compare" => {
-                let sample_interval = query.strip_prefix("one-in=").and_then(|number| number.parse().ok());
-                MoveCommand::Compare { sample_interval: sample_interval.ok_or(CommandError::InvalidSampleInterval)? }
+                let sample_interval =
+                    query.strip_prefix("one-in=").and_then(|number| number.parse().ok());
+                MoveCommand::Compare {
+                    sample_interval: sample_interval.ok_or(CommandError::InvalidSampleInterval)?,
+                }
             }
             _ => return Err(CommandError::UnknownStep),
         })
@@ -152,7 +163,8 @@ impl Mailbox {
         report
     }
 
-    /// Returns the mismatches that `compare` has found, and the password with which the mover locks other clients out of etcd.
+    /// Returns the mismatches that `compare` has found, and the password with which the mover locks
+    /// other clients out of etcd.
     pub fn sensitive_data(&self) -> Value {
         self.lock().sensitive_data.clone()
     }
@@ -169,7 +181,10 @@ impl Mailbox {
     }
 
     fn push(&self, list: &str, item: Value) {
-        self.lock().progress[list].as_array_mut().into_iter().for_each(|list| list.push(item.clone()));
+        self.lock().progress[list]
+            .as_array_mut()
+            .into_iter()
+            .for_each(|list| list.push(item.clone()));
     }
 
     pub(crate) fn record_step(&self, name: &str, duration: Nanos) {
@@ -180,12 +195,15 @@ impl Mailbox {
         self.push("notes", text.into().into());
     }
 
-    /// Completes the current command. On success, `result` holds the duration of the write pause, if the command paused writes.
+    /// Completes the current command. On success, `result` holds the duration of the write pause,
+    /// if the command paused writes.
     pub(crate) fn finish(&self, result: Result<Option<Nanos>>) {
         let progress = &mut self.lock().progress;
         progress["done"] = true.into();
         match result {
-            Ok(pause) => progress["pause_ms"] = pause.map(|pause| pause.0.div_ceil(1_000_000)).into(),
+            Ok(pause) => {
+                progress["pause_ms"] = pause.map(|pause| pause.0.div_ceil(1_000_000)).into()
+            }
             Err(error) => progress["error"] = error.to_string().into(),
         }
     }

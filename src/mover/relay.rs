@@ -1,8 +1,9 @@
-//! Relays client requests while etcd is the primary. The realm has already checked their permissions.
+//! Relays client requests while etcd is the primary. The realm has already checked their
+//! permissions.
 //!
-//! A write goes to etcd and is acknowledged once this node has applied its revision. A linearizable read waits until this node
-//! has reached etcd's current revision. A request that etcd rejects during a switch (see the module `fence`) waits until this
-//! cluster is the primary.
+//! A write goes to etcd and is acknowledged once this node has applied its revision. A linearizable
+//! read waits until this node has reached etcd's current revision. A request that etcd rejects
+//! during a switch (see the module `fence`) waits until this cluster is the primary.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
@@ -10,7 +11,9 @@ use quorate_door::exchange::RelayResult;
 use quorate_realms::kv::move_state::{ForwardedRequest, Phase, QUERY};
 use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write};
 use quorate_realms::reply::Status;
-use quorate_wire::etcd::{LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc};
+use quorate_wire::etcd::{
+    LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc,
+};
 use quorate_wire::protobuf::Message;
 
 use crate::error::CallError;
@@ -27,8 +30,8 @@ const ROLLBACK_WAIT_MAX: Nanos = ms(1000);
 /// The retry interval for a request that etcd has rejected with a transient error.
 const RETRY_INTERVAL: Nanos = ms(10);
 
-/// Batches linearizable reads into numbered rounds. One read of etcd's revision serves all client reads that arrived before the
-/// round started.
+/// Batches linearizable reads into numbered rounds. One read of etcd's revision serves all client
+/// reads that arrived before the round started.
 #[derive(Default)]
 pub struct ReadBarrier {
     is_requested: bool,
@@ -52,7 +55,9 @@ fn rejection(status: Status) -> RelayResult {
 
 /// Relays one client request to etcd. Its time limits count from `received_at`.
 pub async fn relay(shared: &Shared, received_at: Nanos, request: &[u8]) -> RelayResult {
-    let Some(request) = ForwardedRequest::parse(request) else { return rejection(Status::Malformed) };
+    let Some(request) = ForwardedRequest::parse(request) else {
+        return rejection(Status::Malformed);
+    };
     let relay = Relay { shared, received_at, request };
     let result = match request.kind {
         QUERY => relay.query().await,
@@ -69,8 +74,8 @@ struct Relay<'a> {
 }
 
 impl Relay<'_> {
-    /// Returns the result for a request that can no longer be sent to etcd, or `None` if it can still be sent. It must be called
-    /// only for a request that has not taken effect.
+    /// Returns the result for a request that can no longer be sent to etcd, or `None` if it can
+    /// still be sent. It must be called only for a request that has not taken effect.
     fn abort_result(&self) -> Option<RelayResult> {
         let shared = self.shared;
         let phase = self.shared.applied().move_state.phase;
@@ -78,32 +83,35 @@ impl Relay<'_> {
         match phase {
             Phase::None | Phase::Leading => Some(RelayResult::Retry),
             Phase::Returning if self.request.kind == QUERY => Some(RelayResult::Retry),
-            // Retry after a timeout instead of waiting for the phase to change. A rollback may be aborted and restarted between
-            // two polls, in which case this node would see no change.
+            // Retry after a timeout instead of waiting for the phase to change. A rollback may be
+            // aborted and restarted between two polls, in which case this node would see no change.
             Phase::Returning if has_elapsed(ROLLBACK_WAIT_MAX) => Some(RelayResult::Retry),
             Phase::Loading => Some(rejection(Status::Loading)),
             _ if shared.applied().move_state.is_diverged() => Some(rejection(Status::Diverged)),
             _ if has_elapsed(WAIT_MAX) => Some(rejection(Status::Moved)),
-            Phase::Following if has_elapsed(DISCONNECTED_WAIT_MAX) && shared.best_member().is_err() => {
+            Phase::Following
+                if has_elapsed(DISCONNECTED_WAIT_MAX) && shared.best_member().is_err() =>
+            {
                 Some(rejection(Status::Moved))
             }
             _ => None,
         }
     }
 
-    /// Sends a call to etcd, after waiting until etcd is the primary. Retries as long as etcd rejects the call without executing
-    /// it.
+    /// Sends a call to etcd, after waiting until etcd is the primary. Retries as long as etcd
+    /// rejects the call without executing it.
     async fn send(&self, path: &str, messages: &[&[u8]]) -> Result<SourceResponse, RelayResult> {
         let shared = self.shared;
         let is_auth_enabled = self.request.is_auth_enabled;
         loop {
             let is_following = || shared.applied().move_state.phase == Phase::Following;
             let ready_member = || shared.best_member().ok().filter(|_| is_following());
-            let member = shared.wait_for(|| self.abort_result().map(Err).or(ready_member().map(Ok))).await?;
+            let member =
+                shared.wait_for(|| self.abort_result().map(Err).or(ready_member().map(Ok))).await?;
             let switches = shared.applied().move_state.switches;
-            // Send the mover's token only if authentication was enabled when the realm permitted the request. Otherwise a delayed
-            // request could take effect after a switch has locked clients out of etcd, or an unauthenticated request could act as
-            // root.
+            // Send the mover's token only if authentication was enabled when the realm permitted
+            // the request. Otherwise a delayed request could take effect after a switch has locked
+            // clients out of etcd, or an unauthenticated request could act as root.
             let token = if is_auth_enabled { shared.token.borrow().clone() } else { Vec::new() };
             let failure = match shared.call_once(member, path, messages, &token, WAIT_MAX).await {
                 Ok(responses) => return Ok(SourceResponse { responses, switches }),
@@ -117,7 +125,8 @@ impl Relay<'_> {
                 return Err(RelayResult::Unknown);
             }
             if is_auth_enabled && failure.needs_login() {
-                let _ = shared.log_in(member, &token, failure).await; // The status report shows a failed login.
+                // The status report shows a failed login.
+                let _ = shared.log_in(member, &token, failure).await;
             }
             shared.sleep(RETRY_INTERVAL).await;
         }
@@ -138,18 +147,23 @@ impl Relay<'_> {
         let response = responses.concat();
         let revision = header_revision(&response);
         if matches!(self.request.kind, ops::PUT | ops::UPDATE) && revision < local_revision {
-            return Err(RelayResult::Unknown); // etcd was restored, and the leader has not noticed that yet.
+            // etcd was restored, and the leader has not noticed that yet.
+            return Err(RelayResult::Unknown);
         }
         let compact_revision = if let Op::Compact { revision } = op { revision } else { 0 };
-        // Acknowledge the write only once the local copy has its revision. If this cluster has become the primary meanwhile, it
-        // has etcd's revisions only up to `switch_revision`, and a write with a later revision is lost.
+        // Acknowledge the write only once the local copy has its revision. If this cluster has
+        // become the primary meanwhile, it has etcd's revisions only up to `switch_revision`, and a
+        // write with a later revision is lost.
         let is_copied = || {
             let applied_state = shared.applied();
-            let has_write = applied_state.revision >= revision && applied_state.compacted >= compact_revision;
+            let has_write =
+                applied_state.revision >= revision && applied_state.compacted >= compact_revision;
             match applied_state.move_state.switches.wrapping_sub(switches) {
                 0 if applied_state.move_state.is_diverged() => Some(false),
                 0 => (applied_state.move_state.is_following() && has_write).then_some(true),
-                switch_count => Some(switch_count == 1 && revision <= applied_state.move_state.switch_revision),
+                switch_count => {
+                    Some(switch_count == 1 && revision <= applied_state.move_state.switch_revision)
+                }
             }
         };
         match shared.timeout(WAIT_MAX, shared.wait_for(is_copied)).await {
@@ -159,35 +173,56 @@ impl Relay<'_> {
     }
 
     async fn renew(&self) -> Result<RelayResult, RelayResult> {
-        let words: Vec<u64> = self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-        // Each renewal consists of two words: a lease id, and the result of the realm's permission check.
+        let words: Vec<u64> = self
+            .request
+            .payload
+            .as_chunks()
+            .0
+            .iter()
+            .map(|word| u64::from_le_bytes(*word))
+            .collect();
+        // Each renewal consists of two words: a lease id, and the result of the realm's permission
+        // check.
         let renewals = words.as_chunks::<2>().0;
-        let leases = renewals.iter().filter(|[_, permission]| *permission != ops::DENIED).map(|[lease, _]| *lease);
+        let leases = renewals
+            .iter()
+            .filter(|[_, permission]| *permission != ops::DENIED)
+            .map(|[lease, _]| *lease);
         let requests: Vec<Vec<u8>> = leases.map(|id| LeaseId { id }.encode_to_vec()).collect();
         let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
         let path = rpc::LEASE_KEEP_ALIVE.path;
-        let responses = if requests.is_empty() { Vec::new() } else { self.send(path, &requests).await?.responses };
+        let responses = if requests.is_empty() {
+            Vec::new()
+        } else {
+            self.send(path, &requests).await?.responses
+        };
         if responses.len() != requests.len() {
             return Err(RelayResult::Unknown);
         }
-        let responses = responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
-        let responses: Vec<_> = responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
+        let responses =
+            responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
+        let responses: Vec<_> =
+            responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
         let mut ttls = responses.iter().map(|response| response.ttl.max(0) as u64);
-        let ttl_or_denial =
-            |&[_, permission]: &[u64; 2]| if permission == ops::DENIED { Some(permission) } else { ttls.next() };
-        let write_body = |out: &mut Vec<u8>| put_u64s(out, renewals.iter().filter_map(ttl_or_denial));
+        let ttl_or_denial = |&[_, permission]: &[u64; 2]| {
+            if permission == ops::DENIED { Some(permission) } else { ttls.next() }
+        };
+        let write_body =
+            |out: &mut Vec<u8>| put_u64s(out, renewals.iter().filter_map(ttl_or_denial));
         Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.applied().revision, write_body)))
     }
 
     async fn query(&self) -> Result<RelayResult, RelayResult> {
         match Query::open(self.request.payload) {
             Some(ArchivedQuery::Lease { lease, keys, .. }) if *lease != 0 => {
-                let request = LeaseTimeToLiveRequest { id: lease.to_native(), keys: *keys }.encode_to_vec();
-                let response = self.send(rpc::LEASE_TIME_TO_LIVE.path, &[&request]).await?.responses.concat();
+                let request =
+                    LeaseTimeToLiveRequest { id: lease.to_native(), keys: *keys }.encode_to_vec();
+                let response =
+                    self.send(rpc::LEASE_TIME_TO_LIVE.path, &[&request]).await?.responses.concat();
                 Ok(RelayResult::Reply(translate::lease_reply(&response)))
             }
-            // With authentication enabled, the local copy lists the leases instead of etcd, because the realm must check the
-            // user's permissions for each page of the list.
+            // With authentication enabled, the local copy lists the leases instead of etcd, because
+            // the realm must check the user's permissions for each page of the list.
             Some(ArchivedQuery::Leases { .. }) if !self.request.is_auth_enabled => {
                 let response = self.send(rpc::LEASE_LEASES.path, &[&[]]).await?.responses.concat();
                 Ok(RelayResult::Reply(translate::leases_reply(&response)))
@@ -198,29 +233,37 @@ impl Relay<'_> {
 
     async fn catch_up(&self) -> RelayResult {
         let shared = self.shared;
-        // A round that has already started may miss a write that was acknowledged before this read, so wait for the next round.
+        // A round that has already started may miss a write that was acknowledged before this read,
+        // so wait for the next round.
         let next_round = shared.barrier.borrow().last_started_round + 1;
         let poll_barrier = || {
             let barrier = &mut *shared.barrier.borrow_mut();
-            let ready_revision = (barrier.last_successful_round >= next_round).then_some(barrier.revision);
+            let ready_revision =
+                (barrier.last_successful_round >= next_round).then_some(barrier.revision);
             barrier.is_requested |= ready_revision.is_none()
                 && (barrier.last_started_round < next_round
                     || barrier.last_started_round == barrier.last_finished_round);
             ready_revision
         };
         let revision = shared.wait_for(poll_barrier).await;
-        shared.wait_until(|| shared.applied().move_state.is_following() && shared.applied().revision >= revision).await;
+        shared
+            .wait_until(|| {
+                shared.applied().move_state.is_following() && shared.applied().revision >= revision
+            })
+            .await;
         RelayResult::CaughtUp
     }
 }
 
 /// Whether etcd rejected a write before it could take effect.
 fn was_not_executed(failure: &CallError) -> bool {
-    let error_texts = ["corrupt cluster", "etcdserver: no leader", "too many requests", "proposal dropped"];
+    let error_texts =
+        ["corrupt cluster", "etcdserver: no leader", "too many requests", "proposal dropped"];
     failure.needs_login() || error_texts.iter().any(|text| failure.contains(text))
 }
 
-/// Runs the rounds of `ReadBarrier`: reads etcd's revision whenever a client's linearizable read is waiting for it.
+/// Runs the rounds of `ReadBarrier`: reads etcd's revision whenever a client's linearizable read is
+/// waiting for it.
 pub async fn run_read_barrier(shared: &Shared) {
     loop {
         let take_request = || std::mem::take(&mut shared.barrier.borrow_mut().is_requested);

@@ -36,16 +36,18 @@ pub fn phase_name(phase: Phase) -> &'static str {
     ["none", "loading", "following", "fencing", "leading", "returning"][phase as usize]
 }
 
-/// Returns how far the secondary cluster lags behind the primary, if known. This is the last measured lag, or the duration of the
-/// measurement in progress if that is longer. The first measurement counts only once it has finished or exceeded
-/// `SWITCH_LAG_MAX`.
+/// Returns how far the secondary cluster lags behind the primary, if known. This is the last
+/// measured lag, or the duration of the measurement in progress if that is longer. The first
+/// measurement counts only once it has finished or exceeded `SWITCH_LAG_MAX`.
 fn lag(shared: &Shared) -> Option<Nanos> {
     if monitor::silence(shared).is_some() {
         return None;
     }
     let leader = shared.leader.borrow();
     let pending_lag = leader.lagging_since.map(|since| shared.now().since(since));
-    leader.lag.max(pending_lag.filter(|pending_lag| leader.lag.is_some() || *pending_lag > SWITCH_LAG_MAX))
+    leader.lag.max(
+        pending_lag.filter(|pending_lag| leader.lag.is_some() || *pending_lag > SWITCH_LAG_MAX),
+    )
 }
 
 pub fn alarms(shared: &Shared) -> Vec<String> {
@@ -58,7 +60,8 @@ pub fn pending_verification(shared: &Shared) -> Option<&'static str> {
     match verification::last_result(shared) {
         None => Some("the data of both systems has not been verified yet"),
         Some(verification)
-            if shared.wall_ms.get().abs_diff(verification.wall_ms) > 2 * verification::interval_ms(shared) =>
+            if shared.wall_ms.get().abs_diff(verification.wall_ms)
+                > 2 * verification::interval_ms(shared) =>
         {
             Some("the last verification is too old")
         }
@@ -79,12 +82,17 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
         add_blocker(
             Permanent,
-            &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"),
+            &format!(
+                "rollback is no longer possible: {reason}. Use `quorate export etcd` to return"
+            ),
         );
         return blockers;
     }
     if let Some(Verification { failure: Some(reason), .. }) = verification::last_result(shared) {
-        add_blocker(Permanent, &format!("verification has failed: {reason}. Run `quorate move start --reload`"));
+        add_blocker(
+            Permanent,
+            &format!("verification has failed: {reason}. Run `quorate move start --reload`"),
+        );
     } else if let Some(reason) = pending_verification(shared) {
         add_blocker(Unverified, reason);
     }
@@ -108,21 +116,38 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     let Overrides { ignore_clients, is_port_closed, has_no_root_cert } = overrides;
     if applied_state.is_nearly_full {
         let advice = "compact etcd, or raise --etcd-retention and --etcd-quota";
-        add_blocker(Permanent, &format!("the history or the data is near this cluster's limit: {advice}"));
+        add_blocker(
+            Permanent,
+            &format!("the history or the data is near this cluster's limit: {advice}"),
+        );
     }
     if applied_state.is_auth_enabled && !is_port_closed {
         let advice = "close its client port to them, and pass --port-closed";
-        add_blocker(Permanent, &format!("etcd's users could write there after the switch: {advice}"));
+        add_blocker(
+            Permanent,
+            &format!("etcd's users could write there after the switch: {advice}"),
+        );
     }
     let users = shared.leader.borrow().findings.users.join(", ");
     if !users.is_empty() && !is_port_closed {
         let advice = "delete them, or close etcd's client port and pass --port-closed";
-        add_blocker(Permanent, &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()));
+        add_blocker(
+            Permanent,
+            &format!("the seal would admit etcd's users ({}): {advice}", users.escape_debug()),
+        );
     }
-    // etcd cannot enable authentication without the user `root`, and it takes a certificate's common name as the user.
-    if shared.config.has_client_cert && !applied_state.is_auth_enabled && !is_port_closed && !has_no_root_cert {
+    // etcd cannot enable authentication without the user `root`, and it takes a certificate's
+    // common name as the user.
+    if shared.config.has_client_cert
+        && !applied_state.is_auth_enabled
+        && !is_port_closed
+        && !has_no_root_cert
+    {
         let advice = "make sure that no other client has one, and pass --no-root-cert";
-        add_blocker(Permanent, &format!("the seal would admit a certificate with the common name `root`: {advice}"));
+        add_blocker(
+            Permanent,
+            &format!("the seal would admit a certificate with the common name `root`: {advice}"),
+        );
     }
     if ignore_clients {
         return blockers;
@@ -134,26 +159,33 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
             Some(ClientCounts { watches: 0, keep_alives }) => add_blocker(
                 Permanent,
                 &format!(
-                    "{url} has {keep_alives} keep-alive streams, whose clients may hold locks: move them, or pass --ignore-clients"
+                    "{url} has {keep_alives} keep-alive streams, whose clients may hold locks: \
+                     move them, or pass --ignore-clients"
                 ),
             ),
             Some(ClientCounts { watches, .. }) => add_blocker(
                 Permanent,
-                &format!("{url} has {watches} watches of other clients: move them, or pass --ignore-clients"),
+                &format!(
+                    "{url} has {watches} watches of other clients: move them, or pass \
+                     --ignore-clients"
+                ),
             ),
             None if !member.is_counted => {
                 add_blocker(Transient, &format!("the clients of {url} have not been counted yet"))
             }
             None => add_blocker(
                 Permanent,
-                &format!("{url} shows no metrics, so its clients are unknown: pass --ignore-clients"),
+                &format!(
+                    "{url} shows no metrics, so its clients are unknown: pass --ignore-clients"
+                ),
             ),
         }
     }
     blockers
 }
 
-/// Publishes the report to the mailbox periodically, and whenever the phase or the leadership changes.
+/// Publishes the report to the mailbox periodically, and whenever the phase or the leadership
+/// changes.
 pub async fn publish(shared: &Shared) {
     let mut next_sample_at = Nanos(0);
     let mut logged_alarm = None;
@@ -180,30 +212,40 @@ pub async fn publish(shared: &Shared) {
 pub fn publish_now(shared: &Shared) {
     let state = shared.move_state();
     let applied_state = shared.applied();
-    let mismatches =
-        applied_state.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
-    let seal_credentials = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
-    let sensitive_data = json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal_credentials });
+    let mismatches = applied_state
+        .comparison
+        .differences
+        .iter()
+        .filter_map(|text| serde_json::from_str::<Value>(text).ok());
+    let seal_credentials =
+        (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
+    let sensitive_data =
+        json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal_credentials });
     shared.mailbox.publish(applied_state.leader_epoch.is_some(), report(shared), sensitive_data);
 }
 
 fn members(shared: &Shared) -> Vec<Value> {
     let members = shared.members.borrow();
-    let entries = shared.config.servers.iter().zip(members.iter()).map(|(server, member)| match &member.status {
-        Ok(status) if shared.move_state().cluster_id != 0 && status.cluster_id != shared.move_state().cluster_id => {
-            json!({ "url": server.url(), "error": "it belongs to another cluster" })
+    let entries = shared.config.servers.iter().zip(members.iter()).map(|(server, member)| {
+        match &member.status {
+            Ok(status)
+                if shared.move_state().cluster_id != 0
+                    && status.cluster_id != shared.move_state().cluster_id =>
+            {
+                json!({ "url": server.url(), "error": "it belongs to another cluster" })
+            }
+            Ok(status) => json!({
+                "url": server.url(),
+                "id": format!("{:x}", status.id),
+                "version": status.version,
+                "is_leader": status.leader == status.id,
+                "bytes": status.db_size,
+                "revision": status.revision,
+                "watches": member.client_counts.map(|counts| counts.watches),
+                "keep_alives": member.client_counts.map(|counts| counts.keep_alives),
+            }),
+            Err(reason) => json!({ "url": server.url(), "error": reason }),
         }
-        Ok(status) => json!({
-            "url": server.url(),
-            "id": format!("{:x}", status.id),
-            "version": status.version,
-            "is_leader": status.leader == status.id,
-            "bytes": status.db_size,
-            "revision": status.revision,
-            "watches": member.client_counts.map(|counts| counts.watches),
-            "keep_alives": member.client_counts.map(|counts| counts.keep_alives),
-        }),
-        Err(reason) => json!({ "url": server.url(), "error": reason }),
     });
     entries.collect()
 }
@@ -220,30 +262,51 @@ fn report(shared: &Shared) -> Value {
         Phase::Fencing | Phase::Returning => ("none", None, None),
         Phase::Leading => ("quorate", Some("finish"), Some(MoveCommand::BACK)),
     };
-    let reasons: Vec<String> =
-        command.into_iter().flat_map(|command| find_blockers(shared, command)).map(|blocker| blocker.text).collect();
-    let (blockers, rollback_blockers) =
-        if command == Some(MoveCommand::BACK) { (Vec::new(), reasons) } else { (reasons, Vec::new()) };
+    let reasons: Vec<String> = command
+        .into_iter()
+        .flat_map(|command| find_blockers(shared, command))
+        .map(|blocker| blocker.text)
+        .collect();
+    let (blockers, rollback_blockers) = if command == Some(MoveCommand::BACK) {
+        (Vec::new(), reasons)
+    } else {
+        (reasons, Vec::new())
+    };
     let verification = verification::last_result(shared);
     let alarm = monitor::alarm(shared);
-    let age_ms = verification.as_ref().map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
-    let ages = leader.findings.checked_at.iter().map(|(fact, time)| (*fact, shared.now().since(*time).as_millis()));
+    let age_ms = verification
+        .as_ref()
+        .map(|verification| shared.wall_ms.get().saturating_sub(verification.wall_ms));
+    let ages = leader
+        .findings
+        .checked_at
+        .iter()
+        .map(|(fact, time)| (*fact, shared.now().since(*time).as_millis()));
     let has_failed = state.close_reason.is_some() || state.failure().is_some();
     let is_healthy = age_ms.is_some_and(|age| age <= 2 * verification::interval_ms(shared))
         && lag.is_some_and(|lag| lag < LAG_MAX)
         && shared.best_member().is_ok()
         && alarm.is_none()
         && (applied_state.leader_epoch.is_none() || !verification::is_missing(shared));
-    let etcd_revision =
-        shared.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
+    let etcd_revision = shared
+        .members
+        .borrow()
+        .iter()
+        .filter_map(|member| Some(member.status.as_ref().ok()?.revision))
+        .max();
     let lag_revisions = match state.is_following() {
-        true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied_state.revision)),
-        false => leader.replicated_revision.map(|revision| applied_state.revision.saturating_sub(revision)),
+        true => {
+            etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied_state.revision))
+        }
+        false => leader
+            .replicated_revision
+            .map(|revision| applied_state.revision.saturating_sub(revision)),
     };
     // Many tasks may fail for one reason.
     let mut seen_reasons = std::collections::BTreeSet::new();
     let task_errors = leader.task_errors.iter().filter(|(_, reason)| seen_reasons.insert(*reason));
-    let errors: Vec<String> = task_errors.map(|(task, reason)| format!("{task}: {reason}")).collect();
+    let errors: Vec<String> =
+        task_errors.map(|(task, reason)| format!("{task}: {reason}")).collect();
     let LoadProgress { step, bytes, total_bytes } = leader.load_progress;
     let has_switched = matches!(state.phase, Phase::Leading | Phase::Returning);
     json!({

@@ -1,4 +1,5 @@
-//! Reverse replication keeps rollback possible. It replays this cluster's revisions, leases and compactions on etcd.
+//! Reverse replication keeps rollback possible. It replays this cluster's revisions, leases and
+//! compactions on etcd.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,7 +20,8 @@ use crate::{fence, follow, history, leases, monitor, verification};
 /// The maximum number and total size of the queued requests that etcd has not confirmed yet.
 const QUEUE_MAX: usize = 128;
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// The minimum interval between two read views. Views are costly, because later writes must copy each page that they change.
+/// The minimum interval between two read views. Views are costly, because later writes must copy
+/// each page that they change.
 const VIEW_INTERVAL_MIN: Nanos = ms(2);
 /// The minimum interval between two periodic lease synchronizations.
 const LEASE_SYNC_INTERVAL: Nanos = ms(1000);
@@ -29,15 +31,18 @@ pub async fn run(shared: &Shared) {
         let member = shared.best_member()?;
         let fence_count = shared.move_state().fences;
         if !shared.move_state().is_sealed {
-            // Authentication was enabled on etcd before the move, so forwarded writes carry a valid token, and only the fence (a
-            // CORRUPT alarm) stops them. Keep the fence raised long enough to reject the writes that are still in flight.
+            // Authentication was enabled on etcd before the move, so forwarded writes carry a valid
+            // token, and only the fence (a CORRUPT alarm) stops them. Keep the fence raised long
+            // enough to reject the writes that are still in flight.
             shared.sleep(ms(2000)).await;
             shared.commit(&MoveOp::Sealed).await?;
         }
         fence::lift(shared, member, fence_count).await
     });
     let replication_task = shared.run_periodically("replicating to etcd", ms(0), async || {
-        let member = shared.wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed)).await;
+        let member = shared
+            .wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed))
+            .await;
         let (queue, queued_bytes) = Default::default();
         let result = ReverseReplicator { shared, member, queue, queued_bytes }.run().await;
         shared.leader.borrow_mut().replicated_revision = None;
@@ -58,8 +63,8 @@ pub async fn run(shared: &Shared) {
         }
         Ok(())
     });
-    // Copy any compaction that etcd runs on its own, because verification compares hashes, which agree only if both clusters have
-    // the same compaction revision.
+    // Copy any compaction that etcd runs on its own, because verification compares hashes, which
+    // agree only if both clusters have the same compaction revision.
     let compaction_task = shared.run_periodically("copying compactions", ms(1000), async || {
         follow::copy_compaction(shared, shared.best_member()?).await
     });
@@ -89,29 +94,37 @@ impl ReverseReplicator<'_> {
         let replicated_revision = shared.move_state().replicated_revision;
         if !(replicated_revision..=local_revision).contains(&etcd_revision) {
             return Err(Error::Diverged(format!(
-                "etcd is at revision {etcd_revision}, but it should be between {replicated_revision} and {local_revision}"
+                "etcd is at revision {etcd_revision}, but it should be between \
+                 {replicated_revision} and {local_revision}"
             )));
         }
         // The newest revisions may come from an earlier attempt, or from another client.
         let is_untouched = etcd_revision == shared.move_state().switch_revision;
-        if !is_untouched && !history::is_equal(shared, member, replicated_revision, etcd_revision).await? {
+        if !is_untouched
+            && !history::is_equal(shared, member, replicated_revision, etcd_revision).await?
+        {
             return Err(Error::Diverged(monitor::foreign_write(etcd_revision)));
         }
         shared.leader.borrow_mut().replicated_revision = Some(etcd_revision);
         or(self.enqueue_loop(etcd_revision), self.send_loop()).await
     }
 
-    /// Queues a request for each revision after `last_queued_revision`, and periodically synchronizes leases and compactions.
+    /// Queues a request for each revision after `last_queued_revision`, and periodically
+    /// synchronizes leases and compactions.
     async fn enqueue_loop(&self, mut last_queued_revision: u64) -> Result<()> {
         let shared = self.shared;
         let mut guards = OrderGuards::default();
         let mut compact_revision = 0;
         let mut next_sync_at = Nanos(0);
-        let is_sync_requested =
-            || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.request;
+        let is_sync_requested = || {
+            shared.leader.borrow().lease_sync_requests
+                > shared.leader.borrow().last_lease_sync.request
+        };
         loop {
             let has_work = || {
-                shared.applied().revision > last_queued_revision || is_sync_requested() || shared.is_past(next_sync_at)
+                shared.applied().revision > last_queued_revision
+                    || is_sync_requested()
+                    || shared.is_past(next_sync_at)
             };
             shared.wait_until(has_work).await;
             let sync_request = shared.leader.borrow().lease_sync_requests;
@@ -133,7 +146,9 @@ impl ReverseReplicator<'_> {
                 shared.leader.borrow_mut().last_lease_sync =
                     LeaseSync { request: sync_request, revision: last_queued_revision };
                 shared.clear_error("replicating to etcd");
-                next_sync_at = shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
+                next_sync_at = shared
+                    .now()
+                    .plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
             }
             drop(view);
             shared.wait_until(|| shared.is_past(start.plus(VIEW_INTERVAL_MIN))).await;
@@ -151,9 +166,11 @@ impl ReverseReplicator<'_> {
         let mut next_revision = last_queued_revision + 1;
         let mut revisions = Vec::<RevisionChanges>::new();
         let mut is_done = false;
-        // The newest request. It is not queued yet, because later revisions may still be joined to it.
+        // The newest request. It is not queued yet, because later revisions may still be joined to
+        // it.
         let mut open_request = None::<ReplayRequest>;
-        let has_capacity = || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
+        let has_capacity =
+            || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
         while !is_done {
             is_done = view.walk(&mut cursor, &mut 256, |change| {
                 if revisions.last().is_none_or(|last| last.number != change.revision.0) {
@@ -164,7 +181,8 @@ impl ReverseReplicator<'_> {
             if view.error().is_some() {
                 return Err(Error::UnreadableHistory);
             }
-            // Hold back the last revision, because the next slice of the walk may add changes to it.
+            // Hold back the last revision, because the next slice of the walk may add changes to
+            // it.
             let complete_count = revisions.len().saturating_sub(usize::from(!is_done));
             let leases = revisions[..complete_count].iter().flat_map(RevisionChanges::leases);
             leases::grant(shared, self.member, view, leases).await?;
@@ -174,7 +192,10 @@ impl ReverseReplicator<'_> {
                 }
                 let replay = revision.into_request(view, guards);
                 let replicated_revision = shared.leader.borrow().replicated_revision.unwrap_or(0);
-                if !open_request.as_mut().is_some_and(|request| request.try_join(&replay, replicated_revision)) {
+                if !open_request
+                    .as_mut()
+                    .is_some_and(|request| request.try_join(&replay, replicated_revision))
+                {
                     open_request.replace(replay).into_iter().for_each(|request| self.push(request));
                     shared.wait_until(has_capacity).await;
                 }
@@ -186,7 +207,9 @@ impl ReverseReplicator<'_> {
         }
         open_request.into_iter().for_each(|request| self.push(request));
         if next_revision <= view.revision() {
-            return Err(Error::Diverged(format!("this cluster no longer has the changes of revision {next_revision}")));
+            return Err(Error::Diverged(format!(
+                "this cluster no longer has the changes of revision {next_revision}"
+            )));
         }
         Ok(())
     }
@@ -200,8 +223,12 @@ impl ReverseReplicator<'_> {
     async fn send_loop(&self) -> Result<()> {
         let mut sender = Sender::new(self.shared, self.member);
         loop {
-            let poll_sender =
-                || sender.step(&mut self.queue.borrow_mut()).map(|bytes| (bytes > 0).then_some(bytes)).transpose();
+            let poll_sender = || {
+                sender
+                    .step(&mut self.queue.borrow_mut())
+                    .map(|bytes| (bytes > 0).then_some(bytes))
+                    .transpose()
+            };
             let freed_bytes = self.shared.wait_for(poll_sender).await?;
             self.queued_bytes.set(self.queued_bytes.get() - freed_bytes);
         }

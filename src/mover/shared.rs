@@ -30,17 +30,20 @@ use crate::verification::Verified;
 
 /// What the driver of the mover (the runtime or the simulator) provides in addition to connections.
 pub struct Services {
-    /// The name and password of a user with the root role, if the source cluster has authentication enabled.
+    /// The name and password of a user with the root role, if the source cluster has authentication
+    /// enabled.
     pub user: Option<(String, String)>,
     pub random: fn() -> u64,
     /// Creates an empty temporary file.
     pub create_spool: Box<dyn Fn() -> io::Result<Box<dyn Spool>>>,
 }
 
-/// The leader's in-memory state of the move. It is not replicated, so a new leader starts with the defaults.
+/// The leader's in-memory state of the move. It is not replicated, so a new leader starts with the
+/// defaults.
 #[derive(Default)]
 pub struct LeaderState {
-    /// The number under which this mover has claimed the move (see `commands::claim`), or 0 if it holds no claim.
+    /// The number under which this mover has claimed the move (see `commands::claim`), or 0 if it
+    /// holds no claim.
     pub owner: u64,
     /// The latest error of each task that is failing.
     pub task_errors: BTreeMap<&'static str, String>,
@@ -57,7 +60,8 @@ pub struct LeaderState {
     pub watch_member: Option<usize>,
     /// The ids of the leases in the local copy, cached while etcd is the primary.
     pub copied_leases: Option<BTreeSet<u64>>,
-    /// The next renewal time of each lease that the mover keeps alive on etcd. `Nanos::MAX` marks a lease that has expired there.
+    /// The next renewal time of each lease that the mover keeps alive on etcd. `Nanos::MAX` marks a
+    /// lease that has expired there.
     pub lease_renewals: Option<BTreeMap<u64, Nanos>>,
     /// The highest revision that etcd has confirmed during reverse replication.
     pub replicated_revision: Option<u64>,
@@ -114,14 +118,15 @@ pub struct Shared {
     /// The mover's auth token for etcd. It is empty if the mover has not logged in.
     pub token: RefCell<Vec<u8>>,
     pub login_lock: Lock,
-    /// The lock that is held while leases, the compaction revision or users are copied from etcd. A switch holds it too, so that
-    /// no stale copy can be committed during the switch.
+    /// The lock that is held while leases, the compaction revision or users are copied from etcd. A
+    /// switch holds it too, so that no stale copy can be committed during the switch.
     pub copy_lock: Lock,
     pub leader: RefCell<LeaderState>,
     pub barrier: RefCell<ReadBarrier>,
     pub samples: RefCell<Samples>,
     applied: RefCell<AppliedState>,
-    /// The newest `MoveState` that the mover has seen, either in the applied state or in the reply to a command.
+    /// The newest `MoveState` that the mover has seen, either in the applied state or in the reply
+    /// to a command.
     move_state: RefCell<MoveState>,
     reply_slots: RefCell<BTreeMap<u32, ReplySlot>>,
     last_request_id: Cell<u32>,
@@ -129,13 +134,18 @@ pub struct Shared {
     pub wall_ms: Cell<u64>,
     turn_count: Cell<u64>,
     wake_at: Cell<Nanos>,
-    /// Whether a task has resumed during the current pass over all tasks. It may have unblocked another task, so another pass is
-    /// needed.
+    /// Whether a task has resumed during the current pass over all tasks. It may have unblocked
+    /// another task, so another pass is needed.
     has_progress: Cell<bool>,
 }
 
 impl Shared {
-    pub fn new(config: Config, services: Services, channels: Arc<MoverChannels>, mailbox: Arc<Mailbox>) -> Shared {
+    pub fn new(
+        config: Config,
+        services: Services,
+        channels: Arc<MoverChannels>,
+        mailbox: Arc<Mailbox>,
+    ) -> Shared {
         Shared {
             links: Rc::new(RefCell::new(Links::new(&config))),
             members: RefCell::new(config.servers.iter().map(|_| SourceMember::default()).collect()),
@@ -209,7 +219,8 @@ impl Shared {
     }
 
     pub fn random_bytes<const N: usize>(&self) -> [u8; N] {
-        let bytes: Vec<u8> = (0..N.div_ceil(8)).flat_map(|_| (self.services.random)().to_le_bytes()).collect();
+        let bytes: Vec<u8> =
+            (0..N.div_ceil(8)).flat_map(|_| (self.services.random)().to_le_bytes()).collect();
         std::array::from_fn(|index| bytes[index])
     }
 
@@ -237,7 +248,8 @@ impl Shared {
         self.wait_until(|| self.is_past(deadline)).await;
     }
 
-    /// Yields until the next turn, so that the driver can serve connections during a long computation.
+    /// Yields until the next turn, so that the driver can serve connections during a long
+    /// computation.
     pub async fn yield_now(&self) {
         let start_turn = self.turn_count.get();
         self.wait_until(|| {
@@ -256,8 +268,9 @@ impl Shared {
         or(async { Some(task.await) }, timer).await
     }
 
-    /// Runs `task` again and again, with a pause of `interval` after each successful run. The status report shows the task's last
-    /// error under `name`, until the task succeeds or calls `clear_error`.
+    /// Runs `task` again and again, with a pause of `interval` after each successful run. The
+    /// status report shows the task's last error under `name`, until the task succeeds or calls
+    /// `clear_error`.
     pub async fn run_periodically(
         &self,
         name: &'static str,
@@ -298,33 +311,43 @@ impl Shared {
         }
     }
 
-    /// Proposes a command that any node may propose without having claimed the move, and ignores its outcome.
+    /// Proposes a command that any node may propose without having claimed the move, and ignores
+    /// its outcome.
     pub fn propose_detached(&self, command: &MoveOp) {
         self.channels.send_to_edge(0, ToEdge::Write { id: 0, payload: command.encode(0) });
     }
 
-    /// Proposes a command immediately, and returns a future for its reply. Commands take effect in the order of the calls.
-    pub fn commit<'a>(&'a self, command: &MoveOp) -> impl Future<Output = Result<CommitReply>> + use<'a> {
+    /// Proposes a command immediately, and returns a future for its reply. Commands take effect in
+    /// the order of the calls.
+    pub fn commit<'a>(
+        &'a self,
+        command: &MoveOp,
+    ) -> impl Future<Output = Result<CommitReply>> + use<'a> {
         let owner = self.leader.borrow().owner;
         let is_claim = *command == MoveOp::Claim;
         let payload = command.encode(owner);
         let response = self.call_edge(|id| ToEdge::Write { id, payload });
         async move {
-            let bytes = if let ToMover::Outcome { reply, .. } = response.await { reply } else { None };
+            let bytes =
+                if let ToMover::Outcome { reply, .. } = response.await { reply } else { None };
             let reply = bytes.as_deref().and_then(|mut bytes| Reply::decode(&mut bytes));
             let move_state = reply.and_then(|reply| MoveState::decode(reply.body));
             move_state.iter().for_each(|move_state| self.update_move_state(move_state));
             let leader = &mut *self.leader.borrow_mut();
             match (reply, move_state) {
-                (Some(Reply { status: Status::DiskFull, .. }), _) => Err(Error::Rejected(Status::DiskFull)),
+                (Some(Reply { status: Status::DiskFull, .. }), _) => {
+                    Err(Error::Rejected(Status::DiskFull))
+                }
                 (Some(Reply { status: Status::Ok, revision, flags, .. }), Some(move_state)) => {
                     leader.owner = if is_claim { move_state.owner } else { leader.owner };
                     Ok(CommitReply { revision, flags })
                 }
-                (Some(Reply { status, .. }), Some(move_state)) if move_state.owner == owner => Err(match status {
-                    Status::Stale => Error::StaleCommand,
-                    other => Error::Rejected(other),
-                }),
+                (Some(Reply { status, .. }), Some(move_state)) if move_state.owner == owner => {
+                    Err(match status {
+                        Status::Stale => Error::StaleCommand,
+                        other => Error::Rejected(other),
+                    })
+                }
                 _ => {
                     leader.owner = 0;
                     Err(Error::ClaimLost)
@@ -343,7 +366,11 @@ pub async fn join_all<T>(tasks: impl IntoIterator<Item = impl Future<Output = T>
                 *result = Some(value);
             }
         }
-        if tasks.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+        if tasks.iter().all(|(_, result)| result.is_some()) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
     tasks.into_iter().filter_map(|(_, result)| result).collect()

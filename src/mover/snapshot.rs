@@ -79,10 +79,14 @@ pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot,
     if let Some(mut entries) = database.bucket(records::AUTH)? {
         while entries.next_record(|key, value| auth.read_entry(key, value))?.is_some() {}
     }
-    let mut snapshot = AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
+    let mut snapshot =
+        AuthSnapshot { enabled: auth.enabled, revision: auth.revision, ..AuthSnapshot::default() };
     if let Some(mut roles) = database.bucket(records::AUTH_ROLES)? {
         while let Some(role) = roles.next_record(Role::from_entry)? {
-            snapshot.roles.push((role.name, role.permissions.into_iter().filter_map(to_realm_permission).collect()));
+            snapshot.roles.push((
+                role.name,
+                role.permissions.into_iter().filter_map(to_realm_permission).collect(),
+            ));
         }
     }
     if let Some(mut users) = database.bucket(records::AUTH_USERS)? {
@@ -95,6 +99,14 @@ pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot,
 
 pub fn to_key_change<'a>(change: &Change<'a>) -> KeyChange<'a> {
     let Change { revision, key, value, create_revision, version, lease, .. } = *change;
-    let record = Record { key, value, mod_revision: revision.main, create_revision, version, lease, flags: 0 };
+    let record = Record {
+        key,
+        value,
+        mod_revision: revision.main,
+        create_revision,
+        version,
+        lease,
+        flags: 0,
+    };
     KeyChange::new((revision.main, revision.sub as u32), record)
 }

@@ -1,11 +1,12 @@
-//! The client for the source cluster: member health, authentication, and the calls that several tasks share.
+//! The client for the source cluster: member health, authentication, and the calls that several
+//! tasks share.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::Phase;
 use quorate_wire::etcd::{
-    AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, EmptyRequest, RangeRequest, Rpc, WatchCreateRequest,
-    WatchRequest, rpc,
+    AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, EmptyRequest, RangeRequest, Rpc,
+    WatchCreateRequest, WatchRequest, rpc,
 };
 use quorate_wire::protobuf::{DecodeError, Message};
 use quorate_wire::response::{HEADERS_MAX, take_head};
@@ -17,10 +18,11 @@ use crate::shared::{Shared, join_all};
 
 /// The time limit for an ordinary call.
 pub const CALL_TIMEOUT: Nanos = ms(2000);
-/// The etcd user that the mover creates for itself before it enables authentication to lock out other clients (see
-/// `fence::seal`).
+/// The etcd user that the mover creates for itself before it enables authentication to lock out
+/// other clients (see `fence::seal`).
 pub const SEAL_USER: &str = "quorate-move";
-pub const CREDENTIALS_ADVICE: &str = "name a user with the role root in `move-user`, and restart the nodes";
+pub const CREDENTIALS_ADVICE: &str =
+    "name a user with the role root in `move-user`, and restart the nodes";
 /// The key that the mover reads when it needs only the revision in the response.
 pub const PROBE_KEY: &[u8] = b"quorate-move-probe";
 /// How long a pending call may still take after etcd has elected a new leader.
@@ -40,8 +42,10 @@ pub struct MemberStatus {
 
 impl MemberStatus {
     pub fn is_too_old(&self) -> bool {
-        let minor_version =
-            self.version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+        let minor_version = self
+            .version
+            .strip_prefix("3.")
+            .and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
         minor_version.is_none_or(|minor_version| minor_version < 5)
     }
 }
@@ -58,7 +62,8 @@ pub struct SourceMember {
     /// The latest status, or the reason why it is unknown.
     pub status: Result<MemberStatus, String>,
     pub client_counts: Option<ClientCounts>,
-    /// Whether the last request for the member's metrics, from which `client_counts` comes, completed in time.
+    /// Whether the last request for the member's metrics, from which `client_counts` comes,
+    /// completed in time.
     pub is_counted: bool,
     /// Whether this process has seen a member of the source cluster at this address.
     pub was_source: bool,
@@ -90,13 +95,19 @@ impl CallError {
     }
 
     pub fn needs_login(&self) -> bool {
-        let error_texts =
-            ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"];
+        let error_texts = [
+            "user name is empty",
+            "invalid auth token",
+            "revision of auth store is old",
+            "permission denied",
+        ];
         error_texts.iter().any(|text| self.contains(text))
     }
 
     pub fn is_denial(&self) -> bool {
-        ["user name is empty", "authentication failed", "permission denied"].iter().any(|text| self.contains(text))
+        ["user name is empty", "authentication failed", "permission denied"]
+            .iter()
+            .any(|text| self.contains(text))
     }
 
     pub fn is_compacted(&self) -> bool {
@@ -110,12 +121,18 @@ impl CallError {
 }
 
 impl Shared {
-    /// Whether a member is etcd's leader, or `None` if the member is unusable. A usable member responds, belongs to the source
-    /// cluster, is a voter and has a leader.
+    /// Whether a member is etcd's leader, or `None` if the member is unusable. A usable member
+    /// responds, belongs to the source cluster, is a voter and has a leader.
     fn is_leader(&self, member: usize) -> Option<bool> {
         let members = self.members.borrow();
-        let status = members[member].status.as_ref().ok().filter(|_| self.links.borrow().is_ready(member))?;
-        let is_usable = status.cluster_id == self.move_state().cluster_id && status.leader != 0 && !status.is_learner;
+        let status = members[member]
+            .status
+            .as_ref()
+            .ok()
+            .filter(|_| self.links.borrow().is_ready(member))?;
+        let is_usable = status.cluster_id == self.move_state().cluster_id
+            && status.leader != 0
+            && !status.is_learner;
         is_usable.then_some(status.leader == status.id)
     }
 
@@ -125,7 +142,9 @@ impl Shared {
 
     /// Returns a usable member, preferably etcd's leader.
     pub fn best_member(&self) -> Result<usize> {
-        self.usable_members().min_by_key(|member| self.is_leader(*member) != Some(true)).ok_or(Error::NoMember)
+        self.usable_members()
+            .min_by_key(|member| self.is_leader(*member) != Some(true))
+            .ok_or(Error::NoMember)
     }
 
     pub fn start_call(&self, member: usize, spec: &CallSpec<'_>) -> Call {
@@ -136,11 +155,17 @@ impl Shared {
     pub fn open_stream<M: Message, R>(&self, member: usize, rpc: Rpc<M, R>, request: &M) -> Call {
         let request = request.encode_to_vec();
         let token = self.token.borrow();
-        self.start_call(member, &CallSpec { path: rpc.path, messages: &[&request], token: &token, timeout: None })
+        self.start_call(
+            member,
+            &CallSpec { path: rpc.path, messages: &[&request], token: &token, timeout: None },
+        )
     }
 
     /// Waits for the next message of a stream. Returns `None` at its end.
-    pub async fn next_message<M: Message + Default>(&self, call: &Call) -> Result<Option<M>, CallError> {
+    pub async fn next_message<M: Message + Default>(
+        &self,
+        call: &Call,
+    ) -> Result<Option<M>, CallError> {
         let Some(message) = self.wait_for(|| call.next_message()).await? else { return Ok(None) };
         M::decode(&message[..]).map(Some).map_err(|error| CallError::malformed(&call.url, &error))
     }
@@ -155,8 +180,13 @@ impl Shared {
     }
 
     /// Decodes a response from `member`.
-    pub fn decode<M: Message + Default>(&self, member: usize, response: &[u8]) -> Result<M, CallError> {
-        M::decode(response).map_err(|error| CallError::malformed(&self.config.servers[member].url(), &error))
+    pub fn decode<M: Message + Default>(
+        &self,
+        member: usize,
+        response: &[u8],
+    ) -> Result<M, CallError> {
+        M::decode(response)
+            .map_err(|error| CallError::malformed(&self.config.servers[member].url(), &error))
     }
 
     /// Makes one attempt at a call. Returns all its responses.
@@ -170,18 +200,29 @@ impl Shared {
     ) -> Result<Vec<Vec<u8>>, CallError> {
         let attempt = async {
             self.wait_until(|| self.links.borrow().has_capacity(member)).await;
-            let call = self.start_call(member, &CallSpec { path, messages, token, timeout: Some(timeout) });
+            let call = self
+                .start_call(member, &CallSpec { path, messages, token, timeout: Some(timeout) });
             self.wait_for(|| call.take_result()).await
         };
         let member_url = || self.config.servers[member].url().into();
-        // etcd never responds to a request that it forwarded to a failed leader, so give up soon after a leader change.
+        // etcd never responds to a request that it forwarded to a failed leader, so give up soon
+        // after a leader change.
         let leader_change = async {
-            let current_leader =
-                || self.members.borrow()[member].status.as_ref().ok().map(|status| status.leader).filter(|id| *id != 0);
+            let current_leader = || {
+                self.members.borrow()[member]
+                    .status
+                    .as_ref()
+                    .ok()
+                    .map(|status| status.leader)
+                    .filter(|id| *id != 0)
+            };
             let initial_leader = self.wait_for(current_leader).await;
             self.wait_until(|| current_leader().is_some_and(|id| id != initial_leader)).await;
             self.sleep(ELECTION_GRACE).await;
-            Err(CallError { url: member_url(), text: "etcd's leader has changed during the request".into() })
+            Err(CallError {
+                url: member_url(),
+                text: "etcd's leader has changed during the request".into(),
+            })
         };
         self.timeout(timeout, or(attempt, leader_change)).await.unwrap_or_else(|| {
             self.links.borrow_mut().close_if_silent(self.now(), member);
@@ -189,8 +230,8 @@ impl Shared {
         })
     }
 
-    /// Makes a call with any number of request messages, using the mover's credentials. Logs in and retries if etcd requires
-    /// authentication.
+    /// Makes a call with any number of request messages, using the mover's credentials. Logs in and
+    /// retries if etcd requires authentication.
     pub async fn call_many(
         &self,
         member: usize,
@@ -202,9 +243,13 @@ impl Shared {
         loop {
             let token = self.token.borrow().clone();
             match self.call_once(member, path, messages, &token, timeout).await {
-                Err(error) if error.needs_login() && retry_count == 0 => self.log_in(member, &token, error).await?,
+                Err(error) if error.needs_login() && retry_count == 0 => {
+                    self.log_in(member, &token, error).await?
+                }
                 // A new token is valid at a member only once that member has applied the login.
-                Err(error) if error.contains("invalid auth token") && retry_count < 5 => self.sleep(ms(50)).await,
+                Err(error) if error.contains("invalid auth token") && retry_count < 5 => {
+                    self.sleep(ms(50)).await
+                }
                 result => return result,
             }
             retry_count += 1;
@@ -237,9 +282,14 @@ impl Shared {
         }
     }
 
-    /// Logs in to replace `rejected_token`, unless another task has already replaced it. Returns `error` if the mover has no
-    /// credentials.
-    pub async fn log_in(&self, member: usize, rejected_token: &[u8], error: CallError) -> Result<(), CallError> {
+    /// Logs in to replace `rejected_token`, unless another task has already replaced it. Returns
+    /// `error` if the mover has no credentials.
+    pub async fn log_in(
+        &self,
+        member: usize,
+        rejected_token: &[u8],
+        error: CallError,
+    ) -> Result<(), CallError> {
         let _guard = self.login_lock.lock(self).await;
         if *self.token.borrow() != rejected_token {
             return Ok(());
@@ -251,16 +301,23 @@ impl Shared {
             return Err(error);
         };
         let request = AuthenticateRequest { name, password }.encode_to_vec();
-        let result = self.call_once(member, rpc::AUTHENTICATE.path, &[&request], &[], ms(5000)).await;
+        let result =
+            self.call_once(member, rpc::AUTHENTICATE.path, &[&request], &[], ms(5000)).await;
         let responses = result.or_else(|error| error.ignore("authentication is not enabled"))?;
         let AuthenticateResponse { token, .. } = self.decode(member, &responses.concat())?;
         self.token.replace(token.into());
         Ok(())
     }
 
-    /// Returns etcd's current revision from a linearizable read. On return, the member has applied all earlier writes.
+    /// Returns etcd's current revision from a linearizable read. On return, the member has applied
+    /// all earlier writes.
     pub async fn source_revision(&self, member: usize) -> Result<u64, CallError> {
-        Ok(self.call(member, rpc::RANGE, &probe_request(0)).await?.header.unwrap_or_default().revision)
+        Ok(self
+            .call(member, rpc::RANGE, &probe_request(0))
+            .await?
+            .header
+            .unwrap_or_default()
+            .revision)
     }
 
     pub async fn auth_status(&self, member: usize) -> Result<AuthStatusResponse, CallError> {
@@ -276,25 +333,34 @@ impl Shared {
             fragment: true,
             ..WatchCreateRequest::default()
         };
-        self.open_stream(member, rpc::WATCH, &WatchRequest { create: Some(create), ..WatchRequest::default() })
+        self.open_stream(
+            member,
+            rpc::WATCH,
+            &WatchRequest { create: Some(create), ..WatchRequest::default() },
+        )
     }
 
     pub async fn refresh_status(&self, member: usize) {
         let result = self.call(member, rpc::STATUS, &EmptyRequest {}).await;
-        self.members.borrow_mut()[member].status = result.map_err(|error| error.text).map(|status| {
-            let header = status.header.unwrap_or_default();
-            MemberStatus {
-                cluster_id: header.cluster_id,
-                id: header.member_id,
-                revision: header.revision,
-                version: status.version,
-                db_size: status.db_size,
-                leader: status.leader,
-                is_learner: status.is_learner,
-            }
-        });
+        self.members.borrow_mut()[member].status =
+            result.map_err(|error| error.text).map(|status| {
+                let header = status.header.unwrap_or_default();
+                MemberStatus {
+                    cluster_id: header.cluster_id,
+                    id: header.member_id,
+                    revision: header.revision,
+                    version: status.version,
+                    db_size: status.db_size,
+                    leader: status.leader,
+                    is_learner: status.is_learner,
+                }
+            });
         let member = &mut self.members.borrow_mut()[member];
-        if member.status.as_ref().is_ok_and(|status| status.cluster_id == self.move_state().cluster_id) {
+        if member
+            .status
+            .as_ref()
+            .is_ok_and(|status| status.cluster_id == self.move_state().cluster_id)
+        {
             member.was_source = true;
             self.confirm("cluster_id");
         }
@@ -308,7 +374,8 @@ impl Shared {
             match state.phase {
                 Phase::None => false,
                 Phase::Leading => {
-                    applied_state.leader_epoch.is_some() || state.is_reverse_replicating() && state.sample_interval > 0
+                    applied_state.leader_epoch.is_some()
+                        || state.is_reverse_replicating() && state.sample_interval > 0
                 }
                 _ => true,
             }
@@ -317,16 +384,22 @@ impl Shared {
             loop {
                 self.wait_until(is_needed).await;
                 self.refresh_status(member).await;
-                let has_leader = || self.usable_members().any(|other| self.is_leader(other) == Some(true));
+                let has_leader =
+                    || self.usable_members().any(|other| self.is_leader(other) == Some(true));
                 self.sleep(ms(50)).await;
-                self.timeout(ms(450), self.wait_until(|| self.is_leader(member).is_none() || !has_leader())).await;
+                self.timeout(
+                    ms(450),
+                    self.wait_until(|| self.is_leader(member).is_none() || !has_leader()),
+                )
+                .await;
             }
         };
         join_all((0..self.config.servers.len()).map(poll_member)).await;
     }
 
-    /// Counts the watches and keep-alive streams that other clients have on each etcd member, using the member's metrics.
-    /// The movers renew leases on short streams of their own, so this takes the lowest of up to `samples_max` counts.
+    /// Counts the watches and keep-alive streams that other clients have on each etcd member, using
+    /// the member's metrics. The movers renew leases on short streams of their own, so this takes
+    /// the lowest of up to `samples_max` counts.
     pub async fn count_clients(&self, samples_max: usize) {
         let count_member_clients = async |member: usize| {
             let mut lowest = None::<ClientCounts>;
@@ -334,7 +407,9 @@ impl Shared {
             for _ in 0..samples_max {
                 let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
                 is_counted |= page.is_some();
-                let Some(counts) = page.flatten().as_deref().and_then(parse_client_counts) else { break };
+                let Some(counts) = page.flatten().as_deref().and_then(parse_client_counts) else {
+                    break;
+                };
                 let own_watch_count = u64::from(self.leader.borrow().watch_member == Some(member));
                 let lowest = lowest.get_or_insert(counts);
                 lowest.watches = lowest.watches.min(counts.watches.saturating_sub(own_watch_count));
@@ -349,7 +424,10 @@ impl Shared {
             member.is_counted = is_counted;
             lowest.is_some()
         };
-        if !join_all((0..self.config.servers.len()).map(count_member_clients)).await.contains(&false) {
+        if !join_all((0..self.config.servers.len()).map(count_member_clients))
+            .await
+            .contains(&false)
+        {
             self.confirm("clients");
         }
     }
@@ -370,7 +448,8 @@ impl Shared {
     }
 }
 
-/// Reads the numbers of watches and keep-alive streams from etcd's metrics page. They include the mover's own watch.
+/// Reads the numbers of watches and keep-alive streams from etcd's metrics page. They include the
+/// mover's own watch.
 fn parse_client_counts(page: &str) -> Option<ClientCounts> {
     let sum_metric = |name: &str, label: &str| {
         let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));

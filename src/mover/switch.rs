@@ -1,5 +1,5 @@
-//! The two procedures that change the primary: `switch` from etcd to this cluster, and the rollback `switch_back`. Each of their
-//! steps is reported with its duration.
+//! The two procedures that change the primary: `switch` from etcd to this cluster, and the rollback
+//! `switch_back`. Each of their steps is reported with its duration.
 
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
@@ -11,9 +11,11 @@ use crate::report::BlockerKind;
 use crate::shared::Shared;
 use crate::{fence, follow, leases, monitor, report, verification};
 
-/// The maximum time that a command waits for the temporary conditions that block it to clear (see `report::find_blockers`).
+/// The maximum time that a command waits for the temporary conditions that block it to clear (see
+/// `report::find_blockers`).
 const PREPARATION_TIMEOUT: Nanos = ms(30_000);
-/// While etcd lags, a rollback holds the writes again and again. It gives up if etcd would need longer than this to catch up.
+/// While etcd lags, a rollback holds the writes again and again. It gives up if etcd would need
+/// longer than this to catch up.
 const THROTTLE_TIME_MAX: Nanos = ms(300_000);
 /// A rollback estimates that time once it has held writes for this long.
 const THROTTLE_TRIAL: Nanos = ms(5_000);
@@ -21,21 +23,29 @@ const THROTTLE_TRIAL: Nanos = ms(5_000);
 const CLIENT_SAMPLES_MAX: usize = 25;
 
 /// Runs one step and reports its duration.
-async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = Result<T>>) -> Result<T> {
+async fn timed_step<T>(
+    shared: &Shared,
+    name: &str,
+    task: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let start = shared.now();
-    let result = task.await.map_err(|error| Error::Step { step: name.into(), cause: error.into() })?;
+    let result =
+        task.await.map_err(|error| Error::Step { step: name.into(), cause: error.into() })?;
     shared.mailbox.record_step(name, shared.now().since(start));
     Ok(result)
 }
 
-/// Waits until nothing blocks `command`. Fails after `PREPARATION_TIMEOUT`, or at once if a blocker is permanent. The hash of a
-/// large state may take longer than that timeout.
+/// Waits until nothing blocks `command`. Fails after `PREPARATION_TIMEOUT`, or at once if a blocker
+/// is permanent. The hash of a large state may take longer than that timeout.
 async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<()> {
     let deadline = shared.now().plus(PREPARATION_TIMEOUT);
     loop {
         let mut blockers = report::find_blockers(shared, command);
-        // A verification cannot begin while etcd lags behind a compaction. A rollback must then hold the writes first.
-        if shared.leader.borrow().replicated_revision.is_some() && !shared.leader.borrow().is_verifying {
+        // A verification cannot begin while etcd lags behind a compaction. A rollback must then
+        // hold the writes first.
+        if shared.leader.borrow().replicated_revision.is_some()
+            && !shared.leader.borrow().is_verifying
+        {
             blockers.retain(|blocker| blocker.kind != BlockerKind::Unverified);
         }
         if blockers.is_empty() {
@@ -49,11 +59,16 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
     }
 }
 
-/// Holds writes for `hold_time` at a time, until etcd is verified and catches up within one such pause. Returns the start of that
-/// pause, which has not ended yet.
+/// Holds writes for `hold_time` at a time, until etcd is verified and catches up within one such
+/// pause. Returns the start of that pause, which has not ended yet.
 async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos> {
-    let replicated_revision =
-        || shared.leader.borrow().replicated_revision.unwrap_or(shared.move_state().replicated_revision);
+    let replicated_revision = || {
+        shared
+            .leader
+            .borrow()
+            .replicated_revision
+            .unwrap_or(shared.move_state().replicated_revision)
+    };
     let mut first_pause = None;
     let mut caught_up_at = None;
     loop {
@@ -61,7 +76,11 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
         let start = shared.now();
         let start_revision = replicated_revision();
         let revision = shared.commit(&MoveOp::Return).await?.revision;
-        shared.wait_until(|| replicated_revision() >= revision || shared.is_past(start.plus(hold_time))).await;
+        shared
+            .wait_until(|| {
+                replicated_revision() >= revision || shared.is_past(start.plus(hold_time))
+            })
+            .await;
         let backlog @ 1.. = revision.saturating_sub(replicated_revision()) else {
             let Some(reason) = report::pending_verification(shared) else { return Ok(start) };
             abort(shared).await?;
@@ -75,27 +94,35 @@ async fn hold_until_caught_up(shared: &Shared, hold_time: Nanos) -> Result<Nanos
         abort(shared).await?;
         let (first_start, first_backlog) = *first_pause.get_or_insert_with(|| {
             let millis = hold_time.as_millis();
-            shared
-                .mailbox
-                .add_note(format!("etcd lags: until it has caught up, writes are held for {millis} ms at a time"));
+            shared.mailbox.add_note(format!(
+                "etcd lags: until it has caught up, writes are held for {millis} ms at a time"
+            ));
             (start, backlog)
         });
         let elapsed = start.since(first_start);
         let progress = first_backlog.saturating_sub(backlog);
-        if elapsed > THROTTLE_TRIAL && first_backlog * elapsed.as_millis() > progress * THROTTLE_TIME_MAX.as_millis() {
+        if elapsed > THROTTLE_TRIAL
+            && first_backlog * elapsed.as_millis() > progress * THROTTLE_TIME_MAX.as_millis()
+        {
             return Err(Error::Backlog(backlog));
         }
         // Let the held writes pass, and few others.
         shared.timeout(ms(100), shared.wait_until(|| shared.applied().revision > revision)).await;
         let revision_max = revision + replicated_revision().saturating_sub(start_revision) / 8;
-        shared.timeout(ms(10), shared.wait_until(|| shared.applied().revision > revision_max)).await;
+        shared
+            .timeout(ms(10), shared.wait_until(|| shared.applied().revision > revision_max))
+            .await;
     }
 }
 
-/// Aborts the switch or rollback in progress. If the abort fails, gives up this mover's ownership of the move, because the next
-/// `commands::claim` performs the abort too.
+/// Aborts the switch or rollback in progress. If the abort fails, gives up this mover's ownership
+/// of the move, because the next `commands::claim` performs the abort too.
 async fn abort(shared: &Shared) -> Result<()> {
-    shared.commit(&MoveOp::Abort).await.map(drop).inspect_err(|_| shared.leader.borrow_mut().owner = 0)
+    shared
+        .commit(&MoveOp::Abort)
+        .await
+        .map(drop)
+        .inspect_err(|_| shared.leader.borrow_mut().owner = 0)
 }
 
 /// Runs the steps that pause writes. Aborts them if they fail or take longer than `pause_max`.
@@ -114,18 +141,27 @@ async fn with_writes_paused(
     };
     abort(shared).await?;
     // The final command may have committed before the abort, so report the actual phase.
-    Err(Error::Aborted { cause: error.into(), phase: report::phase_name(shared.move_state().phase) })
+    Err(Error::Aborted {
+        cause: error.into(),
+        phase: report::phase_name(shared.move_state().phase),
+    })
 }
 
-/// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write pause.
+/// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write
+/// pause.
 pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     let is_real_switch = command != MoveCommand::Rehearse;
-    let pause_max = if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_TIMEOUT };
+    let pause_max = if let MoveCommand::Switch { pause_max, .. } = command {
+        pause_max
+    } else {
+        PREPARATION_TIMEOUT
+    };
     timed_step(shared, "checking etcd", async {
         // Count last, because the wait for the other conditions can be long.
         wait_until_unblocked(shared, MoveCommand::Rehearse).await?;
         let guard = shared.copy_lock.lock(shared).await;
-        let ignores_clients = matches!(command, MoveCommand::Switch { overrides, .. } if overrides.ignore_clients);
+        let ignores_clients =
+            matches!(command, MoveCommand::Switch { overrides, .. } if overrides.ignore_clients);
         shared.count_clients(if ignores_clients { 1 } else { CLIENT_SAMPLES_MAX }).await;
         monitor::check_seal(shared).await?;
         drop(guard);
@@ -148,29 +184,43 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
             shared.mailbox.add_note(blocker.text);
         }
         if result.as_ref().is_ok_and(|pause| *pause > MoveCommand::PAUSE_MAX) {
-            shared.mailbox.add_note("a switch that takes so long is undone, unless you raise --max-pause-ms");
+            shared
+                .mailbox
+                .add_note("a switch that takes so long is undone, unless you raise --max-pause-ms");
         }
     }
     result
 }
 
-async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_max: Nanos) -> Result<Nanos> {
+async fn take_over(
+    shared: &Shared,
+    member: usize,
+    is_real_switch: bool,
+    pause_max: Nanos,
+) -> Result<Nanos> {
     let connection = verification::verified_connection(shared, member).ok_or(Error::NotVerified)?;
     let needs_seal = is_real_switch && !shared.applied().is_auth_enabled;
     if needs_seal {
         timed_step(shared, "preparing the seal", fence::prepare_seal(shared, member)).await?;
     }
-    // Renew the leases before raising the fence. Otherwise some might expire behind the fence, and etcd would revoke them as soon
-    // as the fence is lifted.
-    timed_step(shared, if is_real_switch { "renewing all leases" } else { "copying all leases" }, async {
-        follow::copy_compaction(shared, member).await?;
-        let etcd_leases = leases::copy(shared, member).await?;
-        if is_real_switch {
-            leases::keep_alive(shared, &etcd_leases);
-            shared.timeout(PREPARATION_TIMEOUT, leases::await_renewals(shared)).await.ok_or(Error::SourceTimeout)?;
-        }
-        Ok(())
-    })
+    // Renew the leases before raising the fence. Otherwise some might expire behind the fence, and
+    // etcd would revoke them as soon as the fence is lifted.
+    timed_step(
+        shared,
+        if is_real_switch { "renewing all leases" } else { "copying all leases" },
+        async {
+            follow::copy_compaction(shared, member).await?;
+            let etcd_leases = leases::copy(shared, member).await?;
+            if is_real_switch {
+                leases::keep_alive(shared, &etcd_leases);
+                shared
+                    .timeout(PREPARATION_TIMEOUT, leases::await_renewals(shared))
+                    .await
+                    .ok_or(Error::SourceTimeout)?;
+            }
+            Ok(())
+        },
+    )
     .await?;
     let start = shared.now();
     with_writes_paused(shared, start, pause_max, async {
@@ -180,7 +230,12 @@ async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_m
         let revision = if is_real_switch {
             timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?
         } else {
-            timed_step(shared, "reading from etcd in place of the fence", fence::dry_run(shared, member)).await?
+            timed_step(
+                shared,
+                "reading from etcd in place of the fence",
+                fence::dry_run(shared, member),
+            )
+            .await?
         };
         timed_step(shared, &format!("catching up to revision {revision}"), async {
             shared.wait_until(|| shared.applied().revision >= revision).await;
@@ -193,7 +248,11 @@ async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_m
                 leases::keep_alive(shared, &etcd_leases);
             }
             follow::copy_compaction(shared, member).await?;
-            if follow::has_same_users(shared, member).await? { Ok(()) } else { Err(Error::UsersChanged) }
+            if follow::has_same_users(shared, member).await? {
+                Ok(())
+            } else {
+                Err(Error::UsersChanged)
+            }
         })
         .await?;
         if verification::verified_connection(shared, member) != Some(connection) {
@@ -206,7 +265,8 @@ async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_m
                 return Err(Error::NotVerified);
             }
         }
-        let final_op = if is_real_switch { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
+        let final_op =
+            if is_real_switch { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
         timed_step(shared, "taking over", shared.commit(&final_op)).await.map(drop)
     })
     .await?;
@@ -223,7 +283,9 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         let revision = timed_step(shared, "sending the last changes and leases", async {
             let sync_request = shared.leader.borrow().lease_sync_requests + 1;
             shared.leader.borrow_mut().lease_sync_requests = sync_request;
-            shared.wait_until(|| shared.leader.borrow().last_lease_sync.request >= sync_request).await;
+            shared
+                .wait_until(|| shared.leader.borrow().last_lease_sync.request >= sync_request)
+                .await;
             Ok(shared.leader.borrow().last_lease_sync.revision)
         })
         .await?;

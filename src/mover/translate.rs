@@ -1,7 +1,9 @@
-//! Translates the realm's operations into etcd's requests, and etcd's responses into the realm's replies.
+//! Translates the realm's operations into etcd's requests, and etcd's responses into the realm's
+//! replies.
 //!
-//! Responses are read field by field, because a client controls their size and nesting depth. If they were decoded into prost
-//! structs, they could take many times the memory that the module `links` allows for them.
+//! Responses are read field by field, because a client controls their size and nesting depth. If
+//! they were decoded into prost structs, they could take many times the memory that the module
+//! `links` allows for them.
 
 use quorate_etcd::Rejection;
 use quorate_realms::kv::ops::{
@@ -9,10 +11,10 @@ use quorate_realms::kv::ops::{
 };
 use quorate_realms::reply::{self, Status};
 use quorate_wire::etcd::{
-    self, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Event, EventType,
-    KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse, LeaseTimeToLiveResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp, SortOrder, TxnRequest, TxnResponse,
-    header_revision, rpc,
+    self, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse,
+    Event, EventType, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseId,
+    LeaseLeasesResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestOp, ResponseOp, SortOrder, TxnRequest, TxnResponse, header_revision, rpc,
 };
 use quorate_wire::protobuf::{fields, number_in, repeated_field};
 
@@ -22,9 +24,13 @@ pub fn encode_request(op: &Op) -> (&'static str, Vec<u8>) {
         Op::Put(put) => rpc::PUT.encode(&put_request(put)),
         Op::Delete(delete) => rpc::DELETE_RANGE.encode(&delete_request(delete)),
         Op::Txn(txn) => rpc::TXN.encode(&txn_request(txn, 0)),
-        Op::Grant(grant) => rpc::LEASE_GRANT.encode(&LeaseGrantRequest { ttl: grant.ttl_s, id: grant.lease }),
+        Op::Grant(grant) => {
+            rpc::LEASE_GRANT.encode(&LeaseGrantRequest { ttl: grant.ttl_s, id: grant.lease })
+        }
         &Op::Revoke { lease } => rpc::LEASE_REVOKE.encode(&LeaseId { id: lease }),
-        &Op::Compact { revision } => rpc::COMPACT.encode(&CompactionRequest { revision, physical: false }),
+        &Op::Compact { revision } => {
+            rpc::COMPACT.encode(&CompactionRequest { revision, physical: false })
+        }
     }
 }
 
@@ -44,8 +50,8 @@ fn delete_request(delete: &Delete) -> DeleteRangeRequest {
     DeleteRangeRequest { key: delete.key.clone(), range_end: delete.end.clone(), prev_kv }
 }
 
-/// Converts a range into etcd's request. The request has no sort target, because the door always asks for key order and sorts the
-/// records itself.
+/// Converts a range into etcd's request. The request has no sort target, because the door always
+/// asks for key order and sorts the records itself.
 pub fn range_request(range: &Range) -> RangeRequest {
     let clamp = |revision: u64| revision.min(i64::MAX as u64);
     RangeRequest {
@@ -53,7 +59,12 @@ pub fn range_request(range: &Range) -> RangeRequest {
         range_end: range.end.clone(),
         limit: range.limit.into(),
         revision: range.revision,
-        sort_order: if range.flags & flag::DESCEND != 0 { SortOrder::Descend } else { SortOrder::None }.into(),
+        sort_order: if range.flags & flag::DESCEND != 0 {
+            SortOrder::Descend
+        } else {
+            SortOrder::None
+        }
+        .into(),
         keys_only: range.flags & flag::KEYS_ONLY != 0,
         count_only: range.flags & flag::COUNT_ONLY != 0,
         min_mod_revision: clamp(range.min_mod),
@@ -79,22 +90,36 @@ fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
         ..etcd::Compare::default()
     };
     match &compare.target {
-        &Target::Version(version) => etcd::Compare { version: Some(version), ..base_compare(CompareTarget::Version) },
+        &Target::Version(version) => {
+            etcd::Compare { version: Some(version), ..base_compare(CompareTarget::Version) }
+        }
         &Target::Create(revision) => {
             etcd::Compare { create_revision: Some(revision), ..base_compare(CompareTarget::Create) }
         }
-        &Target::Mod(revision) => etcd::Compare { mod_revision: Some(revision), ..base_compare(CompareTarget::Mod) },
-        Target::Value(value) => etcd::Compare { value: Some(value.clone()), ..base_compare(CompareTarget::Value) },
-        &Target::Lease(lease) => etcd::Compare { lease: Some(lease), ..base_compare(CompareTarget::Lease) },
+        &Target::Mod(revision) => {
+            etcd::Compare { mod_revision: Some(revision), ..base_compare(CompareTarget::Mod) }
+        }
+        Target::Value(value) => {
+            etcd::Compare { value: Some(value.clone()), ..base_compare(CompareTarget::Value) }
+        }
+        &Target::Lease(lease) => {
+            etcd::Compare { lease: Some(lease), ..base_compare(CompareTarget::Lease) }
+        }
     }
 }
 
 fn txn_request(txn: &Txn, node: usize) -> TxnRequest {
     let to_request_op = |step: &Step| match step {
-        Step::Range(range) => RequestOp { range: Some(range_request(range)), ..RequestOp::default() },
+        Step::Range(range) => {
+            RequestOp { range: Some(range_request(range)), ..RequestOp::default() }
+        }
         Step::Put(put) => RequestOp { put: Some(put_request(put)), ..RequestOp::default() },
-        Step::Delete(delete) => RequestOp { delete_range: Some(delete_request(delete)), ..RequestOp::default() },
-        Step::Node(next) => RequestOp { txn: Some(txn_request(txn, *next as usize)), ..RequestOp::default() },
+        Step::Delete(delete) => {
+            RequestOp { delete_range: Some(delete_request(delete)), ..RequestOp::default() }
+        }
+        Step::Node(next) => {
+            RequestOp { txn: Some(txn_request(txn, *next as usize)), ..RequestOp::default() }
+        }
     };
     let node = &txn.nodes[node];
     TxnRequest {
@@ -141,10 +166,13 @@ pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
         Op::Delete(_) => ResponseOp::DELETE_RANGE,
         Op::Txn(_) => ResponseOp::TXN,
         Op::Grant(_) => {
-            let words = [LeaseGrantResponse::ID, LeaseGrantResponse::TTL].map(|field| number_in(response, field));
+            let words = [LeaseGrantResponse::ID, LeaseGrantResponse::TTL]
+                .map(|field| number_in(response, field));
             return build_reply(Status::Ok, header_revision(response), |out| put_u64s(out, words));
         }
-        Op::Revoke { .. } | Op::Compact { .. } => return build_reply(Status::Ok, header_revision(response), |_| {}),
+        Op::Revoke { .. } | Op::Compact { .. } => {
+            return build_reply(Status::Ok, header_revision(response), |_| {});
+        }
     };
     let mut out = Vec::new();
     put_reply(&mut out, op_field, response);
@@ -154,8 +182,9 @@ pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
 fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
     let start = reply::begin(out);
     let mut flags = 0;
-    let put_records =
-        |out: &mut Vec<u8>, field| repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out));
+    let put_records = |out: &mut Vec<u8>, field| {
+        repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out))
+    };
     match op_field {
         ResponseOp::RANGE => {
             let record_count = repeated_field(response, RangeResponse::KVS).count() as u64;
@@ -168,8 +197,10 @@ fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
             put_records(out, DeleteRangeResponse::PREV_KVS);
         }
         _ => {
-            flags = u16::from(number_in(response, TxnResponse::SUCCEEDED) != 0) * reply_flag::SUCCEEDED;
-            let steps = repeated_field(response, TxnResponse::RESPONSES).filter_map(|step| fields(step).next());
+            flags =
+                u16::from(number_in(response, TxnResponse::SUCCEEDED) != 0) * reply_flag::SUCCEEDED;
+            let steps = repeated_field(response, TxnResponse::RESPONSES)
+                .filter_map(|step| fields(step).next());
             steps.for_each(|(op_field, step)| put_reply(out, op_field, step.bytes()));
         }
     }
@@ -179,13 +210,22 @@ fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
 /// Converts a `LeaseTimeToLiveResponse` into the reply to `Query::Lease`.
 pub fn lease_reply(response: &[u8]) -> Vec<u8> {
     type Response = LeaseTimeToLiveResponse;
-    let [lease, remaining_s, granted_s] =
-        [Response::ID, Response::TTL, Response::GRANTED_TTL].map(|field| number_in(response, field));
+    let [lease, remaining_s, granted_s] = [Response::ID, Response::TTL, Response::GRANTED_TTL]
+        .map(|field| number_in(response, field));
     let status = if granted_s == 0 { Status::LeaseNotFound } else { Status::Ok };
     build_reply(status, header_revision(response), |out| {
         let remaining_ms = (remaining_s as i64).max(0) as u64 * 1000;
-        put_u64s(out, [lease, granted_s, remaining_ms, repeated_field(response, Response::KEYS).count() as u64]);
-        repeated_field(response, Response::KEYS).for_each(|key| Record::from_key(key).write(false, out));
+        put_u64s(
+            out,
+            [
+                lease,
+                granted_s,
+                remaining_ms,
+                repeated_field(response, Response::KEYS).count() as u64,
+            ],
+        );
+        repeated_field(response, Response::KEYS)
+            .for_each(|key| Record::from_key(key).write(false, out));
     })
 }
 
@@ -198,19 +238,28 @@ pub fn leases_reply(response: &[u8]) -> Vec<u8> {
     })
 }
 
-/// Converts a watch event into a record. The record of a deletion has only the key and the mod revision.
+/// Converts a watch event into a record. The record of a deletion has only the key and the mod
+/// revision.
 pub fn event_record(event: &Event) -> Record<'_> {
     let Some(kv) = &event.kv else { return Record::from_key(&[]) };
     let KeyValue { create_revision, mod_revision, version, lease, .. } = *kv;
     if event.kind == EventType::Put as i32 {
-        Record { key: &kv.key, value: &kv.value, create_revision, mod_revision, version, lease, flags: 0 }
+        Record {
+            key: &kv.key,
+            value: &kv.value,
+            create_revision,
+            mod_revision,
+            version,
+            lease,
+            flags: 0,
+        }
     } else {
         Record { mod_revision, ..Record::from_key(&kv.key) }
     }
 }
 
-/// Maps the text of an etcd error to the realm's status. It recognises only errors after which the request is known to have had
-/// no effect.
+/// Maps the text of an etcd error to the realm's status. It recognises only errors after which the
+/// request is known to have had no effect.
 pub fn status_for_error(text: &str) -> Option<Status> {
     (Status::KeyLength as u16..=Status::RangeTooLarge as u16)
         .filter_map(Status::from_code)

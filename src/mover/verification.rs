@@ -1,7 +1,8 @@
 //! Verifies that both clusters hold the same history by comparing their HashKV hashes.
 //!
-//! An etcd cluster that was restored from a backup can have the same cluster id and revisions as before, but different contents.
-//! A restore closes all connections, so a verification is valid only while the connections that existed at its start stay open.
+//! An etcd cluster that was restored from a backup can have the same cluster id and revisions as
+//! before, but different contents. A restore closes all connections, so a verification is valid
+//! only while the connections that existed at its start stay open.
 
 use futures_lite::future::try_zip;
 use quorate_base::Nanos;
@@ -19,7 +20,8 @@ use crate::source::probe_request;
 const INTERVAL_MS: u64 = 300_000;
 /// A hash stalls an etcd member, so the interval is at least this multiple of its duration.
 const INTERVAL_PER_STALL: u64 = 1000;
-/// The timeout of a `HashKV` call. It is long because etcd reads its whole database to compute a hash.
+/// The timeout of a `HashKV` call. It is long because etcd reads its whole database to compute a
+/// hash.
 const HASH_TIMEOUT: Nanos = ms(300_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +57,8 @@ fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
 
 /// The interval between two periodic verifications. A verification expires after two intervals.
 pub fn interval_ms(shared: &Shared) -> u64 {
-    let stall_ms = shared.leader.borrow().verified.as_ref().map_or(0, |verified| verified.stall.as_millis());
+    let stall_ms =
+        shared.leader.borrow().verified.as_ref().map_or(0, |verified| verified.stall.as_millis());
     INTERVAL_MS.max(stall_ms * INTERVAL_PER_STALL)
 }
 
@@ -75,16 +78,22 @@ pub fn is_connection_verified(shared: &Shared, member: usize) -> bool {
 
 /// Returns the current connection to `member`, if it is verified and replication is running.
 pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection> {
-    let is_valid =
-        is_replicating(shared) && shared.move_state().failure().is_none() && is_connection_verified(shared, member);
+    let is_valid = is_replicating(shared)
+        && shared.move_state().failure().is_none()
+        && is_connection_verified(shared, member);
     current_connection(shared, member).filter(|_| is_valid)
 }
 
 /// The result to show to the operator. Each change of the primary clears the replicated one.
 pub fn last_result(shared: &Shared) -> Option<Verification> {
     let is_valid = shared.best_member().is_ok_and(|member| is_connection_verified(shared, member));
-    let own_result =
-        shared.leader.borrow().verified.as_ref().filter(|_| is_valid).map(|verified| verified.result.clone());
+    let own_result = shared
+        .leader
+        .borrow()
+        .verified
+        .as_ref()
+        .filter(|_| is_valid)
+        .map(|verified| verified.result.clone());
     shared.move_state().verification.clone().or(own_result)
 }
 
@@ -102,12 +111,17 @@ pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result
         shared.next_message_within(&call, HASH_TIMEOUT).await?.ok_or(Error::SourceTimeout)?;
     Ok(MemberHash {
         value: response.hash,
-        revision: if revision == 0 { response.header.unwrap_or_default().revision } else { revision },
+        revision: if revision == 0 {
+            response.header.unwrap_or_default().revision
+        } else {
+            revision
+        },
         compact_revision: response.compact_revision.max(0) as u64,
     })
 }
 
-/// Runs a verification whenever no verification is valid, or the last verification is older than `interval_ms`.
+/// Runs a verification whenever no verification is valid, or the last verification is older than
+/// `interval_ms`.
 pub async fn run(shared: &Shared) {
     shared.run_periodically("verification", ms(50), || verify_if_due(shared)).await;
 }
@@ -115,7 +129,8 @@ pub async fn run(shared: &Shared) {
 async fn verify_if_due(shared: &Shared) -> Result<()> {
     let is_due = last_result(shared).is_none_or(|verification| {
         verification.failure.is_none()
-            && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= interval_ms(shared))
+            && (is_missing(shared)
+                || shared.wall_ms.get().abs_diff(verification.wall_ms) >= interval_ms(shared))
     });
     if !is_due || !is_replicating(shared) || shared.best_member().is_err() {
         return Ok(());
@@ -128,13 +143,16 @@ async fn verify_if_due(shared: &Shared) -> Result<()> {
     result
 }
 
-/// Whether `revision` is the member's compaction revision. Two reads show this much faster than a hash would.
+/// Whether `revision` is the member's compaction revision. Two reads show this much faster than a
+/// hash would.
 async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Result<bool> {
-    let is_compacted = async |revision| match shared.call(member, rpc::RANGE, &probe_request(revision)).await {
-        Err(error) if !error.is_compacted() => Err(error),
-        result => Ok(result.is_err()),
-    };
-    Ok(!is_compacted(revision.max(1)).await? && (revision < 2 || is_compacted(revision - 1).await?))
+    let is_compacted =
+        async |revision| match shared.call(member, rpc::RANGE, &probe_request(revision)).await {
+            Err(error) if !error.is_compacted() => Err(error),
+            result => Ok(result.is_err()),
+        };
+    Ok(!is_compacted(revision.max(1)).await?
+        && (revision < 2 || is_compacted(revision - 1).await?))
 }
 
 /// The memory for the local hash. It suffices for one pass over a million versions.
@@ -144,27 +162,37 @@ async fn verify(shared: &Shared) -> Result<()> {
     let member = shared.best_member()?;
     let restart_count = shared.leader.borrow().restart_count;
     let members: Vec<usize> = shared.usable_members().collect();
-    let connections = members.iter().filter_map(|member| current_connection(shared, *member)).collect();
+    let connections =
+        members.iter().filter_map(|member| current_connection(shared, *member)).collect();
     let view = shared.read_view().await?;
     let compact_revision = view.compacted();
-    let revision = shared.leader.borrow().replicated_revision.unwrap_or(u64::MAX).min(view.revision());
+    let revision =
+        shared.leader.borrow().replicated_revision.unwrap_or(u64::MAX).min(view.revision());
     if revision < shared.leader.borrow().resume_revision {
         return Ok(()); // The hash would omit changes that an earlier watch has delivered.
     }
     if revision < compact_revision || !has_compacted_to(shared, member, compact_revision).await? {
         return Ok(()); // One cluster has a compaction that the other has not copied yet.
     }
-    // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise etcd would return the hash
-    // that it stored during that compaction.
+    // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise
+    // etcd would return the hash that it stored during that compaction.
     let requested_revision = if revision == compact_revision { 0 } else { revision };
-    // A member applies no writes while it hashes. So ask only one, and spare the member to which the movers send their requests.
+    // A member applies no writes while it hashes. So ask only one, and spare the member to which
+    // the movers send their requests.
     let others = Vec::from_iter(members.into_iter().filter(|other| *other != member));
-    let member = others.get((shared.services.random)() as usize % others.len().max(1)).copied().unwrap_or(member);
+    let member = others
+        .get((shared.services.random)() as usize % others.len().max(1))
+        .copied()
+        .unwrap_or(member);
     let etcd_task = async {
         let start = shared.now();
         let hash = fetch_hash(shared, member, requested_revision).await?;
         let is_comparable = (hash.revision, hash.compact_revision) == (revision, compact_revision);
-        if is_comparable { Ok((hash.value, shared.now().since(start))) } else { Err(Error::CompactionsDiffer) }
+        if is_comparable {
+            Ok((hash.value, shared.now().since(start)))
+        } else {
+            Err(Error::CompactionsDiffer)
+        }
     };
     let local_task = async move {
         let mut hasher = ViewHasher::new(&view, revision, HASH_BYTES_MAX);
@@ -180,8 +208,10 @@ async fn verify(shared: &Shared) -> Result<()> {
     let ((etcd_hash, stall), local_hash) = try_zip(etcd_task, local_task).await?;
     if etcd_hash != local_hash {
         let url = shared.config.servers[member].url();
-        let reason =
-            format!("at revision {revision}, {url} has the hash {etcd_hash} and this cluster has {local_hash}");
+        let reason = format!(
+            "at revision {revision}, {url} has the hash {etcd_hash} and this cluster has \
+             {local_hash}"
+        );
         return shared.report_surprise(reason).await;
     }
     if shared.leader.borrow().restart_count == restart_count {

@@ -3,9 +3,10 @@
 //! ```text
 //! audit user="CN=ann,O=acme" from=10.0.0.7:51234 protocol=admin action="DELETE /member/3" result=done reason=""
 //! ```
-//! Every permitted action is logged. Denials are rate-limited, because unauthenticated clients can cause them: there is at most
-//! one line a minute for each combination of kind, address and certificate, with a count of the suppressed denials. Audit lines
-//! are written regardless of the log level.
+//! Every permitted action is logged. Denials are rate-limited, because unauthenticated clients can
+//! cause them: there is at most one line a minute for each combination of kind, address and
+//! certificate, with a count of the suppressed denials. Audit lines are written regardless of the
+//! log level.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,7 +35,11 @@ impl AuditEvent<'_> {
         let action = truncate(self.action);
         let reason = truncate(reason);
         let from = SocketAddr::new(self.from.ip().to_canonical(), self.from.port());
-        format!("user={user:?} from={from} protocol={} action={action:?} result={result} reason={reason:?}", self.door)
+        format!(
+            "user={user:?} from={from} protocol={} action={action:?} result={result} \
+             reason={reason:?}",
+            self.door
+        )
     }
 
     /// Formats the line for a denied action, to be passed to `Audit::log_denial`.
@@ -55,9 +60,9 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Logs a denial. If one with the same `kind`, `subject` and address was logged within the last minute, only counts it.
-    /// `subject` must come from a verified certificate, so that a client cannot vary it freely. `line` must return the result of
-    /// `AuditEvent::denial_line`.
+    /// Logs a denial. If one with the same `kind`, `subject` and address was logged within the last
+    /// minute, only counts it. `subject` must come from a verified certificate, so that a client
+    /// cannot vary it freely. `line` must return the result of `AuditEvent::denial_line`.
     pub fn log_denial(
         &mut self,
         now: Nanos,
@@ -71,7 +76,8 @@ impl Audit {
         }
     }
 
-    /// Logs the number of suppressed denials for each line whose minute has ended. Call this method in every turn.
+    /// Logs the number of suppressed denials for each line whose minute has ended. Call this method
+    /// in every turn.
     pub fn flush(&mut self, now: Nanos) {
         self.denials
             .flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} suppressed={suppressed}"));
@@ -92,8 +98,12 @@ mod tests {
         let action = format!("getData /a\n2026 audit user=\"CN=root\" {}", "x".repeat(1_000));
         let event = AuditEvent { door: "zk", user: "CN=b\"ob", from, action: &action };
         let line = event.denial_line("no permission");
-        let expected_start = r#"user="CN=b\"ob" from=10.0.0.7:5 protocol=zk action="getData /a\n2026"#;
+        let expected_start =
+            r#"user="CN=b\"ob" from=10.0.0.7:5 protocol=zk action="getData /a\n2026"#;
         assert!(line.starts_with(expected_start), "{line}");
-        assert!(line.ends_with("result=denied reason=\"no permission\"") && line.len() < 500, "{line}");
+        assert!(
+            line.ends_with("result=denied reason=\"no permission\"") && line.len() < 500,
+            "{line}"
+        );
     }
 }

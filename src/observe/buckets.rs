@@ -6,7 +6,8 @@ use quorate_base::Nanos;
 
 use crate::Counter;
 
-/// A histogram of durations. Each bucket has an inclusive upper bound. Only one thread may record, and any thread may read.
+/// A histogram of durations. Each bucket has an inclusive upper bound. Only one thread may record,
+/// and any thread may read.
 #[derive(Debug)]
 pub struct Buckets {
     bounds: &'static [Nanos],
@@ -15,14 +16,15 @@ pub struct Buckets {
     sum_nanos: Counter,
 }
 
-/// A histogram in the form that Prometheus expects: each bucket's upper bound in seconds with its cumulative count, the total
-/// count, and the sum of all durations in seconds.
+/// A histogram in the form that Prometheus expects: each bucket's upper bound in seconds with its
+/// cumulative count, the total count, and the sum of all durations in seconds.
 pub type Aggregate = (Vec<(f64, u64)>, u64, f64);
 
 /// By default, the bounds are powers of two from 1 ms to about 65 seconds.
 impl Default for Buckets {
     fn default() -> Buckets {
-        static BOUNDS: LazyLock<[Nanos; 17]> = LazyLock::new(|| std::array::from_fn(|index| Nanos(1_000_000 << index)));
+        static BOUNDS: LazyLock<[Nanos; 17]> =
+            LazyLock::new(|| std::array::from_fn(|index| Nanos(1_000_000 << index)));
         Buckets::new(&*BOUNDS)
     }
 }
@@ -34,7 +36,8 @@ impl Buckets {
     }
 
     pub fn record(&self, duration: Nanos) {
-        let index = self.bounds.iter().position(|bound| duration <= *bound).unwrap_or(self.bounds.len());
+        let index =
+            self.bounds.iter().position(|bound| duration <= *bound).unwrap_or(self.bounds.len());
         self.counts[index].add(1);
         self.sum_nanos.add(duration.0);
     }
@@ -42,17 +45,25 @@ impl Buckets {
     /// Merges histograms that have the same bounds.
     pub fn aggregate<'a>(histograms: impl Iterator<Item = &'a Buckets> + Clone) -> Aggregate {
         let bounds = histograms.clone().next().map_or(&[][..], |first| first.bounds);
-        let bucket_count =
-            |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
+        let bucket_count = |index: usize| {
+            histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>()
+        };
         let mut running_total = 0;
         let mut cumulative_count = |index: usize| {
             running_total += bucket_count(index);
             running_total
         };
-        let buckets =
-            bounds.iter().enumerate().map(|(index, bound)| (bound.0 as f64 / 1e9, cumulative_count(index))).collect();
+        let buckets = bounds
+            .iter()
+            .enumerate()
+            .map(|(index, bound)| (bound.0 as f64 / 1e9, cumulative_count(index)))
+            .collect();
         let total = if bounds.is_empty() { 0 } else { cumulative_count(bounds.len()) };
-        (buckets, total, histograms.map(|histogram| histogram.sum_nanos.read()).sum::<u64>() as f64 / 1e9)
+        (
+            buckets,
+            total,
+            histograms.map(|histogram| histogram.sum_nanos.read()).sum::<u64>() as f64 / 1e9,
+        )
     }
 }
 

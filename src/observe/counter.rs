@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A counter that only one thread may update, which lets it avoid atomic read-modify-write instructions. Any thread may read it.
+/// A counter that only one thread may update, which lets it avoid atomic read-modify-write
+/// instructions. Any thread may read it.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -29,7 +30,8 @@ pub enum Kind {
     Gauge,
 }
 
-/// Declares a struct of [`Counter`]s. Each field's name and doc comment become the name and help text of its metric.
+/// Declares a struct of [`Counter`]s. Each field's name and doc comment become the name and help
+/// text of its metric.
 #[macro_export]
 macro_rules! counters {
     ($(#[$doc:meta])* $name:ident { $(#[doc = $help:literal] $field:ident: $kind:ident,)* }) => {
@@ -116,7 +118,13 @@ mod tests {
         counters.sleeps.add(2);
         counters.sleeps.add(3);
         let first = counters.all().next().unwrap();
-        assert_eq!((first.name, first.help, first.value), ("sleeps", "Times that the thread slept.", 5));
-        assert_eq!(counters.all().find(|n| n.kind == Kind::Gauge).unwrap().name, "longest_iteration_us");
+        assert_eq!(
+            (first.name, first.help, first.value),
+            ("sleeps", "Times that the thread slept.", 5)
+        );
+        assert_eq!(
+            counters.all().find(|n| n.kind == Kind::Gauge).unwrap().name,
+            "longest_iteration_us"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Makes background work yield to the log. Each task pauses between its operations, and longer while the log is slower than usual.
+//! Makes background work yield to the log. Each task pauses between its operations, and longer
+//! while the log is slower than usual.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -31,7 +32,11 @@ pub struct Tasks(u8);
 
 impl Tasks {
     pub fn names(self) -> Vec<&'static str> {
-        (0..).zip(TASK_NAMES).filter(|(bit, _)| self.0 >> bit & 1 == 1).map(|(_, name)| name).collect()
+        (0..)
+            .zip(TASK_NAMES)
+            .filter(|(bit, _)| self.0 >> bit & 1 == 1)
+            .map(|(_, name)| name)
+            .collect()
     }
 }
 
@@ -60,17 +65,23 @@ impl IoPacer {
         let recent = moving_average(self.recent_latency.read(), latency.0, 8);
         let usual = self.usual_latency.read();
         self.recent_latency.set(recent);
-        self.usual_latency.set(moving_average(usual, recent, if recent < usual { 64 } else { 2048 }));
+        self.usual_latency.set(moving_average(
+            usual,
+            recent,
+            if recent < usual { 64 } else { 2048 },
+        ));
         self.busy_until.set(now.plus(IDLE_AFTER).0);
         self.log_bytes.set(log_bytes);
     }
 
-    /// How long to pause after `work`. The pause equals the work while the log has its usual latency, and is 0 while the log is idle.
+    /// How long to pause after `work`. The pause equals the work while the log has its usual
+    /// latency, and is 0 while the log is idle.
     pub fn pause_after(&self, now: Nanos, work: Nanos) -> Nanos {
         if now.0 >= self.busy_until.read() || self.is_disabled.load(Ordering::Relaxed) {
             return Nanos(0);
         }
-        let percent = (100 * self.recent_latency.read() / self.usual_latency.read().max(1)).min(1000);
+        let percent =
+            (100 * self.recent_latency.read() / self.usual_latency.read().max(1)).min(1000);
         Nanos(work.0 * (percent * percent / 10_000).clamp(1, PAUSE_FACTOR_MAX))
     }
 
@@ -96,10 +107,12 @@ mod tests {
     #[test]
     fn pauses_follow_the_latency_of_the_log() {
         let pacer = IoPacer::default();
-        let factors = [(500, 100), (1100, 30), (9000, 30), (500, 50), (9000, 10_000)].map(|(micros, count)| {
-            (0..count).for_each(|_| pacer.on_log_write(Nanos(0), Nanos(micros * 1000), 0));
-            pacer.pause_after(Nanos(0), Nanos(1)).0
-        });
+        let factors = [(500, 100), (1100, 30), (9000, 30), (500, 50), (9000, 10_000)].map(
+            |(micros, count)| {
+                (0..count).for_each(|_| pacer.on_log_write(Nanos(0), Nanos(micros * 1000), 0));
+                pacer.pause_after(Nanos(0), Nanos(1)).0
+            },
+        );
         assert_eq!(factors, [1, 4, 8, 1, 1]);
         assert_eq!(pacer.pause_after(IDLE_AFTER, Nanos(1)), Nanos(0));
     }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 
-/// How often new measurements are copied to the shared histogram. The interval is well below the dashboard's refresh interval of
-/// one second.
+/// How often new measurements are copied to the shared histogram. The interval is well below the
+/// dashboard's refresh interval of one second.
 const PUBLISH_INTERVAL: Nanos = Nanos(100_000_000);
 
-/// Creates a histogram with two significant digits: values are accurate to 1 %, and the histogram takes 20 KiB. Its upper bound
-/// is one minute, which is longer than any request waits.
+/// Creates a histogram with two significant digits: values are accurate to 1 %, and the histogram
+/// takes 20 KiB. Its upper bound is one minute, which is longer than any request waits.
 fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid")
 }
@@ -30,8 +30,8 @@ impl SharedHistogram {
     }
 }
 
-/// Records latencies. `record` writes to a private histogram and takes no lock, and `publish` makes the measurements visible to
-/// other threads.
+/// Records latencies. `record` writes to a private histogram and takes no lock, and `publish` makes
+/// the measurements visible to other threads.
 pub struct Latency {
     unpublished: Histogram<u64>,
     published: SharedHistogram,
@@ -55,8 +55,9 @@ impl Latency {
         self.unpublished.saturating_record_n(duration.0, count);
     }
 
-    /// Adds the recorded durations to the shared histogram, at most once per `PUBLISH_INTERVAL` and without blocking. Returns the
-    /// time at which to call it again, or `Nanos::MAX` if nothing is left to publish.
+    /// Adds the recorded durations to the shared histogram, at most once per `PUBLISH_INTERVAL` and
+    /// without blocking. Returns the time at which to call it again, or `Nanos::MAX` if nothing is
+    /// left to publish.
     #[inline]
     pub fn publish(&mut self, now: Nanos) -> Nanos {
         match self.unpublished.is_empty() {
@@ -95,10 +96,17 @@ mod tests {
         assert_eq!(latency.publish(Nanos(6)), Nanos::MAX);
         assert_eq!(reader.read().len(), 4);
         latency.record(Nanos(7_000));
-        assert_eq!(latency.publish(Nanos(7)), Nanos(6).plus(PUBLISH_INTERVAL), "published too soon");
+        assert_eq!(
+            latency.publish(Nanos(7)),
+            Nanos(6).plus(PUBLISH_INTERVAL),
+            "published too soon"
+        );
         let mutex = latency.published.0.clone();
         let guard = mutex.lock().unwrap();
-        assert!(latency.publish(Nanos(2_000_000_000)) < Nanos::MAX, "published under a reader's lock");
+        assert!(
+            latency.publish(Nanos(2_000_000_000)) < Nanos::MAX,
+            "published under a reader's lock"
+        );
         drop(guard);
         latency.publish(Nanos(4_000_000_000));
         assert_eq!((reader.read().len(), reader.read().value_at_quantile(0.1) / 100), (5, 10));

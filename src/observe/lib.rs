@@ -1,8 +1,9 @@
 //! Metrics, traces and helpers for logging. This crate reads no clock: callers pass in the time.
 //!
-//! Start with [`Counter`], which one thread updates and any thread reads. [`Latency`] and [`Buckets`] are histograms, and
-//! [`MetricsWriter`] renders metrics in the format of Prometheus. [`Traces`] keeps the timings of recent and slow batches.
-//! [`Throttle`] limits repeated log lines, and [`audit`] writes the audit log.
+//! Start with [`Counter`], which one thread updates and any thread reads. [`Latency`] and
+//! [`Buckets`] are histograms, and [`MetricsWriter`] renders metrics in the format of Prometheus.
+//! [`Traces`] keeps the timings of recent and slow batches. [`Throttle`] limits repeated log lines,
+//! and [`audit`] writes the audit log.
 
 pub mod audit;
 mod buckets;

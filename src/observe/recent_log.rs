@@ -27,7 +27,8 @@ pub fn push(line: LogLine) {
     lines.0 += 1;
 }
 
-/// Returns the sequence number that the next line will get, and all buffered lines whose sequence number is at least `number`.
+/// Returns the sequence number that the next line will get, and all buffered lines whose sequence
+/// number is at least `number`.
 pub fn since(number: u64) -> (u64, Vec<LogLine>) {
     let lines = LINES.lock().expect("the lock is not poisoned");
     let count = lines.0.saturating_sub(number).min(lines.1.len() as u64) as usize;

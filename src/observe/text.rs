@@ -7,8 +7,8 @@ use std::fmt::{Display, Write};
 use crate::buckets::Aggregate;
 use crate::{Buckets, Kind, Metric, SharedHistogram};
 
-/// Renders metrics in Prometheus' text format. All samples of one metric appear together, even if they were not added
-/// consecutively.
+/// Renders metrics in Prometheus' text format. All samples of one metric appear together, even if
+/// they were not added consecutively.
 #[derive(Default)]
 pub struct MetricsWriter {
     families: Vec<Family>,
@@ -38,29 +38,56 @@ impl MetricsWriter {
         self.unprefixed(Kind::Gauge, &format!("quorate_{name}"), help, labels, value);
     }
 
-    /// Writes a gauge without the `quorate_` prefix, for a metric whose name another system's tools expect.
+    /// Writes a gauge without the `quorate_` prefix, for a metric whose name another system's tools
+    /// expect.
     pub fn unprefixed_gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.unprefixed(Kind::Gauge, name, help, &[], value);
     }
 
     /// Writes a counter or gauge with labels and without the `quorate_` prefix.
-    pub fn unprefixed(&mut self, kind: Kind, name: &str, help: &str, labels: &[(&str, &str)], value: impl Display) {
+    pub fn unprefixed(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        help: &str,
+        labels: &[(&str, &str)],
+        value: impl Display,
+    ) {
         let kind = if kind == Kind::Total { "counter" } else { "gauge" };
         write_sample(self.family(name, help, kind), name, labels, value);
     }
 
-    /// Writes a histogram with the bucket bounds that etcd's tools expect: powers of two from 1 ms to about 8 seconds.
+    /// Writes a histogram with the bucket bounds that etcd's tools expect: powers of two from 1 ms
+    /// to about 8 seconds.
     pub fn etcd_histogram(&mut self, name: &str, help: &str, latency: &SharedHistogram) {
-        self.cumulative_histogram(name, help, &[], aggregate(latency, (0..14).map(|shift| 1_000_000 << shift)));
+        self.cumulative_histogram(
+            name,
+            help,
+            &[],
+            aggregate(latency, (0..14).map(|shift| 1_000_000 << shift)),
+        );
     }
 
-    /// Writes a histogram named `quorate_{name}_seconds`, with bucket bounds from 64 microseconds to about 8 seconds.
-    pub fn latency(&mut self, name: &str, help: &str, labels: &[(&str, &str)], latency: &SharedHistogram) {
+    /// Writes a histogram named `quorate_{name}_seconds`, with bucket bounds from 64 microseconds
+    /// to about 8 seconds.
+    pub fn latency(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: &[(&str, &str)],
+        latency: &SharedHistogram,
+    ) {
         let name = format!("quorate_{name}_seconds");
-        self.cumulative_histogram(&name, help, labels, aggregate(latency, (6..24).map(|shift| 1_000 << shift)));
+        self.cumulative_histogram(
+            &name,
+            help,
+            labels,
+            aggregate(latency, (6..24).map(|shift| 1_000 << shift)),
+        );
     }
 
-    /// Writes the sum of several histograms that have the same bounds. Writes nothing if they are all empty.
+    /// Writes the sum of several histograms that have the same bounds. Writes nothing if they are
+    /// all empty.
     pub fn merged_histogram<'a>(
         &mut self,
         name: &str,
@@ -74,8 +101,15 @@ impl MetricsWriter {
         }
     }
 
-    /// Writes the `_bucket`, `_sum` and `_count` samples of a histogram. `name` is used without a prefix.
-    pub fn cumulative_histogram(&mut self, name: &str, help: &str, labels: &[(&str, &str)], aggregate: Aggregate) {
+    /// Writes the `_bucket`, `_sum` and `_count` samples of a histogram. `name` is used without a
+    /// prefix.
+    pub fn cumulative_histogram(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: &[(&str, &str)],
+        aggregate: Aggregate,
+    ) {
         let (bounds, count, sum) = aggregate;
         let family = self.family(name, help, "histogram");
         let bucket = format!("{name}_bucket");
@@ -104,8 +138,11 @@ impl MetricsWriter {
 /// Sorts the recorded durations into cumulative buckets with these upper bounds.
 fn aggregate(latency: &SharedHistogram, bounds_ns: impl Iterator<Item = u64>) -> Aggregate {
     let histogram = latency.read();
-    let buckets = bounds_ns.map(|bound| (bound as f64 / 1e9, histogram.count_between(0, bound))).collect();
-    let sums = histogram.iter_recorded().map(|step| step.value_iterated_to() as f64 * step.count_at_value() as f64);
+    let buckets =
+        bounds_ns.map(|bound| (bound as f64 / 1e9, histogram.count_between(0, bound))).collect();
+    let sums = histogram
+        .iter_recorded()
+        .map(|step| step.value_iterated_to() as f64 * step.count_at_value() as f64);
     (buckets, histogram.len(), sums.sum::<f64>() / 1e9)
 }
 
@@ -114,7 +151,8 @@ fn write_sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value:
     out.push_str(name);
     for (n, (key, text)) in labels.iter().enumerate() {
         let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' }).expect("writing to a string cannot fail");
+        write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' })
+            .expect("writing to a string cannot fail");
     }
     let end = if labels.is_empty() { "" } else { "}" };
     writeln!(out, "{end} {value}").expect("writing to a string cannot fail");
@@ -139,22 +177,34 @@ mod tests {
         latency.publish(Nanos(1));
         text.latency("write", "Writes.", &[("protocol", "zk")], &latency.published());
         let text = text.finish();
-        let expected_start = "# HELP quorate_loop_sleeps_total Times.\n# TYPE quorate_loop_sleeps_total counter\n\
-                      quorate_loop_sleeps_total{loop=\"a\\\"b\"} 3\nquorate_loop_sleeps_total{loop=\"c\"} 4\n\
-                      # HELP quorate_epoch The epoch.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
-                      # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
+        let expected_start = "# HELP quorate_loop_sleeps_total Times.\n# TYPE \
+            quorate_loop_sleeps_total counter\n\
+            quorate_loop_sleeps_total{loop=\"a\\\"b\"} 3\nquorate_loop_sleeps_total{loop=\"c\"} \
+            4\n\
+            # HELP quorate_epoch The epoch.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
+            # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
         assert!(text.starts_with(expected_start), "{text}");
-        let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"zk\",le=\"{le}\"}}");
-        for line in [bucket_name("0.001024") + " 0", bucket_name("0.004096") + " 10", bucket_name("+Inf") + " 10"] {
+        let bucket_name =
+            |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"zk\",le=\"{le}\"}}");
+        for line in [
+            bucket_name("0.001024") + " 0",
+            bucket_name("0.004096") + " 10",
+            bucket_name("+Inf") + " 10",
+        ] {
             assert!(text.contains(&line), "{text}");
         }
         assert!(text.ends_with("quorate_write_seconds_count{protocol=\"zk\"} 10\n"), "{text}");
         let mut text = MetricsWriter::default();
         text.etcd_histogram("fsync_seconds", "Syncs.", &latency.published());
         let text = text.finish();
-        for line in ["{le=\"0.001\"} 0", "{le=\"0.004\"} 10", "{le=\"8.192\"} 10", "{le=\"+Inf\"} 10"] {
+        for line in
+            ["{le=\"0.001\"} 0", "{le=\"0.004\"} 10", "{le=\"8.192\"} 10", "{le=\"+Inf\"} 10"]
+        {
             assert!(text.contains(&format!("fsync_seconds_bucket{line}\n")), "{text}");
         }
-        assert!(text.starts_with("# HELP fsync_seconds Syncs.\n# TYPE fsync_seconds histogram\n"), "{text}");
+        assert!(
+            text.starts_with("# HELP fsync_seconds Syncs.\n# TYPE fsync_seconds histogram\n"),
+            "{text}"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Records how long each step of a batch took on this node. It keeps the most recent batches, and the slowest batches of each
-//! minute of the last hour. Operators use these traces to find out why a write was slow.
+//! Records how long each step of a batch took on this node. It keeps the most recent batches, and
+//! the slowest batches of each minute of the last hour. Operators use these traces to find out why
+//! a write was slow.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,8 @@ const MINUTES_MAX: usize = 60;
 const TIMELINE_INTERVAL_MS: u64 = 20;
 const TIMELINE_MAX: usize = 4096;
 
-/// The timings of one batch on one node, measured from when the node proposed the batch or received it from the leader.
+/// The timings of one batch on one node, measured from when the node proposed the batch or received
+/// it from the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     pub index: Index,
@@ -36,7 +38,8 @@ pub struct Trace {
     pub durable_after: Option<Nanos>,
     pub committed_after: Option<Nanos>,
     pub applied_after: Option<Nanos>,
-    /// Each follower that has acknowledged the batch, with the time until it did. Use `follower_acks` to iterate over them.
+    /// Each follower that has acknowledged the batch, with the time until it did. Use
+    /// `follower_acks` to iterate over them.
     pub acks: [Option<(NodeId, Nanos)>; FOLLOWERS_MAX],
     /// The time from which the durations are measured, on this node's monotonic clock.
     pub started_at: Nanos,
@@ -51,7 +54,8 @@ pub enum Step {
     Queue,
     /// Waiting for the leader's own disk, whose write was the last one that the quorum needed.
     Disk,
-    /// Waiting for the disk or network of this follower, whose acknowledgement was the last one that the quorum needed.
+    /// Waiting for the disk or network of this follower, whose acknowledgement was the last one
+    /// that the quorum needed.
     Follower(NodeId),
     /// On a follower: waiting for the leader to report the commit.
     Leader,
@@ -75,10 +79,16 @@ impl Trace {
         // The last acknowledgement before the commit was the one that completed the majority.
         let acks = self.follower_acks().map(|(node, elapsed)| (Step::Follower(node), elapsed));
         let acks = acks.chain(self.durable_after.map(|elapsed| (Step::Disk, elapsed)));
-        let last_ack = acks.filter(|(_, elapsed)| *elapsed <= commit_time).max_by_key(|(_, elapsed)| *elapsed);
-        let commit_step = if self.is_leader { last_ack.map_or(Step::Disk, |(step, _)| step) } else { Step::Leader };
+        let last_ack =
+            acks.filter(|(_, elapsed)| *elapsed <= commit_time).max_by_key(|(_, elapsed)| *elapsed);
+        let commit_step = if self.is_leader {
+            last_ack.map_or(Step::Disk, |(step, _)| step)
+        } else {
+            Step::Leader
+        };
         let apply_time = self.applied_after.unwrap_or_default().since(commit_time);
-        let steps = [(Step::Queue, self.queue_time), (commit_step, commit_time), (Step::Apply, apply_time)];
+        let steps =
+            [(Step::Queue, self.queue_time), (commit_step, commit_time), (Step::Apply, apply_time)];
         steps.into_iter().max_by_key(|(_, elapsed)| *elapsed).expect("`steps` is not empty")
     }
 }
@@ -104,14 +114,16 @@ pub struct Traces {
     commit_index: Index,
     recent: VecDeque<Trace>,
     timeline: VecDeque<Trace>,
-    /// Each minute, oldest first, with its slowest batches, slowest first. Minutes are counted since the Unix epoch.
+    /// Each minute, oldest first, with its slowest batches, slowest first. Minutes are counted
+    /// since the Unix epoch.
     slowest_by_minute: VecDeque<(u64, Vec<Trace>)>,
 }
 
 impl Traces {
     /// Starts a trace when a batch is submitted to the local disk.
     pub fn begin(&mut self, now: Nanos, batch: Trace) {
-        // If the index is already being traced, the log was truncated. Drop the traces from that index on.
+        // If the index is already being traced, the log was truncated. Drop the traces from that
+        // index on.
         while self.in_flight.back().is_some_and(|trace| trace.index >= batch.index) {
             self.in_flight.pop_back();
         }
@@ -169,11 +181,9 @@ impl Traces {
     }
 
     fn add_to_timeline(&mut self, batch: Trace) {
-        match self
-            .timeline
-            .back_mut()
-            .filter(|last| last.wall_ms / TIMELINE_INTERVAL_MS == batch.wall_ms / TIMELINE_INTERVAL_MS)
-        {
+        match self.timeline.back_mut().filter(|last| {
+            last.wall_ms / TIMELINE_INTERVAL_MS == batch.wall_ms / TIMELINE_INTERVAL_MS
+        }) {
             Some(last) if last.total_time() < batch.total_time() => *last = batch,
             Some(_) => {}
             None => {
@@ -195,8 +205,8 @@ impl Traces {
             }
             self.slowest_by_minute.push_back((minute, Vec::with_capacity(SLOWEST_MAX)));
         }
-        // If the batch's minute is earlier than the newest, because the clock was set back or a new leader's clock is behind,
-        // count the batch towards the newest minute.
+        // If the batch's minute is earlier than the newest, because the clock was set back or a new
+        // leader's clock is behind, count the batch towards the newest minute.
         let (_, slowest) = self.slowest_by_minute.back_mut().expect("created above");
         let position = slowest.partition_point(|other| other.total_time() >= batch.total_time());
         if position < SLOWEST_MAX {
@@ -206,7 +216,8 @@ impl Traces {
     }
 
     pub fn query(&self, query: &TraceQuery) -> Vec<Trace> {
-        let slowest_traces = || self.slowest_by_minute.iter().flat_map(|(_, slowest)| slowest).copied();
+        let slowest_traces =
+            || self.slowest_by_minute.iter().flat_map(|(_, slowest)| slowest).copied();
         match query {
             TraceQuery::Slowest => {
                 let mut traces: Vec<Trace> = slowest_traces().collect();
@@ -221,7 +232,8 @@ impl Traces {
             TraceQuery::Timeline => self.timeline.iter().copied().collect(),
             TraceQuery::Recent => self.recent.iter().rev().copied().collect(),
             TraceQuery::Batches(indexes) => {
-                let mut traces: Vec<Trace> = slowest_traces().chain(self.recent.iter().copied()).collect();
+                let mut traces: Vec<Trace> =
+                    slowest_traces().chain(self.recent.iter().copied()).collect();
                 traces.retain(|batch| indexes.contains(&batch.index));
                 traces.sort_by_key(|batch| batch.index);
                 traces.dedup();
@@ -241,7 +253,13 @@ mod tests {
 
     fn batch(index: u64, queue_ms: u64) -> Trace {
         let queue_time = millis(queue_ms);
-        Trace { index: Index(index), is_leader: true, wall_ms: 60_000 * 7, queue_time, ..Trace::default() }
+        Trace {
+            index: Index(index),
+            is_leader: true,
+            wall_ms: 60_000 * 7,
+            queue_time,
+            ..Trace::default()
+        }
     }
 
     #[test]
@@ -258,11 +276,20 @@ mod tests {
         assert_eq!(trace.longest_step(), (Step::Follower(NodeId(2)), millis(40)));
         assert_eq!(trace.total_time(), millis(48));
         assert_eq!((trace.durable_after, trace.applied_after), (Some(millis(2)), Some(millis(47))));
-        assert_eq!(trace.follower_acks().collect::<Vec<_>>(), [(NodeId(2), millis(40)), (NodeId(3), millis(45))]);
+        assert_eq!(
+            trace.follower_acks().collect::<Vec<_>>(),
+            [(NodeId(2), millis(40)), (NodeId(3), millis(45))]
+        );
         let slow_disk_trace = Trace { durable_after: Some(millis(40)), ..trace };
         assert_eq!(slow_disk_trace.longest_step(), (Step::Disk, millis(40)));
-        assert_eq!(Trace { queue_time: millis(99), ..trace }.longest_step(), (Step::Queue, millis(99)));
-        assert_eq!(Trace { applied_after: Some(millis(99)), ..trace }.longest_step(), (Step::Apply, millis(59)));
+        assert_eq!(
+            Trace { queue_time: millis(99), ..trace }.longest_step(),
+            (Step::Queue, millis(99))
+        );
+        assert_eq!(
+            Trace { applied_after: Some(millis(99)), ..trace }.longest_step(),
+            (Step::Apply, millis(59))
+        );
         assert_eq!(Trace { is_leader: false, ..trace }.longest_step().0, Step::Leader);
     }
 
@@ -278,13 +305,17 @@ mod tests {
             }
         }
         let slowest_traces = traces.query(&TraceQuery::Minute(50));
-        let queue_times_ms: Vec<u64> = slowest_traces.iter().map(|batch| batch.queue_time.as_millis()).collect();
+        let queue_times_ms: Vec<u64> =
+            slowest_traces.iter().map(|batch| batch.queue_time.as_millis()).collect();
         assert_eq!(queue_times_ms, (140..150).rev().collect::<Vec<_>>());
         assert!(traces.query(&TraceQuery::Minute(39)).is_empty(), "only the last hour is kept");
         assert_eq!(traces.query(&TraceQuery::Slowest)[0].queue_time, millis(198));
         let recent_traces = traces.query(&TraceQuery::Recent);
         assert_eq!((recent_traces.len(), recent_traces[0].index), (RECENT_MAX, Index(9999)));
-        assert_eq!(traces.query(&TraceQuery::Batches(vec![Index(9999), slowest_traces[0].index])).len(), 2);
+        assert_eq!(
+            traces.query(&TraceQuery::Batches(vec![Index(9999), slowest_traces[0].index])).len(),
+            2
+        );
     }
 
     #[test]
@@ -293,8 +324,11 @@ mod tests {
         (1..=5).for_each(|index| traces.begin(millis(index), batch(index, 0)));
         traces.begin(millis(9), Trace { epoch: Epoch(2), ..batch(3, 0) });
         traces.on_applied(millis(10), Index(9), &IoPacer::default());
-        let recent_batches: Vec<_> =
-            traces.query(&TraceQuery::Recent).iter().map(|trace| (trace.index.0, trace.epoch.0)).collect();
+        let recent_batches: Vec<_> = traces
+            .query(&TraceQuery::Recent)
+            .iter()
+            .map(|trace| (trace.index.0, trace.epoch.0))
+            .collect();
         assert_eq!(recent_batches, [(3, 2), (2, 0), (1, 0)]);
         (0..1000).for_each(|index| traces.begin(millis(index), batch(20 + index, 0)));
         assert_eq!(traces.in_flight.len(), IN_FLIGHT_MAX);

@@ -1,4 +1,5 @@
-//! Measures the durations of numbered operations, such as batches, that begin and end in the order of their numbers.
+//! Measures the durations of numbered operations, such as batches, that begin and end in the order
+//! of their numbers.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,7 +19,8 @@ pub struct LatencyTracker {
 
 impl LatencyTracker {
     pub fn begin(&mut self, number: u64, now: Nanos) {
-        // If `number` is already in flight, the operations from that number on were dropped, for example by a log truncation.
+        // If `number` is already in flight, the operations from that number on were dropped, for
+        // example by a log truncation.
         while self.in_flight.back().is_some_and(|(last, _)| *last >= number) {
             self.in_flight.pop_back();
         }
@@ -47,7 +49,8 @@ impl LatencyTracker {
         self.in_flight.clear();
     }
 
-    /// Publishes the recorded durations, and returns the time at which to call it again. See [`Latency::publish`].
+    /// Publishes the recorded durations, and returns the time at which to call it again. See
+    /// [`Latency::publish`].
     pub fn publish(&mut self, now: Nanos) -> Nanos {
         self.latency.publish(now)
     }
@@ -76,7 +79,8 @@ mod tests {
         tracker.end(9, Nanos(9_000_000));
         tracker.publish(Nanos(1));
         let histogram = tracker.published().read();
-        let mut millis: Vec<u64> = histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
+        let mut millis: Vec<u64> =
+            histogram.iter_recorded().map(|v| v.value_iterated_to() / 1_000_000).collect();
         millis.dedup();
         assert_eq!((histogram.len(), millis), (4, vec![1, 5, 6]));
     }

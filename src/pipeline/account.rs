@@ -1,8 +1,9 @@
 //! Accounting for all memory that a node holds on behalf of clients.
 //!
-//! Requests and replies that travel between the stages wait when their share of the memory limit is used up. Waiting does not
-//! shrink the buffers of a connection, because only the client can complete a request or read a response. When the connections
-//! exceed their share, the edges close the largest connections.
+//! Requests and replies that travel between the stages wait when their share of the memory limit is
+//! used up. Waiting does not shrink the buffers of a connection, because only the client can
+//! complete a request or read a response. When the connections exceed their share, the edges close
+//! the largest connections.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,22 +11,26 @@ use crossbeam::utils::CachePadded;
 use quorate_doors::{Budget, RequestLimits, Usage};
 use quorate_observe::Counter;
 
-/// The limit on client memory, in bytes, in tests and simulations. It equals the limit of a server with `--memory 256M`.
+/// The limit on client memory, in bytes, in tests and simulations. It equals the limit of a server
+/// with `--memory 256M`.
 pub const DEFAULT_LIMIT: usize = 64 << 20;
 
-/// The names of the memory categories: the fields of `Usage`, followed by the requests in flight to the apply stage and the
-/// replies in flight from it.
-const CATEGORIES: [&str; 6] = ["requests", "responses", "watches", "parked_queries", "submitted", "replies"];
+/// The names of the memory categories: the fields of `Usage`, followed by the requests in flight to
+/// the apply stage and the replies in flight from it.
+const CATEGORIES: [&str; 6] =
+    ["requests", "responses", "watches", "parked_queries", "submitted", "replies"];
 /// The number of leading `CATEGORIES` that count memory held by connections.
 const CONNECTION_CATEGORY_COUNT: usize = 4;
 
 #[derive(Debug)]
 pub struct MemoryAccount {
     limit: usize,
-    /// The memory budget for requests that a live move relays, and for responses from other datacenters.
+    /// The memory budget for requests that a live move relays, and for responses from other
+    /// datacenters.
     pub forward_budget: Budget,
-    /// Each edge's memory budget for TLS sessions that are still in the handshake, or that the edge has closed. The edges share no
-    /// budget, because each can free memory only by closing its own sessions.
+    /// Each edge's memory budget for TLS sessions that are still in the handshake, or that the edge
+    /// has closed. The edges share no budget, because each can free memory only by closing its own
+    /// sessions.
     pub handshake_budgets: Vec<Budget>,
     /// The bytes per edge and category. Each edge publishes its values once per turn.
     edges: Vec<CachePadded<[Counter; CATEGORIES.len()]>>,
@@ -37,7 +42,9 @@ impl MemoryAccount {
         MemoryAccount {
             limit,
             forward_budget: Budget::new(limit / 4),
-            handshake_budgets: (0..edge_count).map(|_| Budget::new(limit / 8 / edge_count)).collect(),
+            handshake_budgets: (0..edge_count)
+                .map(|_| Budget::new(limit / 8 / edge_count))
+                .collect(),
             edges: (0..edge_count).map(|_| CachePadded::default()).collect(),
         }
     }
@@ -48,9 +55,14 @@ impl MemoryAccount {
 
     /// The bytes in each category, summed over all edges.
     pub fn usage_by_category(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let sum_category = |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
-        let budgets = [("forwarded", self.forward_budget.used()), ("handshakes", self.handshake_bytes())];
-        let categories = CATEGORIES.into_iter().enumerate().map(move |(index, name)| (name, sum_category(index)));
+        let sum_category =
+            |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
+        let budgets =
+            [("forwarded", self.forward_budget.used()), ("handshakes", self.handshake_bytes())];
+        let categories = CATEGORIES
+            .into_iter()
+            .enumerate()
+            .map(move |(index, name)| (name, sum_category(index)));
         categories.chain(budgets.map(|(name, bytes)| (name, bytes as u64)))
     }
 
@@ -58,8 +70,8 @@ impl MemoryAccount {
         self.handshake_budgets.iter().map(Budget::used).sum()
     }
 
-    /// The bytes that one edge may use for each of four purposes: writes, reads, replies and spare buffers. Each purpose gets a
-    /// sixteenth of `limit`, divided equally among the edges.
+    /// The bytes that one edge may use for each of four purposes: writes, reads, replies and spare
+    /// buffers. Each purpose gets a sixteenth of `limit`, divided equally among the edges.
     pub(crate) fn queue_bytes(limit: usize, edge_count: usize) -> usize {
         limit / 16 / edge_count.max(1)
     }
@@ -82,28 +94,43 @@ impl MemoryAccount {
         self.limit / 4 * 3 - self.forward_budget.used()
     }
 
-    /// The bytes that an edge's connections may always hold: an equal share, minus the edge's TLS handshakes.
+    /// The bytes that an edge's connections may always hold: an equal share, minus the edge's TLS
+    /// handshakes.
     pub(crate) fn guaranteed_bytes(&self, edge_index: usize) -> usize {
         self.connection_bytes() / self.edges.len() - self.handshake_budgets[edge_index].used()
     }
 
-    /// The bytes that one edge's connections may use now, which is their guaranteed share plus the bytes that other edges leave
-    /// unused.
+    /// The bytes that one edge's connections may use now, which is their guaranteed share plus the
+    /// bytes that other edges leave unused.
     pub(crate) fn allowed_bytes(&self, edge_index: usize) -> usize {
         let other_edges = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
-        let used_bytes: u64 =
-            other_edges.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORY_COUNT]).map(Counter::read).sum();
-        let free_bytes = self.connection_bytes().saturating_sub(used_bytes as usize + self.handshake_bytes());
+        let used_bytes: u64 = other_edges
+            .flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORY_COUNT])
+            .map(Counter::read)
+            .sum();
+        let free_bytes =
+            self.connection_bytes().saturating_sub(used_bytes as usize + self.handshake_bytes());
         free_bytes.max(self.guaranteed_bytes(edge_index))
     }
 
-    /// Publishes the memory of an edge's connections within a turn, so that other edges do not claim the same free bytes.
+    /// Publishes the memory of an edge's connections within a turn, so that other edges do not
+    /// claim the same free bytes.
     pub(crate) fn publish_connections(&self, edge_index: usize, usage: Usage) {
-        let category_bytes = [usage.requests, usage.responses, usage.watches, usage.blocking_queries];
-        self.edges[edge_index].iter().zip(category_bytes).for_each(|(counter, bytes)| counter.set(bytes as u64));
+        let category_bytes =
+            [usage.requests, usage.responses, usage.watches, usage.blocking_queries];
+        self.edges[edge_index]
+            .iter()
+            .zip(category_bytes)
+            .for_each(|(counter, bytes)| counter.set(bytes as u64));
     }
 
-    pub(crate) fn publish(&self, edge_index: usize, usage: Usage, submitted_bytes: usize, reply_bytes: usize) {
+    pub(crate) fn publish(
+        &self,
+        edge_index: usize,
+        usage: Usage,
+        submitted_bytes: usize,
+        reply_bytes: usize,
+    ) {
         self.publish_connections(edge_index, usage);
         let [.., submitted, replies] = &*self.edges[edge_index];
         submitted.set(submitted_bytes as u64);
@@ -111,8 +138,8 @@ impl MemoryAccount {
     }
 }
 
-/// Flags an edge's pending reads whose connections have closed, so that the apply stage builds no reply for them. The low 32 bits
-/// of a read's tag are the index of its flag.
+/// Flags an edge's pending reads whose connections have closed, so that the apply stage builds no
+/// reply for them. The low 32 bits of a read's tag are the index of its flag.
 #[derive(Debug)]
 pub struct AbandonedReads(Box<[AtomicBool]>);
 
@@ -125,10 +152,12 @@ impl AbandonedReads {
         self.0.get(tag as usize).is_some_and(|flag| flag.load(Ordering::Relaxed))
     }
 
-    /// Sets or clears the flag of a read. Relaxed ordering is enough: the edge clears a flag before it reuses the tag, and the
-    /// channel that carries the new read makes that store visible to the apply stage.
+    /// Sets or clears the flag of a read. Relaxed ordering is enough: the edge clears a flag before
+    /// it reuses the tag, and the channel that carries the new read makes that store visible to the
+    /// apply stage.
     pub(crate) fn set(&self, tag: u32, is_abandoned: bool) {
-        if let Some(flag) = self.0.get(tag as usize).filter(|_| self.contains(tag) != is_abandoned) {
+        if let Some(flag) = self.0.get(tag as usize).filter(|_| self.contains(tag) != is_abandoned)
+        {
             flag.store(is_abandoned, Ordering::Relaxed);
         }
     }

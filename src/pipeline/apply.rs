@@ -1,5 +1,6 @@
-//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the edges, and serves reads.
-//! It also runs the storage stage's short operations on leaves. Each turn does a bounded amount of each task.
+//! The apply stage. It applies committed batches to the state, sends outcomes and changes to the
+//! edges, and serves reads. It also runs the storage stage's short operations on leaves. Each turn
+//! does a bounded amount of each task.
 
 mod alarms;
 mod checkpoints;
@@ -38,18 +39,23 @@ use reads::ReadState;
 
 use crate::deferred_reads::DeferredReads;
 use crate::gate::Gate;
-use crate::message::{ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
+use crate::message::{
+    ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot,
+};
 
-/// The maximum number of commands that one turn applies, about half a millisecond of small writes. An expensive command counts as
-/// several.
+/// The maximum number of commands that one turn applies, about half a millisecond of small writes.
+/// An expensive command counts as several.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
-/// The number of slots that must stay free in each outgoing channel before the stage starts more work. These slots are for the
-/// messages that the work produces, so that the stage never has to stop halfway.
+/// The number of slots that must stay free in each outgoing channel before the stage starts more
+/// work. These slots are for the messages that the work produces, so that the stage never has to
+/// stop halfway.
 const RESERVED_SLOTS: usize = 4;
-/// A batch of at least this many bytes counts as large. A batch of this size takes about twenty microseconds to apply.
+/// A batch of at least this many bytes counts as large. A batch of this size takes about twenty
+/// microseconds to apply.
 const LARGE_BATCH_BYTES: usize = 8 << 10;
-/// A command counts as one extra command towards `COMMANDS_PER_TURN` each time its changes grow by this many bytes. This accounts
-/// for expensive commands, such as ending a session with many ephemeral nodes.
+/// A command counts as one extra command towards `COMMANDS_PER_TURN` each time its changes grow by
+/// this many bytes. This accounts for expensive commands, such as ending a session with many
+/// ephemeral nodes.
 const CHANGE_BYTES_PER_COMMAND: usize = 128;
 
 #[derive(Debug)]
@@ -79,16 +85,19 @@ pub struct Apply {
     now: Nanos,
     /// For each edge, the local reads that wait for an earlier write to be applied.
     deferred_reads: Vec<DeferredReads>,
-    /// Whether outcomes were just sent in the middle of a batch. If so, the edge channels must be checked for free slots again.
+    /// Whether outcomes were just sent in the middle of a batch. If so, the edge channels must be
+    /// checked for free slots again.
     has_sent_early: bool,
     /// Linearizable reads that wait for their read index to be applied, keyed by that index.
     waiting_reads: BTreeMap<Index, Vec<Reads>>,
     is_leader: bool,
-    /// The epoch that this node is about to lead. Once its first batch is applied, all earlier commits are applied too.
+    /// The epoch that this node is about to lead. Once its first batch is applied, all earlier
+    /// commits are applied too.
     leading_epoch: Option<Epoch>,
     /// The cluster time, which drives the timers of sessions and leases.
     ticks: Nanos,
-    /// On the leader, a local time and the cluster time at that moment. `ticks` is next computed from this pair at `tick_at`.
+    /// On the leader, a local time and the cluster time at that moment. `ticks` is next computed
+    /// from this pair at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
     tick_at: Nanos,
     /// Whether the storage stage is loading a checkpoint that will replace the state.
@@ -103,10 +112,11 @@ pub struct Apply {
     /// The outcomes not yet sent, per edge.
     outcomes: Vec<Outcomes>,
     changes: Changes,
-    /// For each edge, the last sequence number applied since the previous report to the order stage.
+    /// For each edge, the last sequence number applied since the previous report to the order
+    /// stage.
     applied_sequences: Vec<(u8, u64)>,
-    /// The edges that must be told that a checkpoint replaced the state, each with the first sequence number that may still get
-    /// an outcome.
+    /// The edges that must be told that a checkpoint replaced the state, each with the first
+    /// sequence number that may still get an outcome.
     pending_resets: Vec<(u8, u64)>,
     deferred_keep_alives: DeferredKeepAlives,
     lease_requests: lease_requests::LeaseQueue,
@@ -119,11 +129,12 @@ pub struct Apply {
     reads: ReadState,
     /// The number of records that reads may visit per turn.
     read_records_per_turn: usize,
-    /// Whether the state is missing, because no checkpoint has been loaded yet or the state was dropped.
+    /// Whether the state is missing, because no checkpoint has been loaded yet or the state was
+    /// dropped.
     is_stateless: bool,
     digest_interval: u64,
-    /// Whether the current batch contains an origin's first command. That command indicates a newly started node, and triggers a
-    /// digest comparison.
+    /// Whether the current batch contains an origin's first command. That command indicates a newly
+    /// started node, and triggers a digest comparison.
     has_first_command: bool,
     is_halted: bool,
     /// The active alarms of the kv realm that this process has already logged.
@@ -132,7 +143,8 @@ pub struct Apply {
     largest_command: (Nanos, usize, Envelope),
     /// This node's view of the cluster, which the doors report together with the state.
     cluster_view: Arc<ClusterView>,
-    /// If set, records each batch as it starts being applied, so that the simulator can compare the state with the log.
+    /// If set, records each batch as it starts being applied, so that the simulator can compare the
+    /// state with the log.
     recorded_batches: Option<Vec<Batch>>,
 }
 
@@ -143,14 +155,15 @@ struct Cursor {
     /// Whether the command at `offset` has started and needs another turn.
     is_in_progress: bool,
     turn_count: usize,
-    /// The records that the commands before this offset need have been prefetched into the CPU cache.
+    /// The records that the commands before this offset need have been prefetched into the CPU
+    /// cache.
     prefetch_offset: usize,
 }
 
 impl Apply {
-    /// Creates the stage. If the log begins after a checkpoint (`base.index` is not 0), that checkpoint must be loaded before
-    /// anything is applied. The replicas compare digests every `digest_interval` batches, and after the first command of a newly
-    /// started node.
+    /// Creates the stage. If the log begins after a checkpoint (`base.index` is not 0), that
+    /// checkpoint must be loaded before anything is applied. The replicas compare digests every
+    /// `digest_interval` batches, and after the first command of a newly started node.
     pub fn new(
         machine: Machine,
         node_id: NodeId,
@@ -220,9 +233,11 @@ impl Apply {
         self.applied
     }
 
-    /// The digest of the state at `applied`; `None` while a batch is only partly applied, or the state is missing.
+    /// The digest of the state at `applied`; `None` while a batch is only partly applied, or the
+    /// state is missing.
     pub fn digest(&mut self) -> Option<u128> {
-        (self.is_between_batches() && !self.is_paused && !self.is_stateless).then(|| self.machine.digest())
+        (self.is_between_batches() && !self.is_paused && !self.is_stateless)
+            .then(|| self.machine.digest())
     }
 
     fn is_between_batches(&self) -> bool {
@@ -247,12 +262,14 @@ impl Apply {
             || self.channels.order.0.can_flush()
     }
 
-    /// Whether the stage may apply commands and serve reads, which requires a state that is not being replaced.
+    /// Whether the stage may apply commands and serve reads, which requires a state that is not
+    /// being replaced.
     fn is_serving(&self) -> bool {
         !self.is_paused && !self.is_stateless && !self.is_halted && self.pending_resets.is_empty()
     }
 
-    /// Whether a queued batch is so large that applying it takes longer than handing pending I/O requests to the kernel.
+    /// Whether a queued batch is so large that applying it takes longer than handing pending I/O
+    /// requests to the kernel.
     pub fn has_large_batch(&mut self) -> bool {
         if self.is_halted {
             return false;
@@ -280,8 +297,8 @@ impl Apply {
         if self.is_serving() {
             self.revoke_views();
             self.begin_reads();
-            // Serve local reads first. A read that was sent before a write must not see that write, and no read may see a
-            // half-applied command.
+            // Serve local reads first. A read that was sent before a write must not see that write,
+            // and no read may see a half-applied command.
             if self.machine.is_partially_applied() {
                 self.apply_batches();
             } else if self.serve_local_reads() {
@@ -304,20 +321,32 @@ impl Apply {
         self.report_losses();
         let next_release_at = self.release_history();
         let next_collection_at = self.poll_checkpoints();
-        let has_table_work = (next_collection_at <= now) | self.poll_paging() | self.has_deferred_requests();
-        // The storage stage's requests close the views too, so the views would not last if more requests wait.
+        let has_table_work =
+            (next_collection_at <= now) | self.poll_paging() | self.has_deferred_requests();
+        // The storage stage's requests close the views too, so the views would not last if more
+        // requests wait.
         if self.channels.storage.1.is_empty() {
             self.open_views();
         }
         let has_ready_reads = !could_serve_reads && self.can_serve_local_reads();
-        let can_progress = self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
-        let has_more_work =
-            std::mem::take(&mut self.has_notified_order) || can_progress && !self.is_halted || has_table_work;
+        let can_progress =
+            self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
+        let has_more_work = std::mem::take(&mut self.has_notified_order)
+            || can_progress && !self.is_halted
+            || has_table_work;
         let is_flushed = self.channels.order.0.flush() & self.channels.storage.0.flush();
-        let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
-        let is_waiting = is_waiting && self.is_serving() || !is_flushed || self.checkpoints.is_progress_unsent;
+        let is_waiting =
+            !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
+        let is_waiting =
+            is_waiting && self.is_serving() || !is_flushed || self.checkpoints.is_progress_unsent;
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        Turn { has_more_work, deadline: deadline.min(next_timer_check_at).min(next_collection_at).min(next_release_at) }
+        Turn {
+            has_more_work,
+            deadline: deadline
+                .min(next_timer_check_at)
+                .min(next_collection_at)
+                .min(next_release_at),
+        }
     }
 
     /// Whether another turn could apply a command or serve a read without new input.
@@ -326,8 +355,8 @@ impl Apply {
             && !self.awaits_leaves(Waiter::Command)
             && !self.is_write_stalled()
             && !self.losses.is_holding;
-        // A partly applied command runs before all reads. Between commands, a query that waits for a leaf blocks both commands
-        // and reads.
+        // A partly applied command runs before all reads. Between commands, a query that waits for
+        // a leaf blocks both commands and reads.
         let has_runnable_work = match self.machine.is_partially_applied() {
             true => can_apply,
             false => (can_apply || self.has_servable_reads()) && !self.awaits_leaves(Waiter::Query),
@@ -335,8 +364,8 @@ impl Apply {
         has_runnable_work && self.is_serving() && self.has_output_capacity()
     }
 
-    /// Tells the edges that a checkpoint has replaced the state. This happens before any new outcomes are sent. Retries later if
-    /// an edge's channel is full.
+    /// Tells the edges that a checkpoint has replaced the state. This happens before any new
+    /// outcomes are sent. Retries later if an edge's channel is full.
     fn notify_state_reset(&mut self) {
         let edges = &mut self.channels.edges;
         self.pending_resets.retain(|&(edge_index, below)| {
@@ -354,7 +383,9 @@ impl Apply {
             match message {
                 ApplyIn::Committed(batches) => self.queue.extend(batches),
                 ApplyIn::MinReadIndex(index) => self.set_min_read_index(index),
-                ApplyIn::ReadAt { index, reads } => self.waiting_reads.entry(index).or_default().extend(reads),
+                ApplyIn::ReadAt { index, reads } => {
+                    self.waiting_reads.entry(index).or_default().extend(reads)
+                }
                 ApplyIn::ClusterView(cluster_view) => {
                     if cluster_view.members != self.cluster_view.members {
                         self.machine.set_members(cluster_view.members.clone());
@@ -369,7 +400,8 @@ impl Apply {
                     self.deferred_keep_alives = DeferredKeepAlives::default();
                     self.lease_requests = Default::default();
                     if epoch.is_some() {
-                        // Reset the cluster time. The value that this node kept from an earlier epoch may be ahead of the log's.
+                        // Reset the cluster time. The value that this node kept from an earlier
+                        // epoch may be ahead of the log's.
                         self.ticks = Nanos(0);
                     }
                 }
@@ -402,7 +434,8 @@ impl Apply {
             && !self.is_write_stalled()
             && self.pending_resets.is_empty()
         {
-            let next_batch = self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
+            let next_batch =
+                self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
             let Some(batch) = next_batch.cloned() else { break };
             assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");
             match self.apply_batch(&batch, &mut remaining_commands) {
@@ -423,17 +456,27 @@ impl Apply {
         }
     }
 
-    /// Reports the applied index, and the sequence numbers applied since the last report, to the order stage.
+    /// Reports the applied index, and the sequence numbers applied since the last report, to the
+    /// order stage.
     fn report_applied(&mut self) {
         let index = self.applied;
         let state_size = self.machine.update_size_estimate();
         let applied_sequences = std::mem::take(&mut self.applied_sequences);
-        self.channels.order.0.send_or_queue(ApplyOut::Applied { index, applied_sequences, state_size });
+        self.channels.order.0.send_or_queue(ApplyOut::Applied {
+            index,
+            applied_sequences,
+            state_size,
+        });
     }
 
-    /// Applies the commands of `batch` from the cursor on, and subtracts their cost from `remaining_commands`, the number of
-    /// commands that this turn may still apply. Returns true when the whole batch is applied.
-    fn apply_batch(&mut self, batch: &Batch, remaining_commands: &mut usize) -> Result<bool, ApplyError> {
+    /// Applies the commands of `batch` from the cursor on, and subtracts their cost from
+    /// `remaining_commands`, the number of commands that this turn may still apply. Returns true
+    /// when the whole batch is applied.
+    fn apply_batch(
+        &mut self,
+        batch: &Batch,
+        remaining_commands: &mut usize,
+    ) -> Result<bool, ApplyError> {
         let header = batch.header();
         let ctx = ApplyContext {
             index: header.index,
@@ -442,12 +485,16 @@ impl Apply {
             ..ApplyContext::default()
         };
         self.ticks = self.ticks.max(header.ticks);
-        if let Some(recorded) = self.recorded_batches.as_mut().filter(|_| self.cursor.prefetch_offset == 0) {
+        if let Some(recorded) =
+            self.recorded_batches.as_mut().filter(|_| self.cursor.prefetch_offset == 0)
+        {
             recorded.push(batch.clone());
         }
         let body = batch.body();
         while self.cursor.offset < body.len() {
-            if std::mem::take(&mut self.has_sent_early) && (!self.has_output_capacity() || self.has_blocking_reads()) {
+            if std::mem::take(&mut self.has_sent_early)
+                && (!self.has_output_capacity() || self.has_blocking_reads())
+            {
                 *remaining_commands = 0;
             }
             if *remaining_commands == 0 {
@@ -460,28 +507,36 @@ impl Apply {
             }
             let mut rest = &body[self.cursor.offset..];
             if self.cursor.offset >= self.cursor.prefetch_offset {
-                self.cursor.prefetch_offset = self.cursor.offset + self.machine.prefetch(rest).max(1);
+                self.cursor.prefetch_offset =
+                    self.cursor.offset + self.machine.prefetch(rest).max(1);
             }
             let command = Command::decode(&mut rest)
                 .ok_or(ApplyError::InvalidCommand { index: header.index, epoch: header.epoch })?;
-            let is_complete = self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
+            let is_complete = self
+                .with_leaves(&command, |apply| apply.apply_command(&ctx, &command))
+                .transpose()?;
             if is_complete != Some(true) {
                 self.cursor.is_in_progress |= is_complete.is_some();
                 *remaining_commands = 0;
                 return Ok(false);
             }
-            let extra_cost =
-                self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND + self.effects.work / work::COMMAND_COST;
-            *remaining_commands =
-                remaining_commands.saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
+            let extra_cost = self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND
+                + self.effects.work / work::COMMAND_COST;
+            *remaining_commands = remaining_commands
+                .saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
             if self.cursor.is_in_progress {
-                *remaining_commands = 0; // End the turn, so that the reads that waited for this command can run.
+                // End the turn, so that the reads that waited for this command can run.
+                *remaining_commands = 0;
             }
             if command.envelope.origin == Origin::default() {
                 self.pending_timer_commands = self.pending_timer_commands.saturating_sub(1);
             }
-            self.cursor =
-                Cursor { offset: body.len() - rest.len(), is_in_progress: false, turn_count: 0, ..self.cursor };
+            self.cursor = Cursor {
+                offset: body.len() - rest.len(),
+                is_in_progress: false,
+                turn_count: 0,
+                ..self.cursor
+            };
         }
         Ok(true)
     }
@@ -497,26 +552,35 @@ impl Apply {
     fn finish_batch(&mut self, batch: &Batch) {
         self.machine.end_batch();
         self.announce_level();
-        if batch.has_flag(flag::EPOCH_START) && self.leading_epoch == Some(batch.header().epoch) && !self.is_leader {
+        if batch.has_flag(flag::EPOCH_START)
+            && self.leading_epoch == Some(batch.header().epoch)
+            && !self.is_leader
+        {
             self.is_leader = true;
             self.machine.on_become_leader(self.ticks);
         }
         if batch.has_flag(flag::DROP) {
             // The dropped records have caused no events.
-            self.pending_resets.extend((0..self.channels.edges.len() as u8).map(|edge_id| (edge_id, 0)));
+            self.pending_resets
+                .extend((0..self.channels.edges.len() as u8).map(|edge_id| (edge_id, 0)));
         }
         let index = batch.index();
-        let is_digest_due = std::mem::take(&mut self.has_first_command) || index.0.is_multiple_of(self.digest_interval);
+        let is_digest_due = std::mem::take(&mut self.has_first_command)
+            || index.0.is_multiple_of(self.digest_interval);
         if is_digest_due && self.machine.lost_history().is_none() {
-            self.channels.order.0.send_or_queue(ApplyOut::Digest { index, digest: self.machine.digest() });
+            self.channels
+                .order
+                .0
+                .send_or_queue(ApplyOut::Digest { index, digest: self.machine.digest() });
         }
         self.last_applied = Base::from_header(batch.header());
         self.checkpoint_after(batch);
         self.freeze_for_backups();
     }
 
-    /// Sends the order stage an urgent message and requests another turn. The order stage has already run in this round, and
-    /// there may be no other event to wake the loop. Progress reports can wait, so they do not use this method.
+    /// Sends the order stage an urgent message and requests another turn. The order stage has
+    /// already run in this round, and there may be no other event to wake the loop. Progress
+    /// reports can wait, so they do not use this method.
     fn notify_order(&mut self, event: ApplyOut) {
         self.has_notified_order = true;
         self.channels.order.0.send_or_queue(event);

@@ -1,5 +1,6 @@
-//! Holds reads that wait for a write of their own session. Each read is served after that write and before the edge's next write.
-//! A session can therefore pipeline its requests, and each read still sees its earlier writes and none of its later writes.
+//! Holds reads that wait for a write of their own session. Each read is served after that write and
+//! before the edge's next write. A session can therefore pipeline its requests, and each read still
+//! sees its earlier writes and none of its later writes.
 
 use std::collections::BTreeMap;
 
@@ -38,14 +39,17 @@ impl DeferredReads {
         self.applied_sequence = self.applied_sequence.max(sequence);
     }
 
-    /// Removes and returns the reads that wait for the oldest awaited write, if that write is applied.
+    /// Removes and returns the reads that wait for the oldest awaited write, if that write is
+    /// applied.
     pub fn take_ready(&mut self) -> Option<Reads> {
         let first = self.reads_by_awaited_write.first_entry()?;
         (*first.key() <= self.applied_sequence).then(|| first.remove())
     }
 
     pub fn has_ready(&self) -> bool {
-        self.reads_by_awaited_write.first_key_value().is_some_and(|(sequence, _)| *sequence <= self.applied_sequence)
+        self.reads_by_awaited_write
+            .first_key_value()
+            .is_some_and(|(sequence, _)| *sequence <= self.applied_sequence)
     }
 }
 
@@ -71,7 +75,8 @@ mod tests {
     fn each_read_waits_only_for_its_own_write() {
         let mut deferred = DeferredReads::default();
         deferred.advance_to(4);
-        let ready = deferred.defer_blocked(reads(&[(0, "a"), (5, "bb"), (4, "c"), (7, "d"), (5, "eee")]));
+        let ready =
+            deferred.defer_blocked(reads(&[(0, "a"), (5, "bb"), (4, "c"), (7, "d"), (5, "eee")]));
         assert_eq!(tagged_queries(&ready), [(0, "a"), (2, "c")]);
         assert!(!deferred.has_ready() && deferred.take_ready().is_none());
         deferred.advance_to(5);

@@ -1,8 +1,10 @@
-//! The edge stage serves client connections and their sessions, and relays requests to the order and apply stages.
+//! The edge stage serves client connections and their sessions, and relays requests to the order
+//! and apply stages.
 //!
-//! An edge owns its connections, their pending requests and their unsent output. The doors implement the protocols. The edge
-//! bounds its memory in three ways: it limits the requests in flight (each needs a *permit*), it stops reading from a client that
-//! does not read its output, and it closes connections when the node's `MemoryAccount` reaches its limit.
+//! An edge owns its connections, their pending requests and their unsent output. The doors
+//! implement the protocols. The edge bounds its memory in three ways: it limits the requests in
+//! flight (each needs a *permit*), it stops reading from a client that does not read its output,
+//! and it closes connections when the node's `MemoryAccount` reaches its limit.
 
 mod admin;
 mod connections;
@@ -23,7 +25,8 @@ pub use limits::ConnectionLimits;
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
 use quorate_doors::{
-    Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult, RequestLimits, Requester,
+    Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult,
+    RequestLimits, Requester,
 };
 use quorate_observe::{Latency, SharedHistogram};
 use quorate_realms::kv::ops::FoundRef;
@@ -34,8 +37,8 @@ use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
 use quorate_base::channel::{self, Rx, Tx};
 
-/// The channels of one edge. The apply stage sends outcomes, read responses and changes on a single channel, so a watch event
-/// never arrives after a response that shows the change.
+/// The channels of one edge. The apply stage sends outcomes, read responses and changes on a single
+/// channel, so a watch event never arrives after a response that shows the change.
 pub struct EdgeChannels {
     pub to_order: Tx<EdgeIn>,
     /// The channel for the reads that the edge cannot serve itself.
@@ -57,12 +60,13 @@ pub struct Edge {
     messages_received: u64,
     /// The current message from the apply stage, until it is fully delivered.
     delivery: Option<Delivery>,
-    /// The latencies of each door. The last entry is for requests whose clients disconnected before the reply.
+    /// The latencies of each door. The last entry is for requests whose clients disconnected before
+    /// the reply.
     latencies: Vec<[LatencyRecorder; OP_NAMES.len()]>,
 }
 
-/// A message that is being delivered to the sessions. One change may affect thousands of sessions, so delivery can span several
-/// turns.
+/// A message that is being delivered to the sessions. One change may affect thousands of sessions,
+/// so delivery can span several turns.
 enum Delivery {
     Outcomes { message: Outcomes, next_change: usize, next_item: usize },
     Responses { message: ReadResponses, next_item: usize },
@@ -81,8 +85,8 @@ pub struct OpLatency {
     pub latency: SharedHistogram,
 }
 
-/// Records each run of equal latencies with one histogram update. Requests that complete in the same turn often have equal
-/// latencies.
+/// Records each run of equal latencies with one histogram update. Requests that complete in the
+/// same turn often have equal latencies.
 #[derive(Default)]
 struct LatencyRecorder {
     latency: Latency,
@@ -112,11 +116,13 @@ impl LatencyRecorder {
     }
 }
 
-/// The maximum number of messages from the apply stage that one turn handles, so that the sockets are not starved.
+/// The maximum number of messages from the apply stage that one turn handles, so that the sockets
+/// are not starved.
 const MESSAGES_PER_TURN: usize = 16;
 
 impl Edge {
-    /// Creates an edge. `origin` identifies it for this boot of the node. The sequence numbers of its commands start at 1.
+    /// Creates an edge. `origin` identifies it for this boot of the node. The sequence numbers of
+    /// its commands start at 1.
     pub fn new(
         origin: Origin,
         request_limits: RequestLimits,
@@ -138,14 +144,15 @@ impl Edge {
         }
     }
 
-    /// Makes the memory of this edge's clients count towards the node-wide `account`. Until this call, the edge uses a private
-    /// account.
+    /// Makes the memory of this edge's clients count towards the node-wide `account`. Until this
+    /// call, the edge uses a private account.
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
         self.connections.memory.account = account;
         self.connections.memory.edge_id = edge_id;
     }
 
-    /// The set in which this edge marks the reads of closed connections. Pass it to `Apply::set_abandoned_reads`.
+    /// The set in which this edge marks the reads of closed connections. Pass it to
+    /// `Apply::set_abandoned_reads`.
     pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
         self.connections.memory.abandoned_reads.clone()
     }
@@ -160,7 +167,8 @@ impl Edge {
         self.connections.admin_handle.clone()
     }
 
-    /// Latencies from parsing a request to its reply: writes, linearizable reads and local reads of each door.
+    /// Latencies from parsing a request to its reply: writes, linearizable reads and local reads of
+    /// each door.
     pub fn latencies(&self) -> Vec<OpLatency> {
         let mut latencies = Vec::new();
         for (door, recorders) in NAMES.iter().copied().chain(["closed"]).zip(&self.latencies) {
@@ -171,7 +179,8 @@ impl Edge {
         latencies
     }
 
-    /// Records the latency of a client's request. Requests that a door issues itself are not recorded.
+    /// Records the latency of a client's request. Requests that a door issues itself are not
+    /// recorded.
     fn record_latency(&mut self, conn: ConnId, op: usize, started_at: Nanos) {
         if conn.slot != INTERNAL_SLOT {
             let door = self.connections.door_of(conn).unwrap_or(NAMES.len());
@@ -179,10 +188,12 @@ impl Edge {
         }
     }
 
-    /// The total number of commands and queries issued, connections accepted, and messages received from other stages. It stays
-    /// constant while clients send only heartbeats.
+    /// The total number of commands and queries issued, connections accepted, and messages received
+    /// from other stages. It stays constant while clients send only heartbeats.
     pub fn activity_count(&self) -> u64 {
-        self.connections.pending.issued_count + self.connections.counters.accepted.read() + self.messages_received
+        self.connections.pending.issued_count
+            + self.connections.counters.accepted.read()
+            + self.messages_received
     }
 
     /// The total work that this stage has done, in the unit of `quorate_base::work`.
@@ -195,7 +206,8 @@ impl Edge {
         self.connections.pending.pending_writes().0 + self.connections.pending.read_count() > 0
     }
 
-    /// Describes the client that caused the most work in this round of the event loop, to help diagnose a slow round.
+    /// Describes the client that caused the most work in this round of the event loop, to help
+    /// diagnose a slow round.
     pub fn describe_work(&self) -> String {
         self.connections.describe_work()
     }
@@ -228,10 +240,17 @@ impl Edge {
         self.connections.now = now;
         let mut needs_turn = true;
         match event {
-            NetEvent::Accepted { conn, listener, from, identity } => {
-                self.connections.accept(&mut self.doors, conn, listener, from, identity.as_deref(), net)
+            NetEvent::Accepted { conn, listener, from, identity } => self.connections.accept(
+                &mut self.doors,
+                conn,
+                listener,
+                from,
+                identity.as_deref(),
+                net,
+            ),
+            NetEvent::Bytes { conn, bytes } => {
+                self.connections.on_bytes(&mut self.doors, conn, bytes, net)
             }
-            NetEvent::Bytes { conn, bytes } => self.connections.on_bytes(&mut self.doors, conn, bytes, net),
             NetEvent::Sent { conn, buffer } => needs_turn = self.connections.on_sent(conn, buffer),
             NetEvent::Closed { conn, .. } => self.connections.on_closed(&mut self.doors, conn),
             NetEvent::Datagrams { listener, datagrams } => {
@@ -242,8 +261,8 @@ impl Edge {
         self.has_events |= needs_turn;
     }
 
-    /// Handles messages from the apply and order stages, submits the requests received since the last turn, and flushes each
-    /// connection's output in one send.
+    /// Handles messages from the apply and order stages, submits the requests received since the
+    /// last turn, and flushes each connection's output in one send.
     pub fn turn<N: Net>(&mut self, now: Nanos, net: &mut N) -> Turn {
         self.connections.begin_turn(now);
         self.has_events = false;
@@ -258,7 +277,8 @@ impl Edge {
         self.send_messages();
         self.connections.flush(&mut self.doors, net);
         let queued_datagrams = self.connections.pending.datagrams.iter_mut();
-        for (listener, datagrams) in queued_datagrams.filter(|(_, datagrams)| !datagrams.is_empty()) {
+        for (listener, datagrams) in queued_datagrams.filter(|(_, datagrams)| !datagrams.is_empty())
+        {
             net.send_datagrams(*listener, datagrams);
             datagrams.clear();
         }
@@ -273,19 +293,27 @@ impl Edge {
         let (watches, leases) = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
-        let next_publish_at = self.latencies.iter_mut().flatten().map(|recorder| recorder.publish(now)).min();
-        let mut deadline =
-            self.connections.deadline().min(self.doors.deadline()).min(next_publish_at.unwrap_or(Nanos::MAX));
+        let next_publish_at =
+            self.latencies.iter_mut().flatten().map(|recorder| recorder.publish(now)).min();
+        let mut deadline = self
+            .connections
+            .deadline()
+            .min(self.doors.deadline())
+            .min(next_publish_at.unwrap_or(Nanos::MAX));
         if self.is_backpressured {
             deadline = deadline.min(now.plus(channel::RETRY_INTERVAL));
         }
         let read_deadline = self.reads.deadline();
-        Turn { has_more_work: has_more_work || read_deadline <= now, deadline: deadline.min(read_deadline.max(now)) }
+        Turn {
+            has_more_work: has_more_work || read_deadline <= now,
+            deadline: deadline.min(read_deadline.max(now)),
+        }
     }
 
     /// Handles messages from the order and apply stages. Returns true if more may be waiting.
     fn receive_messages(&mut self) -> bool {
-        // Messages from the order stage need no limit per turn, because they are small and their channel is bounded.
+        // Messages from the order stage need no limit per turn, because they are small and their
+        // channel is bounded.
         while let Some(message) = self.channels.from_order.try_recv() {
             self.handle_message(message);
         }
@@ -330,8 +358,12 @@ impl Edge {
                 self.connections.counters.reads_failed.add(tags.len() as u64);
                 tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
             }
-            EdgeOut::MemberChangeResult { tag, outcome } => self.complete_read(tag, ReadResult::MemberChange(outcome)),
-            EdgeOut::LeaseReply { tag, reply } => self.complete_read(tag, ReadResult::Reply(&reply)),
+            EdgeOut::MemberChangeResult { tag, outcome } => {
+                self.complete_read(tag, ReadResult::MemberChange(outcome))
+            }
+            EdgeOut::LeaseReply { tag, reply } => {
+                self.complete_read(tag, ReadResult::Reply(&reply))
+            }
             EdgeOut::Revoked(views) => self.connections.memory.revoked_views = Some(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
@@ -347,8 +379,8 @@ impl Edge {
         }
     }
 
-    /// Lets the doors write this node's settings, such as its client URLs, to the log. Only edge 0 does so, on behalf of the
-    /// whole node.
+    /// Lets the doors write this node's settings, such as its client URLs, to the log. Only edge 0
+    /// does so, on behalf of the whole node.
     fn announce(&mut self) {
         if self.connections.is_serving && self.edge_id == 0 {
             let doors = &mut self.doors;
@@ -356,14 +388,18 @@ impl Edge {
         }
     }
 
-    /// Delivers as much of the current message as this turn's work limit allows. Returns true once it is fully delivered.
+    /// Delivers as much of the current message as this turn's work limit allows. Returns true once
+    /// it is fully delivered.
     fn deliver(&mut self) -> bool {
         let Some(mut delivery) = self.delivery.take() else { return true };
         let is_done = match &mut delivery {
             Delivery::Outcomes { message, next_change, next_item } => {
-                self.deliver_changes(message, next_change) && self.deliver_outcomes(message, next_item)
+                self.deliver_changes(message, next_change)
+                    && self.deliver_outcomes(message, next_item)
             }
-            Delivery::Responses { message, next_item } => self.deliver_responses(message, next_item),
+            Delivery::Responses { message, next_item } => {
+                self.deliver_responses(message, next_item)
+            }
         };
         if !is_done {
             self.delivery = Some(delivery);
@@ -398,8 +434,9 @@ impl Edge {
             if sequence < self.connections.pending.oldest_sequence() {
                 continue; // A duplicate after a leader change. The client already has its response.
             }
-            // The apply stage applies an edge's commands without gaps. If an outcome is missing, the command has expired, or this
-            // node has received its effect as part of a peer's checkpoint.
+            // The apply stage applies an edge's commands without gaps. If an outcome is missing,
+            // the command has expired, or this node has received its effect as part of a peer's
+            // checkpoint.
             self.fail_writes_below(sequence);
             self.complete_write(sequence, Outcome::Done { index: outcomes.index, reply });
         }
@@ -409,7 +446,9 @@ impl Edge {
 
     /// Completes all pending writes below this sequence number with an unknown outcome.
     fn fail_writes_below(&mut self, sequence: u64) {
-        while self.connections.pending.oldest_sequence() < sequence && self.connections.pending.pending_writes().0 > 0 {
+        while self.connections.pending.oldest_sequence() < sequence
+            && self.connections.pending.pending_writes().0 > 0
+        {
             self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
         }
     }
@@ -423,9 +462,15 @@ impl Edge {
         self.record_latency(conn, WRITE_OP_INDEX, started_at);
         let doors = &mut self.doors;
         if conn.slot == INTERNAL_SLOT {
-            return doors.on_internal_outcome(conn.generation, token, outcome, &mut self.connections);
+            return doors.on_internal_outcome(
+                conn.generation,
+                token,
+                outcome,
+                &mut self.connections,
+            );
         }
-        self.connections.with_session(conn, |session, cx| doors.on_outcome(session, cx, token, outcome));
+        self.connections
+            .with_session(conn, |session, cx| doors.on_outcome(session, cx, token, outcome));
     }
 
     fn deliver_responses(&mut self, responses: &ReadResponses, index: &mut usize) -> bool {
@@ -458,39 +503,57 @@ impl Edge {
             order.forwarded_count -= 1;
         }
         let (reply_bytes, found) = match response {
-            ReadResult::Reply(reply) if requester.wants_found => (reply.len(), FoundRef::from_reply(reply)),
+            ReadResult::Reply(reply) if requester.wants_found => {
+                (reply.len(), FoundRef::from_reply(reply))
+            }
             ReadResult::Reply(reply) => (reply.len(), None),
             ReadResult::Found(found, _) => (found.archive_len(), None),
             _ => (0, None),
         };
         let response = found.as_ref().map_or(response, |found| ReadResult::Found(found, None));
-        self.connections.end_read(conn, tag, bytes_before - self.connections.pending.size_bytes(), reply_bytes);
+        self.connections.end_read(
+            conn,
+            tag,
+            bytes_before - self.connections.pending.size_bytes(),
+            reply_bytes,
+        );
         if matches!(response, ReadResult::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }
-        let op = if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
+        let op =
+            if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
         self.record_latency(conn, op, started_at);
         self.connections.counters.reads.add(1);
         let doors = &mut self.doors;
         if conn.slot == INTERNAL_SLOT {
             return doors.on_internal_read(conn.generation, token, response, &mut self.connections);
         }
-        self.connections.with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
+        self.connections
+            .with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
     }
 
-    /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the apply stage receives them
-    /// before any later write.
+    /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the
+    /// apply stage receives them before any later write.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
         // `is_backpressured` stays set unless everything was sent.
         self.is_backpressured = true;
         if !self.reads.forwarded.items.is_empty() && self.channels.to_apply.free_slots() > 0 {
             let Reads { items, queries, wants_views, .. } = &mut self.reads.forwarded;
-            self.channels.to_apply.send(take_reads(items, queries, self.edge_id, std::mem::take(wants_views)));
+            self.channels.to_apply.send(take_reads(
+                items,
+                queries,
+                self.edge_id,
+                std::mem::take(wants_views),
+            ));
             self.reads.has_unsent_local_read = false;
         }
-        // The apply stage takes no reads while it loads a checkpoint. That must not hold back the keep-alives.
-        if pending.command_count > 0 && !self.reads.has_unsent_local_read && self.reads.write_deadline.is_none() {
+        // The apply stage takes no reads while it loads a checkpoint. That must not hold back the
+        // keep-alives.
+        if pending.command_count > 0
+            && !self.reads.has_unsent_local_read
+            && self.reads.write_deadline.is_none()
+        {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
@@ -507,7 +570,9 @@ impl Edge {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            self.channels.to_order.send(EdgeIn::LeaseRequests(std::mem::take(&mut pending.lease_requests)));
+            self.channels
+                .to_order
+                .send(EdgeIn::LeaseRequests(std::mem::take(&mut pending.lease_requests)));
         }
         while let Some((tag, change)) = pending.member_changes.pop() {
             if self.channels.to_order.free_slots() == 0 {
@@ -521,7 +586,10 @@ impl Edge {
             }
             let QueryBatch { items, bytes } = &mut pending.linearizable_reads;
             let reads = take_reads(items, bytes, self.edge_id, true);
-            self.channels.to_order.send(EdgeIn::Reads { reads, keep_alives: std::mem::take(&mut pending.keep_alives) });
+            self.channels.to_order.send(EdgeIn::Reads {
+                reads,
+                keep_alives: std::mem::take(&mut pending.keep_alives),
+            });
         }
         self.is_backpressured = !self.reads.forwarded.items.is_empty();
     }
@@ -533,10 +601,20 @@ fn start_offset<T>(items: &[(T, u32)], index: usize) -> usize {
 }
 
 /// Takes this turn's queries, and preallocates the same capacity for the next turn.
-fn take_reads(items: &mut Vec<ReadItem>, queries: &mut Vec<u8>, edge_id: u8, wants_views: bool) -> Reads {
+fn take_reads(
+    items: &mut Vec<ReadItem>,
+    queries: &mut Vec<u8>,
+    edge_id: u8,
+    wants_views: bool,
+) -> Reads {
     let next_items = Vec::with_capacity(items.len());
     let next_queries = Vec::with_capacity(queries.len());
-    Reads { edge_id, wants_views, items: replace(items, next_items), queries: replace(queries, next_queries) }
+    Reads {
+        edge_id,
+        wants_views,
+        items: replace(items, next_items),
+        queries: replace(queries, next_queries),
+    }
 }
 
 #[cfg(test)]

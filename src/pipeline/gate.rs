@@ -1,11 +1,13 @@
 //! Lets the edges read the state while the apply stage does not change it.
 //!
-//! A write must copy each page that a view shares, so a view that stayed open would make writes several times slower. The apply
-//! stage therefore opens a view only when it is idle, and closes it before the next change. An open view always shows the
-//! result of all finished commands. A long command of the tree keeps the views open until it ends, and pays for the copies.
+//! A write must copy each page that a view shares, so a view that stayed open would make writes
+//! several times slower. The apply stage therefore opens a view only when it is idle, and closes it
+//! before the next change. An open view always shows the result of all finished commands. A long
+//! command of the tree keeps the views open until it ends, and pays for the copies.
 //!
-//! The gate owns one view for each edge, and the edge has a weak reference to it. The gate closes a view by dropping it, and never
-//! waits. If the edge is reading at that moment, its view lives until the end of that group of reads.
+//! The gate owns one view for each edge, and the edge has a weak reference to it. The gate closes a
+//! view by dropping it, and never waits. If the edge is reading at that moment, its view lives
+//! until the end of that group of reads.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, Weak};
@@ -16,7 +18,8 @@ use quorate_realms::{CurrentView, Machine};
 /// After an edge has asked for views, it gets them for this long.
 pub const SUBSCRIPTION_TIME: Nanos = Nanos(20_000_000);
 
-/// Owns the state machine. Every mutable dereference closes the views, so no change can forget to do that.
+/// Owns the state machine. Every mutable dereference closes the views, so no change can forget to
+/// do that.
 pub struct Gate {
     machine: Machine,
     /// The open views, each with the id of its edge. Only that edge takes the lock.
@@ -54,8 +57,9 @@ impl Gate {
         }
     }
 
-    /// Gives mutable access without closing the views. Use it only for state that views do not contain, such as timers and caches,
-    /// or close the views before a client can learn of the change.
+    /// Gives mutable access without closing the views. Use it only for state that views do not
+    /// contain, such as timers and caches, or close the views before a client can learn of the
+    /// change.
     pub fn unshared_mut(&mut self) -> &mut Machine {
         &mut self.machine
     }
@@ -79,7 +83,8 @@ impl DerefMut for Gate {
 }
 
 impl ViewHandle {
-    /// Returns the view if it is open. Drop the result before the next call, or a closed view would appear to be open.
+    /// Returns the view if it is open. Drop the result before the next call, or a closed view would
+    /// appear to be open.
     pub fn acquire(&self) -> Option<Arc<Mutex<CurrentView>>> {
         self.view.upgrade()
     }
@@ -100,17 +105,23 @@ mod tests {
     fn put(machine: &mut Machine, value: u64) {
         let mut payload = Vec::new();
         ops::write_put(&mut payload, b"k", &value.to_le_bytes(), 0, 0);
-        let envelope = Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() };
+        let envelope =
+            Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &payload };
-        let _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::default()).unwrap();
+        let _ = machine
+            .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
+            .unwrap();
     }
 
     fn get(view: &CurrentView) -> u64 {
         let mut query = Vec::new();
         let mut buffer = Vec::new();
         ops::write_range(&mut query, b"k", b"", &RangeParams::default());
-        let mut reply = view.read(RealmId::Kv as u8, 0, &query, &mut QueryBudget::default(), &mut buffer).unwrap();
-        let record = RangeResult::parse(Reply::decode(&mut reply).unwrap().body).unwrap().first().unwrap();
+        let mut reply = view
+            .read(RealmId::Kv as u8, 0, &query, &mut QueryBudget::default(), &mut buffer)
+            .unwrap();
+        let record =
+            RangeResult::parse(Reply::decode(&mut reply).unwrap().body).unwrap().first().unwrap();
         u64::from_le_bytes(record.value.try_into().unwrap())
     }
 
@@ -127,7 +138,8 @@ mod tests {
                     let min_value = acknowledged.load(Ordering::Acquire);
                     if let Some(view) = handle.acquire() {
                         last_seen.store(handle.index.0, Ordering::Relaxed);
-                        std::thread::yield_now(); // Let the writer change the page that this view shares.
+                        // Let the writer change the page that this view shares.
+                        std::thread::yield_now();
                         assert_eq!(get(&view.lock().unwrap()), handle.index.0);
                         assert!(handle.index.0 >= min_value, "an outdated view is open");
                         continue;
@@ -143,7 +155,9 @@ mod tests {
             for value in 1..if cfg!(miri) { 30 } else { 300 } {
                 put(&mut gate, value);
                 acknowledged.store(value, Ordering::Release);
-                sender.send(gate.open_view(0, Index(value)).expect("the write has closed the view")).unwrap();
+                sender
+                    .send(gate.open_view(0, Index(value)).expect("the write has closed the view"))
+                    .unwrap();
                 while last_seen.load(Ordering::Relaxed) < value && !reader.is_finished() {
                     std::thread::yield_now();
                 }

@@ -1,5 +1,5 @@
-//! Decides which stages share a thread, and which CPU each thread is pinned to. The layout is a pure function of the number of
-//! cores, the topology and the pinning policy.
+//! Decides which stages share a thread, and which CPU each thread is pinned to. The layout is a
+//! pure function of the number of cores, the topology and the pinning policy.
 
 #[cfg(test)]
 mod tests;
@@ -7,7 +7,8 @@ mod topology;
 
 pub use topology::{Cpu, Topology};
 
-/// A pipeline stage to be assigned to a thread. `Store` and `Storage` use the disk through their event loops.
+/// A pipeline stage to be assigned to a thread. `Store` and `Storage` use the disk through their
+/// event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Edge,
@@ -55,7 +56,10 @@ impl Endpoint {
             Endpoint::Stage(stage) => (stage, 0),
             Endpoint::Edge(ordinal) => (Stage::Edge, ordinal),
         };
-        (0..loops.len()).filter(|&index| loops[index].runs(stage)).nth(ordinal).expect("the layout places every stage")
+        (0..loops.len())
+            .filter(|&index| loops[index].runs(stage))
+            .nth(ordinal)
+            .expect("the layout places every stage")
     }
 }
 
@@ -70,7 +74,8 @@ pub enum PinPolicy {
     No,
 }
 
-/// The maximum number of edges. An `Origin` stores the edge id in one byte, and half of the values are reserved.
+/// The maximum number of edges. An `Origin` stores the edge id in one byte, and half of the values
+/// are reserved.
 pub const EDGES_MAX: usize = 64;
 
 /// With at least this many cores, the storage stage gets its own thread.
@@ -80,11 +85,13 @@ const ORDER_THREAD_CORES_MIN: usize = 8;
 /// With at least this many cores, three cores get no event loop, so that the kernel can use them.
 const KERNEL_RESERVE_CORES_MIN: usize = 16;
 
-/// Returns the loops for a node that may use `cores` of the CPUs in `topology`. The loops of the edges come first.
+/// Returns the loops for a node that may use `cores` of the CPUs in `topology`. The loops of the
+/// edges come first.
 ///
-/// With one core, or several nodes on one host, everything runs in one loop without cross-thread hand-offs. With two or three
-/// cores, edges share loops with other stages, so that reads can use two cores. The number of edges then grows with the cores,
-/// because parsing and system calls are most of the work, while ordering needs only one thread.
+/// With one core, or several nodes on one host, everything runs in one loop without cross-thread
+/// hand-offs. With two or three cores, edges share loops with other stages, so that reads can use
+/// two cores. The number of edges then grows with the cores, because parsing and system calls are
+/// most of the work, while ordering needs only one thread.
 pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec> {
     use Stage::*;
     let mut edge_count = match cores {
@@ -96,35 +103,51 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     // The number is the position of the thread's CPU in `cpus_by_preference`.
     let serial_threads = match cores {
         0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply, Storage], 0)],
-        2 => vec![("order", vec![Edge, Order, Store, Peer], 1), ("apply", vec![Edge, Apply, Storage], 0)],
+        2 => vec![
+            ("order", vec![Edge, Order, Store, Peer], 1),
+            ("apply", vec![Edge, Apply, Storage], 0),
+        ],
         3 => vec![("order", vec![Edge, Order, Store, Peer], 1), ("apply", vec![Apply, Storage], 0)],
         STORAGE_THREAD_CORES_MIN..ORDER_THREAD_CORES_MIN => {
             vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply], 0)]
         }
-        _ => vec![("order", vec![Order], 1), ("store", vec![Store, Peer], 2), ("apply", vec![Apply], 0)],
+        _ => vec![
+            ("order", vec![Order], 1),
+            ("store", vec![Store, Peer], 2),
+            ("apply", vec![Apply], 0),
+        ],
     };
     let is_pinned = match pin {
         PinPolicy::Yes => true,
         PinPolicy::No => false,
-        // Nodes that share their CPUs would all choose the same ones. A single loop runs best on any idle CPU.
+        // Nodes that share their CPUs would all choose the same ones. A single loop runs best on
+        // any idle CPU.
         PinPolicy::Auto => {
-            cores > 1 && topology.quota.is_none() && (topology.default_cores()..=topology.cpus.len()).contains(&cores)
+            cores > 1
+                && topology.quota.is_none()
+                && (topology.default_cores()..=topology.cpus.len()).contains(&cores)
         }
     };
     let serial_count = serial_threads.len();
     let (cpus, sibling_count) = cpus_by_preference(topology, cores);
     if is_pinned && (ORDER_THREAD_CORES_MIN..=cpus.len()).contains(&cores) {
-        // Leave the siblings of apply and order idle, because these two stages limit the throughput of a large node.
-        edge_count = edge_count.min((cpus.len() - sibling_count).saturating_sub(serial_count)).max(1);
+        // Leave the siblings of apply and order idle, because these two stages limit the throughput
+        // of a large node.
+        edge_count =
+            edge_count.min((cpus.len() - sibling_count).saturating_sub(serial_count)).max(1);
     }
     let new_loop = |name: String, stages: Vec<Stage>, position: usize| LoopSpec {
         name,
         stages,
         cpu: is_pinned.then(|| cpus[position % cpus.len()]),
     };
-    let edges = (0..edge_count).map(|index| new_loop(format!("edge-{index}"), vec![Edge], serial_count + index));
-    let others = serial_threads.into_iter().map(|(name, stages, position)| new_loop(name.into(), stages, position));
-    // The storage thread sleeps most of the time, so it gets no CPU of its own. The kernel runs it on the least busy CPU.
+    let edges = (0..edge_count)
+        .map(|index| new_loop(format!("edge-{index}"), vec![Edge], serial_count + index));
+    let others = serial_threads
+        .into_iter()
+        .map(|(name, stages, position)| new_loop(name.into(), stages, position));
+    // The storage thread sleeps most of the time, so it gets no CPU of its own. The kernel runs it
+    // on the least busy CPU.
     let storage = (cores >= STORAGE_THREAD_CORES_MIN).then(|| LoopSpec {
         name: "storage".into(),
         stages: vec![Storage],
@@ -133,8 +156,8 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     edges.chain(others).chain(storage).collect()
 }
 
-/// Lists one CPU of each physical core, and then their siblings. The siblings of the first two CPUs come last. Also returns the
-/// number of these last siblings.
+/// Lists one CPU of each physical core, and then their siblings. The siblings of the first two CPUs
+/// come last. Also returns the number of these last siblings.
 fn cpus_by_preference(topology: &Topology, cpu_count: usize) -> (Vec<usize>, usize) {
     let cores = topology.physical_cores(cpu_count);
     let (first_cores, other_cores) = cores.split_at(cores.len().min(2));
@@ -153,7 +176,8 @@ pub fn truncate_edges(loops: &mut Vec<LoopSpec>, count: usize) {
     loops.retain(|spec| !spec.stages.is_empty());
 }
 
-/// Describes the threads in one line, such as "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0".
+/// Describes the threads in one line, such as "2 edges on CPUs 2 3, order on CPU 1, apply on CPU
+/// 0".
 pub fn describe(loops: &[LoopSpec]) -> String {
     let describe_group = |group: &[LoopSpec]| {
         let name = match group[0].stages[..] {
@@ -161,7 +185,8 @@ pub fn describe(loops: &[LoopSpec]) -> String {
             [Stage::Edge, ..] if loops.len() > 1 => &format!("edge and {}", group[0].name),
             _ => &group[0].name,
         };
-        let cpus = Vec::from_iter(group.iter().filter_map(|spec| Some(spec.cpu?.to_string()))).join(" ");
+        let cpus =
+            Vec::from_iter(group.iter().filter_map(|spec| Some(spec.cpu?.to_string()))).join(" ");
         match (group.len(), cpus.is_empty()) {
             (1, true) => name.to_owned(),
             (1, false) => format!("{name} on CPU {cpus}"),

@@ -1,7 +1,7 @@
 //! The stages between a client's socket and the replicated state.
 //!
-//! Start with [`node::CoreStages`], which creates and connects the stages. Then read [`stages::Stages::run_round`], which runs
-//! them.
+//! Start with [`node::CoreStages`], which creates and connects the stages. Then read
+//! [`stages::Stages::run_round`], which runs them.
 //!
 //! | stage | job |
 //! |---|---|
@@ -12,12 +12,13 @@
 //! | [`apply`] | applies committed batches to the state and serves the other reads |
 //! | [`storage`](quorate_storage) | writes checkpoints, and reads evicted leaves |
 //!
-//! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of work. Stages send each other
-//! [`message`]s through bounded queues, the [channels](quorate_base::channel). They use no threads, sockets or files, so the simulator runs the
-//! same code.
+//! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of
+//! work. Stages send each other [`message`]s through bounded queues, the
+//! [channels](quorate_base::channel). They use no threads, sockets or files, so the simulator runs
+//! the same code.
 //!
-//! Only [`layout`] decides which stages share a thread. [`stage_group`] is the interface between a thread's event loop and its
-//! stages.
+//! Only [`layout`] decides which stages share a thread. [`stage_group`] is the interface between a
+//! thread's event loop and its stages.
 
 pub mod account;
 pub mod apply;

@@ -20,7 +20,8 @@ use crate::store::Store;
 /// How long a loop that is stopping waits for work in progress.
 const STOP_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
-/// The stages that run in one event loop. They reach the stages of other loops through channels, which wake the receiving loop.
+/// The stages that run in one event loop. They reach the stages of other loops through channels,
+/// which wake the receiving loop.
 #[derive(Default)]
 pub struct LoopStages {
     edge: Option<Edge>,
@@ -30,19 +31,28 @@ pub struct LoopStages {
     apply: Option<Apply>,
     storage: Option<Storage>,
     last_turns: LastTurns,
-    /// Set only in the apply stage's loop, which publishes the state and the cluster view to the doors.
+    /// Set only in the apply stage's loop, which publishes the state and the cluster view to the
+    /// doors.
     doors: Option<Arc<Servers>>,
     /// The deadline of a shutdown in progress.
     stop_deadline: Option<Nanos>,
     is_done: bool,
-    /// The commit index, last index, applied index and edge activity at the last call of `is_quiet`.
+    /// The commit index, last index, applied index and edge activity at the last call of
+    /// `is_quiet`.
     last_progress: [u64; 4],
 }
 
 impl LoopStages {
-    /// Moves each stage to the loop that the layout has chosen for it. Returns one entry for each of `loops`.
-    pub fn distribute(loops: &[LoopSpec], core: CoreStages, edges: Vec<Edge>, doors: Arc<Servers>) -> Vec<LoopStages> {
-        let mut stage_groups: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
+    /// Moves each stage to the loop that the layout has chosen for it. Returns one entry for each
+    /// of `loops`.
+    pub fn distribute(
+        loops: &[LoopSpec],
+        core: CoreStages,
+        edges: Vec<Edge>,
+        doors: Arc<Servers>,
+    ) -> Vec<LoopStages> {
+        let mut stage_groups: Vec<LoopStages> =
+            loops.iter().map(|_| LoopStages::default()).collect();
         for (edge_id, edge) in edges.into_iter().enumerate() {
             stage_groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);
         }
@@ -56,7 +66,8 @@ impl LoopStages {
         stage_groups
     }
 
-    /// The reason why the node must stop, if this loop runs the order stage and that stage has halted.
+    /// The reason why the node must stop, if this loop runs the order stage and that stage has
+    /// halted.
     pub fn halt_reason(&self) -> Option<&str> {
         self.order.as_ref().and_then(Order::halt_reason)
     }
@@ -98,13 +109,18 @@ impl StageGroup for LoopStages {
         }
         let turn = self.stages().run_round(now, ports);
         if let (Some(doors), Some(apply)) = (&self.doors, &self.apply) {
-            doors.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
+            doors.observe(&NodeState {
+                now,
+                cluster_view: apply.cluster_view(),
+                machine: apply.machine(),
+            });
         }
         if let Some(reason) = self.halt_reason() {
             tracing::error!("stopping: {reason}");
             self.is_done = true;
         }
-        // The order stage transfers leadership first. The other loops keep running until the runtime stops them.
+        // The order stage transfers leadership first. The other loops keep running until the
+        // runtime stops them.
         let can_stop = self.order.as_ref().is_none_or(|order| order.is_stopped(now));
         let Some(deadline) = &mut self.stop_deadline else { return turn };
         if !can_stop {
@@ -122,7 +138,8 @@ impl StageGroup for LoopStages {
 
     fn is_quiet(&mut self) -> bool {
         if self.peers.is_some() && self.order.is_none() {
-            return false; // Only the order stage knows whether the peers' messages were just heartbeats.
+            // Only the order stage knows whether the peers' messages were just heartbeats.
+            return false;
         }
         let (commit, last_index) = self.order.as_ref().map_or((0, 0), |order| {
             let replica = order.replica();

@@ -1,9 +1,11 @@
-//! The messages that stages exchange over channels. A message batches one turn's output of its sender.
+//! The messages that stages exchange over channels. A message batches one turn's output of its
+//! sender.
 
 use std::sync::Arc;
 
 use quorate_base::{
-    BootCount, ChangeOutcome, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
+    BootCount, ChangeOutcome, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership,
+    Nanos, NodeId, Origin,
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_journal::Batch;
@@ -35,8 +37,9 @@ pub struct Proposals {
 #[derive(Debug)]
 pub enum EdgeIn {
     Proposals(Proposals),
-    /// Linearizable reads, and the (realm, id) of sessions and leases whose clients have sent a keep-alive. Either may be empty.
-    /// They share a message, because the result of a read confirms that the leader has received the keep-alives.
+    /// Linearizable reads, and the (realm, id) of sessions and leases whose clients have sent a
+    /// keep-alive. Either may be empty. They share a message, because the result of a read confirms
+    /// that the leader has received the keep-alives.
     Reads {
         reads: Reads,
         keep_alives: Vec<(u8, u64)>,
@@ -45,7 +48,8 @@ pub enum EdgeIn {
     LeaseRequests(Vec<(u64, Vec<u8>)>),
     /// A client asks this node to return its unused disk space.
     Defragment,
-    /// A client's request for a membership change or leadership transfer. The edge identifies the request by `tag`.
+    /// A client's request for a membership change or leadership transfer. The edge identifies the
+    /// request by `tag`.
     MemberChange {
         tag: u64,
         change: MemberChange,
@@ -58,7 +62,8 @@ pub struct KeepAlives {
     pub from: NodeId,
     /// The cluster time at their arrival.
     pub time: Nanos,
-    /// The end of the leader's log at their arrival. The sender may have applied all batches up to this index.
+    /// The end of the leader's log at their arrival. The sender may have applied all batches up to
+    /// this index.
     pub last_index: Index,
     /// The (realm, id) of each session or lease.
     pub ids: Vec<(u8, u64)>,
@@ -75,12 +80,13 @@ pub struct LeaseRequest {
     pub bytes: Vec<u8>,
 }
 
-/// Queries from one edge. Linearizable queries go to the order stage. Those that the edge does not serve
-/// itself go to the apply stage.
+/// Queries from one edge. Linearizable queries go to the order stage. Those that the edge does not
+/// serve itself go to the apply stage.
 #[derive(Debug, Default)]
 pub struct Reads {
     pub edge_id: u8,
-    /// Asks the apply stage to open views for the edge, or the order stage to return the reads to the edge.
+    /// Asks the apply stage to open views for the edge, or the order stage to return the reads to
+    /// the edge.
     pub wants_views: bool,
     pub items: Vec<ReadItem>,
     /// The queries, concatenated. Each query is in its realm's encoding.
@@ -117,7 +123,8 @@ impl Reads {
         if !self.items.iter().any(&is_selected) {
             return None;
         }
-        let [mut selected, empty] = [(); 2].map(|()| Reads { edge_id: self.edge_id, ..Reads::default() });
+        let [mut selected, empty] =
+            [(); 2].map(|()| Reads { edge_id: self.edge_id, ..Reads::default() });
         let all = std::mem::replace(self, empty);
         if all.items.iter().all(&is_selected) {
             return Some(all);
@@ -128,12 +135,15 @@ impl Reads {
         Some(selected)
     }
 
-    /// Calls `prefetch` with the realm and the queries of the next few reads from `start` on, if they share a realm.
+    /// Calls `prefetch` with the realm and the queries of the next few reads from `start` on, if
+    /// they share a realm.
     pub fn prefetch_group(&self, start: usize, prefetch: impl FnOnce(u8, &[&[u8]])) {
         let group = &self.items[start..self.items.len().min(start + PREFETCH_KEYS_MAX)];
         if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
             let mut queries = [&[][..]; PREFETCH_KEYS_MAX];
-            (start..).zip(&mut queries[..group.len()]).for_each(|(index, query)| *query = self.query(index));
+            (start..)
+                .zip(&mut queries[..group.len()])
+                .for_each(|(index, query)| *query = self.query(index));
             prefetch(group[0].realm, &queries[..group.len()]);
         }
     }
@@ -144,22 +154,26 @@ impl Reads {
 pub enum EdgeOut {
     Outcomes(Outcomes),
     ReadResponses(ReadResponses),
-    /// The state after all earlier messages. The edge may read it until the apply stage closes the view.
+    /// The state after all earlier messages. The edge may read it until the apply stage closes the
+    /// view.
     View(ViewHandle),
     /// A quorum has confirmed these linearizable reads. They need a state that includes `index`.
     ReadAt {
         index: Index,
         reads: Reads,
     },
-    /// Whether this node is in contact with a leader that a quorum follows. If false, doors do not confirm clients' heartbeats.
+    /// Whether this node is in contact with a leader that a quorum follows. If false, doors do not
+    /// confirm clients' heartbeats.
     Serving(bool),
     /// The leader, the members and other cluster status that doors report to clients.
     ClusterView(Arc<ClusterView>),
-    /// Tags of linearizable reads that could not be confirmed, since there was no leader for too long.
+    /// Tags of linearizable reads that could not be confirmed, since there was no leader for too
+    /// long.
     ReadsFailed(Vec<u64>),
     /// The (realm, id) of sessions or leases that received a keep-alive but no longer exist.
     Expired(Vec<(u8, u64)>),
-    /// Memory is low, and these read views keep too many old pages alive. The edge closes the connections that hold them.
+    /// Memory is low, and these read views keep too many old pages alive. The edge closes the
+    /// connections that hold them.
     Revoked(Arc<quorate_doors::RevokedViews>),
     /// The reply is empty if the leader has not answered in time.
     LeaseReply {
@@ -171,23 +185,28 @@ pub enum EdgeOut {
         tag: u64,
         outcome: ChangeOutcome,
     },
-    /// The state was replaced by a snapshot, so this node has missed the changes in between. This edge's commands below
-    /// `below_sequence` get no outcome, and their clients receive an "unknown result" error.
+    /// The state was replaced by a snapshot, so this node has missed the changes in between. This
+    /// edge's commands below `below_sequence` get no outcome, and their clients receive an "unknown
+    /// result" error.
     OutcomesUnknown {
         below_sequence: u64,
     },
 }
 
-/// The results of one batch for one edge. The edge delivers the changes to watchers before it delivers the outcomes to clients.
+/// The results of one batch for one edge. The edge delivers the changes to watchers before it
+/// delivers the outcomes to clients.
 #[derive(Clone, Debug, Default)]
 pub struct Outcomes {
     pub index: Index,
-    /// This edge's commands in the batch, in order, as (sequence, end offset of the reply in `replies`).
+    /// This edge's commands in the batch, in order, as (sequence, end offset of the reply in
+    /// `replies`).
     pub items: Vec<(u64, u32)>,
     pub replies: Vec<u8>,
-    /// The sequence number of this edge's last expired command in the batch, or 0. An expired command has no item.
+    /// The sequence number of this edge's last expired command in the batch, or 0. An expired
+    /// command has no item.
     pub last_expired: u64,
-    /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end offset in `bytes`).
+    /// The batch's changes, shared by all edges. Each command with changes has one item (realm, end
+    /// offset in `bytes`).
     pub changes: Arc<Changes>,
 }
 
@@ -204,10 +223,11 @@ pub struct ReadResponses {
     pub index: Index,
     pub items: Vec<(u64, u32)>,
     pub bytes: Vec<u8>,
-    /// The (tag, read view) of the kv queries that are answered with a view instead of bytes, in the order of `items`.
+    /// The (tag, read view) of the kv queries that are answered with a view instead of bytes, in
+    /// the order of `items`.
     pub kv_views: Vec<(u64, Arc<ReadView>)>,
-    /// The (tag, read view) of long reads of the tree realm. The edge executes these reads itself, and `bytes` holds their
-    /// queries.
+    /// The (tag, read view) of long reads of the tree realm. The edge executes these reads itself,
+    /// and `bytes` holds their queries.
     pub tree_views: Vec<(u64, Arc<tree::ReadView>)>,
     /// The shared response to all catalog queries. Those items have no bytes.
     pub catalog: Option<Arc<catalog::State>>,
@@ -217,7 +237,9 @@ impl EdgeOut {
     /// The heap memory of the replies and changes in this message.
     pub fn heap_bytes(&self) -> usize {
         match self {
-            EdgeOut::Outcomes(outcomes) => outcomes.replies.capacity() + outcomes.changes.bytes.capacity(),
+            EdgeOut::Outcomes(outcomes) => {
+                outcomes.replies.capacity() + outcomes.changes.bytes.capacity()
+            }
             EdgeOut::ReadResponses(responses) => responses.bytes.capacity(),
             _ => 0,
         }
@@ -229,17 +251,18 @@ impl EdgeOut {
 pub enum ApplyIn {
     /// The next committed batches.
     Committed(Vec<Batch>),
-    /// Local reads must wait for this index. The order stage sends this message when a node that started without a commit index
-    /// finds a leader.
+    /// Local reads must wait for this index. The order stage sends this message when a node that
+    /// started without a commit index finds a leader.
     MinReadIndex(Index),
     /// Linearizable reads to serve once `index` is applied.
     ReadAt { index: Index, reads: Vec<Reads> },
     /// The current members and other cluster status that doors report to clients.
     ClusterView(Arc<ClusterView>),
-    /// The epoch in which this node leads, or `None`. Timers restart with their full duration at the epoch's first batch.
+    /// The epoch in which this node leads, or `None`. Timers restart with their full duration at
+    /// the epoch's first batch.
     Leading(Option<Epoch>),
-    /// Leader only: the cluster time was `ticks` when this node's clock showed `local_time`. Both clocks advance together from
-    /// that point.
+    /// Leader only: the cluster time was `ticks` when this node's clock showed `local_time`. Both
+    /// clocks advance together from that point.
     Clock { local_time: Nanos, ticks: Nanos },
     /// Leader only: the bytes of state that a majority of the nodes can store.
     QuorumCapacity(u64),
@@ -264,7 +287,8 @@ pub struct LossReport {
 /// A message from the apply stage to the order stage.
 #[derive(Debug)]
 pub enum ApplyOut {
-    /// The last applied index, the last applied sequence number of each local edge, and the estimated size of a snapshot.
+    /// The last applied index, the last applied sequence number of each local edge, and the
+    /// estimated size of a snapshot.
     Applied {
         index: Index,
         applied_sequences: Vec<(u8, u64)>,
@@ -275,7 +299,8 @@ pub enum ApplyOut {
         count: u32,
         commands: Vec<u8>,
     },
-    /// The requested checkpoint is loaded and verified, or the current state was newer and was kept.
+    /// The requested checkpoint is loaded and verified, or the current state was newer and was
+    /// kept.
     Loaded {
         base: Base,
         applied: Index,
@@ -306,15 +331,19 @@ pub enum ApplyOut {
 /// Why the apply stage cannot continue. The node must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    #[error("batch {index} of epoch {epoch} contains an invalid command; its leader runs another release")]
+    #[error(
+        "batch {index} of epoch {epoch} contains an invalid command; its leader runs another \
+         release"
+    )]
     InvalidCommand { index: Index, epoch: Epoch },
     #[error(transparent)]
     Unsupported(#[from] HaltError),
     #[error("a page is damaged, and no peer has supplied it")]
     DamagedLeaf,
     #[error(
-        "the cluster has dropped {range} at batch {index}, but this node has applied that batch with these records; save them with \
-         `quorate snapshot replay --until {}`, and then replace this member", .index.prev()
+        "the cluster has dropped {range} at batch {index}, but this node has applied that batch \
+         with these records; save them with `quorate snapshot replay --until {}`, and then replace \
+         this member", .index.prev()
     )]
     MissedDrop { index: Index, range: Box<LostRange> },
 }
@@ -325,7 +354,8 @@ pub enum AdminRequest {
     Status,
     Traces(TraceQuery),
     TransferLeadership(Option<NodeId>),
-    /// Change the members step by step. The response is sent when the last step commits. An empty list cancels the current plan.
+    /// Change the members step by step. The response is sent when the last step commits. An empty
+    /// list cancels the current plan.
     ChangeMembers(Vec<quorate_base::Step>),
     Snapshot,
     /// Drop these ranges before a command that waits for them, or else at the end of the log.
@@ -397,16 +427,18 @@ pub struct Status {
     pub node: NodeId,
     pub cluster: ClusterId,
     pub leader: Option<NodeId>,
-    /// This node is, or follows, a leader with a quorum. Doors that serve local reads accept clients only while this is true.
+    /// This node is, or follows, a leader with a quorum. Doors that serve local reads accept
+    /// clients only while this is true.
     pub serving: bool,
-    /// The committed configuration records the incarnations of all initial members. Until then, a commit needs all members
-    /// instead of a majority.
+    /// The committed configuration records the incarnations of all initial members. Until then, a
+    /// commit needs all members instead of a majority.
     pub is_bootstrapped: bool,
     /// See `Replica::is_stateless`.
     pub is_stateless: bool,
     pub epoch: Epoch,
     pub commit: Index,
-    /// The commit index that the leader has announced. It is ahead of `commit` while this node catches up.
+    /// The commit index that the leader has announced. It is ahead of `commit` while this node
+    /// catches up.
     pub leader_commit: Index,
     pub applied: Index,
     pub durable: Index,
@@ -429,7 +461,8 @@ pub struct Status {
     pub removed: bool,
     /// The members whose messages this node rejects, because their data directory is an old copy.
     pub rolled_back_members: Vec<NodeId>,
-    /// The highest boot count that each member has presented to this node. The peer stage refuses connections with a lower one.
+    /// The highest boot count that each member has presented to this node. The peer stage refuses
+    /// connections with a lower one.
     pub known_boots: Vec<(NodeId, BootCount)>,
     pub disk: DiskStatus,
     /// The values of `CheckpointCounters`.

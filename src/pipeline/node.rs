@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_base::channel::{ChannelWaker, DepthFn, Rx, Tx, channel, channel_with_waker, limit_bytes, noop_waker};
+use quorate_base::channel::{
+    ChannelWaker, DepthFn, Rx, Tx, channel, channel_with_waker, limit_bytes, noop_waker,
+};
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{Index, MemberId, Nanos};
 use quorate_journal::{OpenError, OpenedJournal, flag};
@@ -49,12 +51,14 @@ pub struct Tuning {
     pub cache_bytes: usize,
     /// The maximum memory that the node holds on behalf of clients.
     pub client_bytes: usize,
-    /// If set, the leader compacts the kv realm automatically and keeps at most this many bytes of history.
+    /// If set, the leader compacts the kv realm automatically and keeps at most this many bytes of
+    /// history.
     pub kv_auto_compaction: Option<u64>,
     pub kv_page_sizes: PageSizes,
     /// The maximum number of records that the apply stage visits for reads per turn.
     pub read_records_per_turn: usize,
-    /// How often the leader looks for containers and TTL nodes of the tree realm that are due for removal.
+    /// How often the leader looks for containers and TTL nodes of the tree realm that are due for
+    /// removal.
     pub reap_interval: Nanos,
     /// The number of batches between two comparisons of the replicas' digests.
     pub digest_interval: u64,
@@ -88,7 +92,8 @@ impl Default for Tuning {
     }
 }
 
-// Channel capacities, in messages. A message holds one turn's output, so a stage can run this many turns ahead of the next stage.
+// Channel capacities, in messages. A message holds one turn's output, so a stage can run this many
+// turns ahead of the next stage.
 const STORE_CHANNEL_CAPACITY: usize = 4096;
 const TO_APPLY_CAPACITY: usize = 256;
 const FROM_APPLY_CAPACITY: usize = 1024;
@@ -117,7 +122,12 @@ struct ChannelFactory<W> {
 }
 
 impl<W: Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>> ChannelFactory<W> {
-    fn connect<T: Send + 'static>(&mut self, from: Endpoint, to: Endpoint, capacity: usize) -> (Tx<T>, Rx<T>) {
+    fn connect<T: Send + 'static>(
+        &mut self,
+        from: Endpoint,
+        to: Endpoint,
+        capacity: usize,
+    ) -> (Tx<T>, Rx<T>) {
         let (tx, rx) = channel_with_waker(capacity, (self.waker)(from, to));
         self.depths.push((format!("{}_{}", from.name(), to.name()), tx.depth_fn()));
         (tx, rx)
@@ -125,8 +135,8 @@ impl<W: Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>> ChannelFactory<W> {
 }
 
 impl CoreStages {
-    /// Creates and connects the stages of a node whose data directory is open. Also returns the channel ends for `edge_count`
-    /// edges and for the admin port.
+    /// Creates and connects the stages of a node whose data directory is open. Also returns the
+    /// channel ends for `edge_count` edges and for the admin port.
     pub fn new(
         now: Nanos,
         opened: OpenedJournal,
@@ -137,8 +147,8 @@ impl CoreStages {
         CoreStages::with_wakers(now, opened, disk, tuning, edge_count, |_, _| noop_waker())
     }
 
-    /// Like `new`, for stages on several threads. `waker(from, to)` returns a waker for the loop of `to`, which is a no-op if
-    /// `from` runs in the same loop. Edges are numbered from 0.
+    /// Like `new`, for stages on several threads. `waker(from, to)` returns a waker for the loop of
+    /// `to`, which is a no-op if `from` runs in the same loop. Edges are numbered from 0.
     pub fn with_wakers(
         now: Nanos,
         opened: OpenedJournal,
@@ -152,7 +162,12 @@ impl CoreStages {
         let incarnation = hard_state.incarnation;
         let commit = hard_state.commit;
         let max_level = tuning.max_level.min(tuning.level_cap.unwrap_or(u16::MAX));
-        let peer_state = PeerState { boot, promised: hard_state.promised, last_index: log.last_index(), max_level };
+        let peer_state = PeerState {
+            boot,
+            promised: hard_state.promised,
+            last_index: log.last_index(),
+            max_level,
+        };
         let base = hard_state.base;
         let slots = || log.slots().filter(|slot| slot.index > base.index);
         let headers = slots().map(|slot| (slot.header, slot.state)).collect();
@@ -162,21 +177,28 @@ impl CoreStages {
                 configs.extend(log.read(disk, slot.index, 1)?);
             }
         }
-        let SnapshotFiles { usable, unusable, pages, .. } = snapshot_files::scan(disk, cluster, &log)?;
+        let SnapshotFiles { usable, unusable, pages, .. } =
+            snapshot_files::scan(disk, cluster, &log)?;
         let stateless = base.index.0 > 0 && usable.is_empty();
         let snapshot_indexes = usable.iter().map(|(base, ..)| base.index).chain(unusable);
         let leftover_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();
 
         let [order, store, apply, storage, peer] =
-            [Stage::Order, Stage::Store, Stage::Apply, Stage::Storage, Stage::Peer].map(Endpoint::Stage);
+            [Stage::Order, Stage::Store, Stage::Apply, Stage::Storage, Stage::Peer]
+                .map(Endpoint::Stage);
         let mut factory = ChannelFactory { waker, depths: Vec::new() };
-        let (order_to_store, store_from_order) = factory.connect(order, store, STORE_CHANNEL_CAPACITY);
-        let (store_to_order, order_from_store) = factory.connect(store, order, STORE_CHANNEL_CAPACITY);
+        let (order_to_store, store_from_order) =
+            factory.connect(order, store, STORE_CHANNEL_CAPACITY);
+        let (store_to_order, order_from_store) =
+            factory.connect(store, order, STORE_CHANNEL_CAPACITY);
         let (order_to_apply, apply_from_order) = factory.connect(order, apply, TO_APPLY_CAPACITY);
         let (apply_to_order, order_from_apply) = factory.connect(apply, order, FROM_APPLY_CAPACITY);
-        let (order_to_storage, storage_from_order) = factory.connect(order, storage, STORAGE_CHANNEL_CAPACITY);
-        let (storage_to_order, order_from_storage) = factory.connect(storage, order, STORAGE_CHANNEL_CAPACITY);
-        let (apply_to_storage, storage_from_apply) = factory.connect(apply, storage, STORAGE_CHANNEL_CAPACITY);
+        let (order_to_storage, storage_from_order) =
+            factory.connect(order, storage, STORAGE_CHANNEL_CAPACITY);
+        let (storage_to_order, order_from_storage) =
+            factory.connect(storage, order, STORAGE_CHANNEL_CAPACITY);
+        let (apply_to_storage, storage_from_apply) =
+            factory.connect(apply, storage, STORAGE_CHANNEL_CAPACITY);
         let state_requests = factory.connect(storage, apply, STORAGE_CHANNEL_CAPACITY);
         let (storage_to_apply, apply_from_storage) =
             limit_bytes(state_requests, LOADED_BYTES_MAX, StateRequest::leaf_bytes);
@@ -210,7 +232,8 @@ impl CoreStages {
             seed: tuning.seed,
             max_level,
         };
-        let recovered = RecoveredState { hard_state, headers, configs, leftover_snapshots, stateless };
+        let recovered =
+            RecoveredState { hard_state, headers, configs, leftover_snapshots, stateless };
         let mut replica = Replica::new(options, recovered, now);
         replica.stats.bad_superblocks = report.bad_superblocks;
         let admin = AdminChannels { requests, responses, depths: factory.depths };
@@ -247,19 +270,26 @@ impl CoreStages {
             apply: (storage_to_apply, storage_from_apply),
         };
         let storage = Storage::new(config, cluster, pages, tuning.seed, channels);
-        // Without a recovered commit index, local reads wait until the order stage learns the commit index from a leader.
+        // Without a recovered commit index, local reads wait until the order stage learns the
+        // commit index from a leader.
         apply.set_min_read_index(if commit.0 > 0 { commit } else { Index(u64::MAX) });
         apply.set_read_budget(tuning.read_records_per_turn);
         apply.set_replay_target(peer_state.last_index, tuning.order.snapshot_bytes);
         let member_id = MemberId { id: node, incarnation };
         let mut peers = Peers::new(member_id, cluster, peer_state, peer_from_order, peer_to_order);
-        // Set the members now, because other nodes may connect before the order stage announces them in its first turn.
+        // Set the members now, because other nodes may connect before the order stage announces
+        // them in its first turn.
         peers.set_members(MemberList::from_replica(order.replica()), order.replica().keys());
         let store = Store::new(log, store_from_order, store_to_order);
-        Ok((CoreStages { peers, order, store, apply, storage, last_turns: LastTurns::default() }, edge_channels, admin))
+        Ok((
+            CoreStages { peers, order, store, apply, storage, last_turns: LastTurns::default() },
+            edge_channels,
+            admin,
+        ))
     }
 
-    /// Sets the key with which this node proves its identity to its peers. `salt` is random and new in each boot.
+    /// Sets the key with which this node proves its identity to its peers. `salt` is random and new
+    /// in each boot.
     pub fn set_signing_key(&mut self, key: Option<Arc<DirKey>>, salt: [u8; 32]) {
         key.iter().for_each(|key| self.order.set_key(key.fingerprint()));
         self.peers.set_signing_key(key, salt);
@@ -285,7 +315,8 @@ impl CoreStages {
         let apply = self.apply.has_pending_messages();
         let peers = self.peers.has_pending_messages();
         format!(
-            "{}; {}; {}; messages wait for order {order}, apply {apply}, peers {peers}; store {}; links {}",
+            "{}; {}; {}; messages wait for order {order}, apply {apply}, peers {peers}; store {}; \
+             links {}",
             self.order.describe_progress(),
             self.apply.describe_progress(),
             self.storage.describe_progress(),

@@ -1,8 +1,10 @@
-//! The order stage groups commands into batches, runs consensus, and passes committed batches to the apply stage.
+//! The order stage groups commands into batches, runs consensus, and passes committed batches to
+//! the apply stage.
 //!
-//! A batch holds the commands that arrived while earlier batches were in flight. A small batch waits up to a millisecond for more
-//! commands. Commands from local edges are kept until they are applied locally, and are resent to every new leader until
-//! they expire. The apply stage drops duplicates by origin and sequence.
+//! A batch holds the commands that arrived while earlier batches were in flight. A small batch
+//! waits up to a millisecond for more commands. Commands from local edges are kept until they are
+//! applied locally, and are resent to every new leader until they expire. The apply stage drops
+//! duplicates by origin and sequence.
 
 mod announced;
 mod apply_feed;
@@ -54,7 +56,8 @@ use self::snapshots::SnapshotTracker;
 use self::storage::Transfers;
 use self::timings::BatchTimings;
 use crate::message::{
-    AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut, KeepAlives,
+    AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut,
+    KeepAlives,
 };
 use crate::peer::{PeerIn, PeerOut};
 
@@ -63,33 +66,40 @@ use crate::peer::{PeerIn, PeerOut};
 pub struct OrderLimits {
     /// A batch is closed at this size. A single larger proposal may exceed it.
     pub batch_bytes: usize,
-    /// The maximum number of uncommitted batches. A lower limit yields larger batches. A higher limit keeps the pipeline full
-    /// during a slow disk write. `Window` raises it for long links.
+    /// The maximum number of uncommitted batches. A lower limit yields larger batches. A higher
+    /// limit keeps the pipeline full during a slow disk write. `Window` raises it for long links.
     pub in_flight_max: u64,
-    /// The minimum growth of the log, in bytes, between two checkpoints. The interval approaches six times the size of a large
-    /// checkpoint, so that checkpoints add little to the log's write volume.
+    /// The minimum growth of the log, in bytes, between two checkpoints. The interval approaches
+    /// six times the size of a large checkpoint, so that checkpoints add little to the log's write
+    /// volume.
     pub snapshot_bytes: u64,
-    /// The maximum growth of the log, in bytes, between two checkpoints, so that the log does not fill up.
+    /// The maximum growth of the log, in bytes, between two checkpoints, so that the log does not
+    /// fill up.
     pub snapshot_bytes_max: u64,
-    /// Another such maximum, which keeps the replay at a start short. The log may always grow by the size of the last checkpoint.
+    /// Another such maximum, which keeps the replay at a start short. The log may always grow by
+    /// the size of the last checkpoint.
     pub replay_bytes: u64,
-    /// The number of batches that stay in the log although a checkpoint covers them, so that lagging members can still fetch
-    /// them.
+    /// The number of batches that stay in the log although a checkpoint covers them, so that
+    /// lagging members can still fetch them.
     pub retained_batches: u64,
-    /// The maximum bytes of log that are kept for a lagging member although a checkpoint covers them. Fetching batches is faster
-    /// than fetching a snapshot, and a member that is still fetching a snapshot cannot help a new leader to commit.
+    /// The maximum bytes of log that are kept for a lagging member although a checkpoint covers
+    /// them. Fetching batches is faster than fetching a snapshot, and a member that is still
+    /// fetching a snapshot cannot help a new leader to commit.
     pub retained_bytes: u64,
-    /// Like `retained_bytes`, for a member that is fetching a snapshot. Both that snapshot and the log after it are retained.
+    /// Like `retained_bytes`, for a member that is fetching a snapshot. Both that snapshot and the
+    /// log after it are retained.
     pub transfer_retained_bytes: u64,
     /// The maximum number of batches in one message to the apply stage.
     pub apply_batches_max: usize,
     /// The maximum bytes of log that are read ahead of the apply stage.
     pub read_ahead_bytes: usize,
-    /// A node whose state exceeds this size writes a checkpoint at shutdown, so that the next startup replays little.
+    /// A node whose state exceeds this size writes a checkpoint at shutdown, so that the next
+    /// startup replays little.
     pub shutdown_checkpoint_bytes: u64,
     /// Linearizable reads fail after this long without a leader.
     pub read_timeout: Nanos,
-    /// A write that has waited this long is not sent to a leader again. Its outcome is unknown, unless the log has it already.
+    /// A write that has waited this long is not sent to a leader again. Its outcome is unknown,
+    /// unless the log has it already.
     pub proposal_timeout: Nanos,
     /// How often the node looks for disk space to return.
     pub reclaim_interval: Nanos,
@@ -111,7 +121,8 @@ impl OrderLimits {
     /// Derives the limits from the size of the log.
     pub fn from_params(params: &Params) -> OrderLimits {
         let capacity = params.usable_bytes();
-        // Leave space for the batches that arrive while a checkpoint is written. A small log needs half of its capacity for them.
+        // Leave space for the batches that arrive while a checkpoint is written. A small log needs
+        // half of its capacity for them.
         let headroom = (capacity / 2).min(512 << 20).max(capacity / 8 * 3);
         OrderLimits {
             batch_bytes: 512 << 10,
@@ -153,7 +164,8 @@ pub struct OrderChannels {
     pub admin_requests: Rx<(u64, AdminRequest)>,
 }
 
-/// The request id of store reads for the local apply stage. Reads for a peer use the peer's node id.
+/// The request id of store reads for the local apply stage. Reads for a peer use the peer's node
+/// id.
 const APPLY_REQUEST_ID: u64 = 0;
 
 /// The order stage. It owns the node's [`Replica`] and connects it to the other stages.
@@ -168,7 +180,8 @@ pub struct Order {
     unapplied: UnappliedProposals,
     reads: ReadIndexQueue,
     lease_requests: LeaseRequests,
-    /// Admin requests that wait for the last step of a membership plan to commit, as (request id, log index of the plan).
+    /// Admin requests that wait for the last step of a membership plan to commit, as (request id,
+    /// log index of the plan).
     plan_waiters: Vec<(u64, Index)>,
     /// Clients' requests to change the members or the leader.
     change_requests: Vec<ChangeRequest>,
@@ -187,9 +200,11 @@ pub struct Order {
     /// A buffer for the replica's effects.
     effects: Vec<Effect>,
     outbox: Vec<(NodeId, Msg)>,
-    /// The number of `PeerOut::Up` events that this stage has handled. Each event reports a new link to a peer.
+    /// The number of `PeerOut::Up` events that this stage has handled. Each event reports a new
+    /// link to a peer.
     links_seen: u64,
-    /// Whether this turn's messages to the peers only announce the commit index. Such messages are sent at the end of the round.
+    /// Whether this turn's messages to the peers only announce the commit index. Such messages are
+    /// sent at the end of the round.
     has_only_commit_notices: bool,
     announced: AnnouncedState,
     timings: BatchTimings,
@@ -204,7 +219,8 @@ pub struct Order {
 }
 
 impl Order {
-    /// Creates the stage. `checkpoints` lists the checkpoints that the state can be loaded from, oldest first.
+    /// Creates the stage. `checkpoints` lists the checkpoints that the state can be loaded from,
+    /// oldest first.
     pub fn new(
         replica: Replica,
         limits: OrderLimits,
@@ -285,11 +301,15 @@ impl Order {
         self.apply_feed.applied
     }
 
-    /// Whether a channel has input, or has a free slot for overflow messages. Input from the apply stage does not count, because
-    /// that stage requests a turn itself for urgent messages.
+    /// Whether a channel has input, or has a free slot for overflow messages. Input from the apply
+    /// stage does not count, because that stage requests a turn itself for urgent messages.
     pub fn has_pending_messages(&self) -> bool {
-        let OrderChannels { edges, store, apply, storage, peer, admin_requests, .. } = &self.channels;
-        !(store.1.is_empty() && storage.1.is_empty() && peer.1.is_empty() && admin_requests.is_empty())
+        let OrderChannels { edges, store, apply, storage, peer, admin_requests, .. } =
+            &self.channels;
+        !(store.1.is_empty()
+            && storage.1.is_empty()
+            && peer.1.is_empty()
+            && admin_requests.is_empty())
             || store.0.can_flush()
             || apply.0.can_flush()
             || storage.0.can_flush()
@@ -302,22 +322,22 @@ impl Order {
         self.has_pending_messages() || !self.channels.apply.1.is_empty()
     }
 
-    /// Whether this stage has stopped sending batches because the apply stage was too far behind, and that stage has since sent a
-    /// message.
+    /// Whether this stage has stopped sending batches because the apply stage was too far behind,
+    /// and that stage has since sent a message.
     pub fn can_resume_feed(&self) -> bool {
         self.apply_feed.is_at_limit && !self.channels.apply.1.is_empty()
     }
 
-    /// Processes all input, proposes new batches, and sends the output. Returns the time at which the next turn is due if no
-    /// input arrives.
+    /// Processes all input, proposes new batches, and sends the output. Returns the time at which
+    /// the next turn is due if no input arrives.
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> Turn {
         if self.halt_reason.is_some() {
             return Turn::IDLE;
         }
         self.flush_channels();
         self.announce_members(now);
-        // Read all input before proposing. Acknowledgements may free space for another batch, and that batch should hold every
-        // command that has arrived.
+        // Read all input before proposing. Acknowledgements may free space for another batch, and
+        // that batch should hold every command that has arrived.
         self.drain_peer_events(now);
         self.drain_store_events(now);
         self.drain_apply_events(now);
@@ -350,18 +370,25 @@ impl Order {
         }
         let has_waiters = self.reads.has_unsent() || !self.change_requests.is_empty();
         let check_deadline = if has_waiters { self.next_check_at } else { Nanos::MAX };
-        let retry_at = if self.flush_channels() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
+        let retry_at =
+            if self.flush_channels() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
         let linger_deadline = self.linger_deadline(now).unwrap_or(Nanos::MAX);
-        let deadline =
-            self.replica.deadline().min(check_deadline).min(next_publish_at).min(linger_deadline).min(retry_at);
+        let deadline = self
+            .replica
+            .deadline()
+            .min(check_deadline)
+            .min(next_publish_at)
+            .min(linger_deadline)
+            .min(retry_at);
         Turn { has_more_work: false, deadline: deadline.min(self.lease_requests.deadline()) }
     }
 
-    /// Flushes the overflow queues, and returns true if all are empty. A channel can overflow because a follower may have
-    /// thousands of clients, and each can cause a separate message.
+    /// Flushes the overflow queues, and returns true if all are empty. A channel can overflow
+    /// because a follower may have thousands of clients, and each can cause a separate message.
     fn flush_channels(&mut self) -> bool {
         let channels = &mut self.channels;
-        let are_edges_flushed = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
+        let are_edges_flushed =
+            channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
         channels.store.0.flush()
             & channels.apply.0.flush()
             & channels.storage.0.flush()
@@ -387,8 +414,8 @@ impl Order {
         while let Some(event) = self.channels.peer.1.try_recv() {
             match event {
                 PeerOut::Message { from, key, msg } => {
-                    // Set the sender's key again. The replica learned it from the sender's hello message, but may have forgotten
-                    // it if many other nodes have connected since.
+                    // Set the sender's key again. The replica learned it from the sender's hello
+                    // message, but may have forgotten it if many other nodes have connected since.
                     key.into_iter().for_each(|key| self.replica.set_key(from, key));
                     self.on_message(now, from, msg);
                 }
@@ -398,11 +425,14 @@ impl Order {
                     self.replica.on_link_up(now, id);
                     if self.replica.leader() == Some(id) {
                         self.outbox.retain(|(_, msg)| !matches!(msg, Msg::Forward { .. }));
-                        self.resubmit(now); // Commands that were forwarded over the old link may have been lost.
+                        // Commands that were forwarded over the old link may have been lost.
+                        self.resubmit(now);
                     }
                 }
                 PeerOut::Down { id, refused } => self.replica.on_link_down(now, id, refused),
-                PeerOut::Hello { from, peer_state, key } => self.on_hello(now, from, peer_state, key),
+                PeerOut::Hello { from, peer_state, key } => {
+                    self.on_hello(now, from, peer_state, key)
+                }
             }
             self.execute_effects(now);
         }
@@ -416,23 +446,39 @@ impl Order {
         let Some(msg) = self.replica.on_message(now, sender, msg) else { return };
         match msg {
             Msg::Forward { epoch, origin, first_sequence, count, commands } => {
-                let proposal = Proposal { origin, first_sequence, count, commands, arrived_at: now };
-                if epoch == self.replica.promised() && self.replica.is_leader() && proposal.is_well_formed() {
+                let proposal =
+                    Proposal { origin, first_sequence, count, commands, arrived_at: now };
+                if epoch == self.replica.promised()
+                    && self.replica.is_leader()
+                    && proposal.is_well_formed()
+                {
                     self.admit(proposal);
                 }
             }
-            Msg::KeepAlives { ids } if self.replica.is_leader() => self.on_keep_alives(now, from, ids),
+            Msg::KeepAlives { ids } if self.replica.is_leader() => {
+                self.on_keep_alives(now, from, ids)
+            }
             Msg::KeepAlives { .. } => {}
-            Msg::LeaseRequest { epoch, id, request } => self.on_lease_request(now, from, epoch, id, request),
+            Msg::LeaseRequest { epoch, id, request } => {
+                self.on_lease_request(now, from, epoch, id, request)
+            }
             Msg::LeaseReply { id, reply } => self.advance_lease_request(id, Some(reply)),
-            Msg::MemberChange { id, change } => self.on_change_request(now, Requester::Node { node: from, id }, change),
+            Msg::MemberChange { id, change } => {
+                self.on_change_request(now, Requester::Node { node: from, id }, change)
+            }
             Msg::MemberChangeResult { id, outcome } => self.on_change_response(id, outcome),
             Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
             Msg::FetchSnapshot { index, .. } => self.replica.on_fetch_progress(now, from, index),
-            Msg::FetchDelta { index, since, offset, .. } => self.on_delta_request(now, from, index, since, offset),
-            Msg::LeafRequest { id, request } => self.send_to_storage(StorageIn::LeafRequest { from, id, request }),
-            Msg::LeafResponse { id, bytes } => self.send_to_storage(StorageIn::LeafResponse { from, id, bytes }),
+            Msg::FetchDelta { index, since, offset, .. } => {
+                self.on_delta_request(now, from, index, since, offset)
+            }
+            Msg::LeafRequest { id, request } => {
+                self.send_to_storage(StorageIn::LeafRequest { from, id, request })
+            }
+            Msg::LeafResponse { id, bytes } => {
+                self.send_to_storage(StorageIn::LeafResponse { from, id, bytes })
+            }
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
@@ -442,7 +488,11 @@ impl Order {
             match event {
                 StoreOut::Durable { up_to, used_bytes, .. } => {
                     self.snapshots.on_log_growth(used_bytes);
-                    self.disk_space.volume.pacer.on_log_write(now, self.timings.disk_lag(now).1, used_bytes);
+                    self.disk_space.volume.pacer.on_log_write(
+                        now,
+                        self.timings.disk_lag(now).1,
+                        used_bytes,
+                    );
                     self.timings.on_durable(now, up_to);
                     self.replica.on_durable(now, up_to);
                 }
@@ -472,7 +522,9 @@ impl Order {
                 }
                 StoreOut::DiskFull(is_full) => self.disk_space.lacks_segment_space = is_full,
                 StoreOut::Failed(fault) => {
-                    self.halt(format!("{fault}; the node stops, check the disk and start it again"));
+                    self.halt(format!(
+                        "{fault}; the node stops, check the disk and start it again"
+                    ));
                 }
             }
             self.execute_effects(now);
@@ -491,13 +543,16 @@ impl Order {
                         self.unapplied.on_applied(edge_id, up_to);
                     }
                 }
-                ApplyOut::TimerCommands { count, commands } => self.queue_timer_commands(now, count, commands),
+                ApplyOut::TimerCommands { count, commands } => {
+                    self.queue_timer_commands(now, count, commands)
+                }
                 ApplyOut::Losses(report) => self.on_loss_report(now, report),
                 ApplyOut::Loaded { base, applied, is_replaced } => {
                     self.apply_feed.on_loaded(applied, is_replaced);
                     self.replica.applied = applied;
                     self.snapshots.load_candidates.clear();
-                    self.snapshots.on_started(base.index, self.replica.log().bytes_above(base.index));
+                    self.snapshots
+                        .on_started(base.index, self.replica.log().bytes_above(base.index));
                     self.send_to_storage(StorageIn::KeepRoot(base.index));
                     self.replica.on_snapshot_loaded(now, base);
                     self.execute_effects(now);
@@ -509,7 +564,9 @@ impl Order {
                 ApplyOut::LeaseReply { to, id, reply } if to == self.replica.node_id() => {
                     self.advance_lease_request(id, Some(reply))
                 }
-                ApplyOut::LeaseReply { to, id, reply } => self.outbox.push((to, Msg::LeaseReply { id, reply })),
+                ApplyOut::LeaseReply { to, id, reply } => {
+                    self.outbox.push((to, Msg::LeaseReply { id, reply }))
+                }
                 ApplyOut::Digest { index, digest } => {
                     self.broadcast(&Msg::Digest { index, digest });
                     self.compare_digest(self.replica.node_id(), index, digest);
@@ -524,7 +581,9 @@ impl Order {
                 ApplyOut::Halt(error @ ApplyError::DamagedLeaf) => {
                     self.halt_on_damage(format!("{error}; start the node again"))
                 }
-                ApplyOut::Halt(error @ ApplyError::MissedDrop { .. }) => self.halt_on_damage(error.to_string()),
+                ApplyOut::Halt(error @ ApplyError::MissedDrop { .. }) => {
+                    self.halt_on_damage(error.to_string())
+                }
                 ApplyOut::Halt(error) => self.halt(error.to_string()),
             }
         }
@@ -537,7 +596,9 @@ impl Order {
             while let Some(message) = self.channels.edges[edge_id].rx.try_recv() {
                 match message {
                     EdgeIn::Proposals(proposals) => {
-                        for proposal in queue::split_proposals(proposals, self.limits.batch_bytes, now) {
+                        for proposal in
+                            queue::split_proposals(proposals, self.limits.batch_bytes, now)
+                        {
                             self.unapplied.push(proposal.clone());
                             self.submit(proposal);
                         }
@@ -548,18 +609,24 @@ impl Order {
                             reads.push(edge_reads);
                         }
                     }
-                    EdgeIn::LeaseRequests(requests) => requests
-                        .into_iter()
-                        .for_each(|(tag, request)| self.send_lease_request(now, edge_id, tag, request)),
+                    EdgeIn::LeaseRequests(requests) => {
+                        requests.into_iter().for_each(|(tag, request)| {
+                            self.send_lease_request(now, edge_id, tag, request)
+                        })
+                    }
                     EdgeIn::Defragment => self.reclaimer.request(),
                     EdgeIn::MemberChange { tag, change } => {
-                        self.on_change_request(now, Requester::Client { edge_id: edge_id as u8, tag }, change);
+                        self.on_change_request(
+                            now,
+                            Requester::Client { edge_id: edge_id as u8, tag },
+                            change,
+                        );
                     }
                 }
             }
         }
-        // If reads arrived in the same turn, queue the keep-alives with them. The keep-alives are then sent before each attempt
-        // to get a read index for those reads.
+        // If reads arrived in the same turn, queue the keep-alives with them. The keep-alives are
+        // then sent before each attempt to get a read index for those reads.
         match reads.is_empty() {
             true => self.send_keep_alives(now, keep_alives),
             false => self.reads.push(now, reads, keep_alives),

@@ -1,10 +1,12 @@
 //! The peer stage maintains the network links to the other members.
 //!
-//! Every node dials every other node and sends on that outbound connection, called a link. Messages from accepted connections go
-//! to the replica. Each connection carries messages in one direction only. A closed link is redialled immediately. If that dial
-//! fails with "connection refused", the peer's process is gone, and the stage notifies the order stage.
+//! Every node dials every other node and sends on that outbound connection, called a link. Messages
+//! from accepted connections go to the replica. Each connection carries messages in one direction
+//! only. A closed link is redialled immediately. If that dial fails with "connection refused", the
+//! peer's process is gone, and the stage notifies the order stage.
 //!
-//! The messages from each member reach the replica in the order in which they were sent, but some may be lost.
+//! The messages from each member reach the replica in the order in which they were sent, but some
+//! may be lost.
 
 mod auth;
 mod counters;
@@ -49,20 +51,23 @@ use quorate_base::channel::{self, Rx, Tx};
 pub enum PeerIn {
     Send {
         messages: Vec<(NodeId, Msg)>,
-        /// The state that this node reports in the hello message that opens each new link. The state is at least as recent as
-        /// `messages`.
+        /// The state that this node reports in the hello message that opens each new link. The
+        /// state is at least as recent as `messages`.
         peer_state: PeerState,
-        /// The number of `PeerOut::Up` events that the order stage had seen when it created `messages`. See `Link::accepts`.
+        /// The number of `PeerOut::Up` events that the order stage had seen when it created
+        /// `messages`. See `Link::accepts`.
         links_seen: u64,
     },
-    /// The addresses of the nodes to keep links to, the member list for joining nodes, and the members' keys.
+    /// The addresses of the nodes to keep links to, the member list for joining nodes, and the
+    /// members' keys.
     Members {
         peers: Vec<(NodeId, String)>,
         local_addr: Option<SocketAddr>,
         member_list: MemberList,
         keys: Vec<(MemberId, Fingerprint)>,
     },
-    /// Ask the trusted peers, and the nodes at these members' addresses, which public keys the members have.
+    /// Ask the trusted peers, and the nodes at these members' addresses, which public keys the
+    /// members have.
     LookUpKeys(Vec<(NodeId, String)>),
     /// Close the inbound connections from the given node.
     Disconnect(NodeId),
@@ -95,20 +100,22 @@ pub enum PeerOut {
 
 /// The initial backoff after a failed dial.
 const REDIAL_DELAY: Nanos = Nanos(20_000_000);
-/// The maximum delay between dials. If a dial is still pending after this long, a second dial starts in parallel, in case the
-/// network has recovered. The first dial to succeed wins, however late, because the peer may be distant.
+/// The maximum delay between dials. If a dial is still pending after this long, a second dial
+/// starts in parallel, in case the network has recovered. The first dial to succeed wins, however
+/// late, because the peer may be distant.
 const REDIAL_DELAY_MAX: Nanos = Nanos(250_000_000);
 /// How long the dialled node may take to prove that it has the cluster's secret.
 const AUTH_TIMEOUT: Nanos = Nanos(2_000_000_000);
-/// Replaces `AUTH_TIMEOUT` while the secret is optional and the peer has never sent a challenge. After this time, the link is
-/// used without a proof.
+/// Replaces `AUTH_TIMEOUT` while the secret is optional and the peer has never sent a challenge.
+/// After this time, the link is used without a proof.
 const OPTIONAL_AUTH_TIMEOUT: Nanos = Nanos(200_000_000);
 /// The maximum number of links to nodes that connect to this node but are not in its configuration.
 const NON_MEMBER_LINKS_MAX: usize = 4;
 
 /// The maximum number of peer incarnations that `Peers::latest_connections` remembers.
 const INCARNATIONS_MAX: usize = 64;
-/// The maximum bytes queued for one peer. Above this limit the link is closed, and the replica resends what is still needed.
+/// The maximum bytes queued for one peer. Above this limit the link is closed, and the replica
+/// resends what is still needed.
 const OUTBOX_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug)]
@@ -118,16 +125,17 @@ pub struct Peers {
     peer_state: PeerState,
     /// This node's address in the configuration.
     address: Option<SocketAddr>,
-    /// The listener's address, announced while the configuration does not list this node. A removed member must stay reachable,
-    /// because it may hold batches that others have lost.
+    /// The listener's address, announced while the configuration does not list this node. A removed
+    /// member must stay reachable, because it may hold batches that others have lost.
     listen_addr: Option<SocketAddr>,
     links: BTreeMap<NodeId, Link>,
     inbounds: BTreeMap<ConnId, Inbound>,
     /// Inbound connections that have not identified themselves yet.
     unauthenticated: UnauthenticatedPeers,
     log_throttle: Throttle<Option<IpAddr>>,
-    /// Each peer's newest connection, as (peer, (boot count, connection sequence), key), most recent peer last. An older
-    /// connection is rejected, because it is stale or comes from a data directory restored from an old copy.
+    /// Each peer's newest connection, as (peer, (boot count, connection sequence), key), most
+    /// recent peer last. An older connection is rejected, because it is stale or comes from a data
+    /// directory restored from an old copy.
     latest_connections: Vec<(MemberId, (BootCount, u64), Option<Fingerprint>)>,
     /// The number of outbound connections established in this boot.
     connection_count: u64,
@@ -199,8 +207,8 @@ impl Peers {
         }
     }
 
-    /// Sets the key with which this node signs its handshakes. The key belongs to its data directory. `salt` is random and new in
-    /// each boot.
+    /// Sets the key with which this node signs its handshakes. The key belongs to its data
+    /// directory. `salt` is random and new in each boot.
     pub fn set_signing_key(&mut self, key: Option<Arc<DirKey>>, salt: [u8; 32]) {
         let previous = std::mem::replace(&mut self.auth, Authenticator::new(key, salt));
         self.auth.secrets = previous.secrets;
@@ -211,12 +219,14 @@ impl Peers {
         self.keys = keys;
     }
 
-    /// Requires peers to prove that they have one of these secrets, unless the secrets are optional.
+    /// Requires peers to prove that they have one of these secrets, unless the secrets are
+    /// optional.
     pub fn set_secrets(&mut self, secrets: Secrets) {
         self.auth.secrets = Some(secrets);
     }
 
-    /// Sets the port to announce to other nodes. Those nodes take the IP address from this node's connections.
+    /// Sets the port to announce to other nodes. Those nodes take the IP address from this node's
+    /// connections.
     pub fn set_listen_port(&mut self, port: u16) {
         self.listen_addr = Some((Ipv4Addr::UNSPECIFIED, port).into());
     }
@@ -226,13 +236,15 @@ impl Peers {
         self.counters.clone()
     }
 
-    /// Returns true if the event belongs to this stage, which owns the peer port's connections and the connections that it
-    /// dialled.
+    /// Returns true if the event belongs to this stage, which owns the peer port's connections and
+    /// the connections that it dialled.
     pub fn on_net(&mut self, now: Nanos, event: &NetEvent<'_>, net: &mut impl Net) -> bool {
-        // Received messages go to the order stage immediately, so they need no turn. A completed send needs a turn only if output
-        // is queued, which `on_sent` checks.
+        // Received messages go to the order stage immediately, so they need no turn. A completed
+        // send needs a turn only if output is queued, which `on_sent` checks.
         self.needs_turn |= match event {
-            NetEvent::Bytes { conn, .. } => self.inbounds.get(conn).is_none_or(|inbound| inbound.sender.is_none()),
+            NetEvent::Bytes { conn, .. } => {
+                self.inbounds.get(conn).is_none_or(|inbound| inbound.sender.is_none())
+            }
             NetEvent::Sent { .. } => false,
             _ => true,
         };
@@ -240,10 +252,18 @@ impl Peers {
             return true;
         }
         match event {
-            NetEvent::Accepted { conn, listener: quorate_base::ports::Listener::PEERS, identity, from } => {
+            NetEvent::Accepted {
+                conn,
+                listener: quorate_base::ports::Listener::PEERS,
+                identity,
+                from,
+            } => {
                 let identity = identity.clone();
                 let address = Some(from.ip());
-                self.inbounds.insert(*conn, Inbound { identity, address, accepted_at: now, ..Inbound::default() });
+                self.inbounds.insert(
+                    *conn,
+                    Inbound { identity, address, accepted_at: now, ..Inbound::default() },
+                );
                 if let Some(oldest) = self.unauthenticated.admit(now, *conn) {
                     self.inbounds.remove(&oldest);
                     net.close(oldest);
@@ -258,7 +278,9 @@ impl Peers {
                 }
                 Some(id) => {
                     let subject = identity.as_ref().map(|identity| identity.subject.as_str());
-                    if let Some(suppressed) = self.log_throttle.record(now, "certificate", self.links[&id].ip()) {
+                    if let Some(suppressed) =
+                        self.log_throttle.record(now, "certificate", self.links[&id].ip())
+                    {
                         tracing::warn!(%id, subject, suppressed, "the peer's certificate does not name the dialled node");
                     }
                     net.close(*conn);
@@ -268,8 +290,12 @@ impl Peers {
             },
             NetEvent::DialFailed { token, reason } => {
                 let refused = *reason == CloseReason::Refused;
-                // Ignore the failure of a superseded dial, unless the error is "connection refused".
-                if let Some(id) = self.node_by_token(*token).filter(|id| refused || self.is_latest_dial(*id, *token)) {
+                // Ignore the failure of a superseded dial, unless the error is "connection
+                // refused".
+                if let Some(id) = self
+                    .node_by_token(*token)
+                    .filter(|id| refused || self.is_latest_dial(*id, *token))
+                {
                     self.on_link_lost(now, id, refused);
                 }
             }
@@ -281,11 +307,13 @@ impl Peers {
                 };
                 let mut inbound = std::mem::take(entry);
                 let known_sender = inbound.sender;
-                known_sender
-                    .inspect(|from| self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64));
+                known_sender.inspect(|from| {
+                    self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64)
+                });
                 let result = self.process_bytes(&mut inbound, bytes);
-                // If these bytes completed the sender's hello message, the replica now identifies the sender by the key in that
-                // message. Close the sender's older connections, even if an invalid message followed the hello.
+                // If these bytes completed the sender's hello message, the replica now identifies
+                // the sender by the key in that message. Close the sender's older connections, even
+                // if an invalid message followed the hello.
                 if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
                     self.unauthenticated.remove(*conn);
                     self.redial_if_restarted(now, from, inbound.boot, net);
@@ -295,19 +323,28 @@ impl Peers {
                     Ok(()) => {
                         inbound.flush_reply(*conn, net);
                         let admin_query = inbound.admin_query.take();
-                        let is_non_member = inbound.sender.is_some_and(|from| self.is_non_member(from));
+                        let is_non_member =
+                            inbound.sender.is_some_and(|from| self.is_non_member(from));
                         self.inbounds.insert(*conn, inbound);
                         if is_non_member {
                             self.evict_non_members(net);
                         }
-                        admin_query.into_iter().for_each(|admin_query| self.forward_to_admin(*conn, admin_query));
+                        admin_query
+                            .into_iter()
+                            .for_each(|admin_query| self.forward_to_admin(*conn, admin_query));
                     }
                     Err(reason) => {
                         self.needs_turn = true;
                         let address = inbound.address;
                         let peer = inbound.sender;
                         if let Some(suppressed) = self.log_throttle.record(now, reason, address) {
-                            tracing::warn!(?address, ?peer, reason, suppressed, "closing a peer's connection");
+                            tracing::warn!(
+                                ?address,
+                                ?peer,
+                                reason,
+                                suppressed,
+                                "closing a peer's connection"
+                            );
                         }
                         self.unauthenticated.remove(*conn);
                         self.counters.malformed.add(1);
@@ -327,7 +364,9 @@ impl Peers {
                 self.on_link_lost(now, id, false);
             }
             NetEvent::Sent { conn, .. } => {
-                let Some(inbound) = self.inbounds.get_mut(conn) else { return self.node_by_conn(*conn).is_some() };
+                let Some(inbound) = self.inbounds.get_mut(conn) else {
+                    return self.node_by_conn(*conn).is_some();
+                };
                 inbound.is_sending = false;
                 inbound.flush_reply(*conn, net);
             }
@@ -353,7 +392,8 @@ impl Peers {
     fn node_by_token(&self, token: u64) -> Option<NodeId> {
         let id = NodeId(token as u8);
         let state = self.links.get(&id)?.state;
-        matches!(state, LinkState::Dialling { first_token, .. } if first_token <= token).then_some(id)
+        matches!(state, LinkState::Dialling { first_token, .. } if first_token <= token)
+            .then_some(id)
     }
 
     fn is_latest_dial(&self, id: NodeId, token: u64) -> bool {
@@ -382,11 +422,15 @@ impl Peers {
         self.stats.traffic[usize::from(id.0)].links_lost.add(u64::from(was_up));
         if self.peer_state.last_index.0 == 0
             && !link.is_non_member
-            && self.log_throttle.record(now, "founder", Some(IpAddr::from([0, 0, 0, id.0]))).is_some()
+            && self
+                .log_throttle
+                .record(now, "founder", Some(IpAddr::from([0, 0, 0, id.0])))
+                .is_some()
         {
             let address = &link.address;
             tracing::info!(
-                "waiting for node {id} at {address}; a new cluster starts once all its founding members run"
+                "waiting for node {id} at {address}; a new cluster starts once all its founding \
+                 members run"
             );
         }
         link.schedule_redial(now);
@@ -409,7 +453,8 @@ impl Peers {
 
     /// Whether a channel has input.
     pub fn has_pending_messages(&self) -> bool {
-        !self.rx.is_empty() || self.mailbox.as_ref().is_some_and(|mailbox| !mailbox.responses.is_empty())
+        !self.rx.is_empty()
+            || self.mailbox.as_ref().is_some_and(|mailbox| !mailbox.responses.is_empty())
     }
 
     pub fn turn(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
@@ -447,7 +492,8 @@ impl Peers {
             net.close(conn);
         }
         let turn = self.flush(now, net);
-        let retry_at = if self.tx.has_overflow() { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
+        let retry_at =
+            if self.tx.has_overflow() { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
         let timeout = self.lookups.expire(now, net).min(self.unauthenticated.deadline());
         Turn { deadline: turn.deadline.min(timeout).min(retry_at), ..turn }
     }
@@ -461,16 +507,19 @@ impl Peers {
         }
     }
 
-    /// Starts one send per link with all its queued output. Also dials the links that are due, and ends overdue handshakes.
+    /// Starts one send per link with all its queued output. Also dials the links that are due, and
+    /// ends overdue handshakes.
     fn flush(&mut self, now: Nanos, net: &mut impl Net) -> Turn {
         let mut turn = Turn::IDLE;
         let mut lost_links = Vec::new();
         let mut unverified_links = Vec::new();
-        let is_secret_optional = self.auth.secrets.as_ref().is_some_and(|secrets| secrets.is_optional);
+        let is_secret_optional =
+            self.auth.secrets.as_ref().is_some_and(|secrets| secrets.is_optional);
         for (id, link) in &mut self.links {
             match link.state {
                 LinkState::Up(conn) if !link.is_sending && !link.outbox.is_empty() => {
-                    let buffer = std::mem::replace(&mut link.outbox, std::mem::take(&mut link.spare_buffer));
+                    let buffer =
+                        std::mem::replace(&mut link.outbox, std::mem::take(&mut link.spare_buffer));
                     link.outbox.clear();
                     link.is_sending = true;
                     self.counters.bytes_out.add(buffer.len() as u64);
@@ -481,30 +530,43 @@ impl Peers {
                     net.close(conn);
                     lost_links.push(*id);
                 }
-                LinkState::Down { dial_at: deadline } | LinkState::Dialling { redial_at: deadline, .. }
+                LinkState::Down { dial_at: deadline }
+                | LinkState::Dialling { redial_at: deadline, .. }
                     if deadline <= now =>
                 {
                     self.dial_count += 1;
-                    // The low byte of a token is the node id. The higher bits make tokens increase with each dial.
+                    // The low byte of a token is the node id. The higher bits make tokens increase
+                    // with each dial.
                     let last_token = self.dial_count << 8 | u64::from(id.0);
-                    let first_token =
-                        if let LinkState::Dialling { first_token, .. } = link.state { first_token } else { last_token };
+                    let first_token = if let LinkState::Dialling { first_token, .. } = link.state {
+                        first_token
+                    } else {
+                        last_token
+                    };
                     let deadline = now.plus(REDIAL_DELAY_MAX);
-                    link.state = LinkState::Dialling { first_token, last_token, redial_at: deadline };
+                    link.state =
+                        LinkState::Dialling { first_token, last_token, redial_at: deadline };
                     turn.deadline = turn.deadline.min(deadline);
-                    // If the host name cannot be resolved yet, the dial is retried later, as for a node that does not respond.
-                    if let Some(address) = members::resolve(self.resolver.as_deref(), &link.address) {
+                    // If the host name cannot be resolved yet, the dial is retried later, as for a
+                    // node that does not respond.
+                    if let Some(address) = members::resolve(self.resolver.as_deref(), &link.address)
+                    {
                         net.dial(last_token, address);
                     }
                 }
-                // While the secret is optional, accept a node that sends no proof, because it may not have the secret yet.
-                LinkState::Authenticating { conn, deadline } if deadline <= now && is_secret_optional => {
+                // While the secret is optional, accept a node that sends no proof, because it may
+                // not have the secret yet.
+                LinkState::Authenticating { conn, deadline }
+                    if deadline <= now && is_secret_optional =>
+                {
                     unverified_links.push((*id, conn));
                     turn.has_more_work = true;
                 }
                 LinkState::Authenticating { conn, deadline } if deadline <= now => {
                     if let Some(suppressed) = self.log_throttle.record(now, "no proof", link.ip()) {
-                        tracing::warn!(peer = %id, address = %link.address, suppressed, "the peer did not authenticate in time: it is still starting, or has another --peer-secret");
+                        tracing::warn!(peer = %id, address = %link.address, suppressed, "the peer \
+                            did not authenticate in time: it is still starting, or has another \
+                            --peer-secret");
                     }
                     net.close(conn);
                     lost_links.push(*id);
@@ -537,7 +599,9 @@ impl Peers {
         self.counters.outbox_bytes.set(max_outbox_bytes as u64);
         self.counters.outbox_bytes_max.set(OUTBOX_BYTES_MAX as u64);
         lost_links.into_iter().for_each(|id| self.on_link_lost(now, id, false));
-        unverified_links.into_iter().for_each(|(id, conn)| self.activate_link(id, conn, Vec::new()));
+        unverified_links
+            .into_iter()
+            .for_each(|(id, conn)| self.activate_link(id, conn, Vec::new()));
         turn.has_more_work |= self.tx.can_flush();
         turn
     }
@@ -554,7 +618,12 @@ impl Peers {
     /// Describes the state of each link, for diagnostics.
     pub fn describe_links(&self) -> String {
         let link = |(id, link): (&NodeId, &Link)| {
-            format!("{id}: {:?}, {} bytes wait, in flight {}", link.state, link.outbox.len(), link.is_sending)
+            format!(
+                "{id}: {:?}, {} bytes wait, in flight {}",
+                link.state,
+                link.outbox.len(),
+                link.is_sending
+            )
         };
         self.links.iter().map(link).collect::<Vec<_>>().join("; ")
     }

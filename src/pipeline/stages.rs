@@ -14,8 +14,9 @@ use crate::peer::Peers;
 use crate::stage_group::Ports;
 use crate::store::Store;
 
-/// The result of each stage's last turn. A stage without new input is skipped until its deadline. Skipping matters because even
-/// an empty turn costs microseconds in cache misses, and a single write takes four rounds of each node's loop.
+/// The result of each stage's last turn. A stage without new input is skipped until its deadline.
+/// Skipping matters because even an empty turn costs microseconds in cache misses, and a single
+/// write takes four rounds of each node's loop.
 #[derive(Clone, Copy, Debug)]
 pub struct LastTurns {
     edge: Turn,
@@ -65,10 +66,12 @@ impl Stages<'_> {
         self
     }
 
-    /// Dispatches a network event. Most events are for client connections, which the edge recognizes by their connection id.
+    /// Dispatches a network event. Most events are for client connections, which the edge
+    /// recognizes by their connection id.
     pub fn on_net<P: Ports>(self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
-        let is_client =
-            event.conn().is_some_and(|conn| self.edge.as_ref().is_some_and(|edge| edge.has_connection(conn)));
+        let is_client = event
+            .conn()
+            .is_some_and(|conn| self.edge.as_ref().is_some_and(|edge| edge.has_connection(conn)));
         if let Some(peers) = self.peers.filter(|_| !is_client)
             && peers.on_net(now, &event, ports)
         {
@@ -88,14 +91,16 @@ impl Stages<'_> {
         }
     }
 
-    /// Runs one round of the loop, visiting the stages in the order in which a write passes through them. The server, the
-    /// simulator and `bench core` all use this function.
+    /// Runs one round of the loop, visiting the stages in the order in which a write passes through
+    /// them. The server, the simulator and `bench core` all use this function.
     ///
-    /// The store and edge stages run last, so that results go out in the same round. They also run first if they have input for
-    /// the order stage, which shortens a request's latency by one round.
+    /// The store and edge stages run last, so that results go out in the same round. They also run
+    /// first if they have input for the order stage, which shortens a request's latency by one
+    /// round.
     pub fn run_round<P: Ports>(mut self, now: Nanos, ports: &mut P) -> Turn {
         let has_order_stage = self.order.is_some();
-        let edge_has_work = has_order_stage && self.edge.as_ref().is_some_and(|edge| edge.has_work());
+        let edge_has_work =
+            has_order_stage && self.edge.as_ref().is_some_and(|edge| edge.has_work());
         if edge_has_work {
             self.run_edge(now, ports);
         }
@@ -107,9 +112,11 @@ impl Stages<'_> {
         {
             self.last_turns.order = order.turn(now, ports.wall_ms());
         }
-        // If the peers must act on the new messages, send them before the local writes and replies. Messages that only announce a
-        // commit are less urgent, and are sent at the end of the round.
-        let runs_peers_early = self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
+        // If the peers must act on the new messages, send them before the local writes and replies.
+        // Messages that only announce a commit are less urgent, and are sent at the end of the
+        // round.
+        let runs_peers_early =
+            self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
         if runs_peers_early {
             self.run_peers(now, ports);
         }
@@ -122,7 +129,8 @@ impl Stages<'_> {
             && (apply.has_work() || self.last_turns.apply.is_due(now))
         {
             if self.store.is_some() && apply.has_large_batch() {
-                // Start the next batches' writes and messages before this node spends time on applying the committed batches.
+                // Start the next batches' writes and messages before this node spends time on
+                // applying the committed batches.
                 self.run_store(now, ports);
                 ports.submit();
             }
@@ -178,11 +186,13 @@ impl Stages<'_> {
         turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
     }
 
-    /// Whether the order, apply, storage or peer stage has input. The check runs at the end of a round, because a stage that ran early
-    /// may have received input since.
+    /// Whether the order, apply, storage or peer stage has input. The check runs at the end of a
+    /// round, because a stage that ran early may have received input since.
     fn has_pending_input(&self) -> bool {
         let Stages { order, peers, apply, storage, .. } = self;
-        let has_input = order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
+        let has_input = order
+            .as_ref()
+            .is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
             || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
             || storage.as_ref().is_some_and(|storage| storage.has_work())
             || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());

@@ -1,10 +1,11 @@
-//! The store stage owns the log. It appends batches and acknowledges them when they are durable. It also truncates, repairs and
-//! recycles the log, and writes the superblock.
+//! The store stage owns the log. It appends batches and acknowledges them when they are durable. It
+//! also truncates, repairs and recycles the log, and writes the superblock.
 //!
-//! Several batches are in flight at a time. A batch is durable when its body and its frame (a page that describes the batch) are
-//! written, and is acknowledged only when all earlier batches are durable too. A truncation or log reset waits for all in-flight
-//! writes and then for the superblock write. Until then, the freed space is not reused. A failed log write is fatal, so the stage
-//! reports it and stops.
+//! Several batches are in flight at a time. A batch is durable when its body and its frame (a page
+//! that describes the batch) are written, and is acknowledged only when all earlier batches are
+//! durable too. A truncation or log reset waits for all in-flight writes and then for the
+//! superblock write. Until then, the freed space is not reused. A failed log write is fatal, so the
+//! stage reports it and stops.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod harness;
@@ -35,11 +36,13 @@ use space::SpaceState;
 use superblock::{LogReset, SuperblockWriter};
 use watermark::Watermark;
 
-/// The stage stops accepting input when this many responses are waiting for a slot in the channel to the order stage.
+/// The stage stops accepting input when this many responses are waiting for a slot in the channel
+/// to the order stage.
 const OUTBOX_MAX: usize = 64;
 
-/// With this many batches in flight, further batches are queued and then written together. On a disk that does fifty synced
-/// writes per second, a combined write of a hundred batches takes as long as a write of one batch.
+/// With this many batches in flight, further batches are queued and then written together. On a
+/// disk that does fifty synced writes per second, a combined write of a hundred batches takes as
+/// long as a write of one batch.
 const SEPARATE_WRITES_MAX: usize = 16;
 
 /// How long to wait for the next attempt after a segment could not be created.
@@ -52,8 +55,9 @@ pub struct Store {
     outbox: VecDeque<StoreOut>,
     /// A request that must wait for in-flight operations. It blocks all requests behind it.
     blocked_request: Option<StoreIn>,
-    /// Batches waiting to be written, because the disk is busy or the log is full. Other requests overtake them for two reasons:
-    /// a vote must be saved without waiting for a slow disk's backlog, and a full log may need a later request to free space.
+    /// Batches waiting to be written, because the disk is busy or the log is full. Other requests
+    /// overtake them for two reasons: a vote must be saved without waiting for a slow disk's
+    /// backlog, and a full log may need a later request to free space.
     queue: VecDeque<(Epoch, Batch)>,
     ops: DiskOps,
     in_flight: InFlight,
@@ -63,8 +67,8 @@ pub struct Store {
     damage: Damage,
     fetches: Fetches,
     watermark: Watermark,
-    /// The log below this index is no longer needed. Its segments are recycled, except those from the first batch in flight
-    /// onwards.
+    /// The log below this index is no longer needed. Its segments are recycled, except those from
+    /// the first batch in flight onwards.
     recycle_below: Index,
     superblock: SuperblockWriter,
     space: SpaceState,
@@ -110,18 +114,22 @@ impl Store {
 
     /// Whether there is anything to do in the next turn.
     pub fn has_work(&self) -> bool {
-        self.has_events || !self.rx.is_empty() || !self.outbox.is_empty() && self.tx.free_slots() > 0
+        self.has_events
+            || !self.rx.is_empty()
+            || !self.outbox.is_empty() && self.tx.free_slots() > 0
     }
 
     /// Describes the work in progress.
     pub fn describe_progress(&self) -> String {
-        let blocked_request: String = format!("{:?}", self.blocked_request).chars().take(80).collect();
+        let blocked_request: String =
+            format!("{:?}", self.blocked_request).chars().take(80).collect();
         format!("store: waits with {blocked_request}; {}; {:?}", self.ops.describe(), self.pacer)
     }
 
     /// Whether no operation is in flight, and no request or response is queued.
     pub fn is_idle(&self) -> bool {
-        let has_requests = self.blocked_request.is_some() || !self.queue.is_empty() || !self.rx.is_empty();
+        let has_requests =
+            self.blocked_request.is_some() || !self.queue.is_empty() || !self.rx.is_empty();
         !has_requests && self.ops.is_empty() && self.outbox.is_empty()
     }
 
@@ -130,8 +138,11 @@ impl Store {
         let Some(op) = self.ops.take(event.token()).filter(|_| !self.has_failed) else { return };
         let had_events = std::mem::replace(&mut self.has_events, true);
         match (op, event.into_result()) {
-            // Request a turn only after the last write of a batch, because there is nothing to acknowledge before that.
-            (Op::Append { fence, index }, Ok(_)) => self.has_events = self.on_appended(fence, index) || had_events,
+            // Request a turn only after the last write of a batch, because there is nothing to
+            // acknowledge before that.
+            (Op::Append { fence, index }, Ok(_)) => {
+                self.has_events = self.on_appended(fence, index) || had_events
+            }
             (Op::Watermark(durable), Ok(_)) => self.watermark.on_state_frame_written(durable),
             (Op::Superblock, Ok(_)) => self.on_superblock_written(disk),
             (Op::Repair(index), Ok(_)) => self.on_repaired(index),
@@ -149,7 +160,9 @@ impl Store {
             return Turn::IDLE;
         }
         while self.outbox.len() < OUTBOX_MAX && !self.is_closing {
-            let Some(request) = self.blocked_request.take().or_else(|| self.rx.try_recv()) else { break };
+            let Some(request) = self.blocked_request.take().or_else(|| self.rx.try_recv()) else {
+                break;
+            };
             self.blocked_request = self.handle_request(request, disk);
             if self.blocked_request.is_some() || self.has_failed {
                 break;
@@ -166,10 +179,11 @@ impl Store {
         let watermark_deadline = self.write_watermark_if_idle(now, disk);
         self.pace_checkpoint();
         self.flush();
-        let retry_at = if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
+        let retry_at =
+            if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
         let deadline = self.retry_at().min(watermark_deadline).min(retry_at);
-        let has_pending_work =
-            !self.outbox.is_empty() || self.blocked_request.is_none() && !self.rx.is_empty() && !self.is_closing;
+        let has_pending_work = !self.outbox.is_empty()
+            || self.blocked_request.is_none() && !self.rx.is_empty() && !self.is_closing;
         Turn { has_more_work: has_pending_work && self.tx.free_slots() > 0, deadline }
     }
 
@@ -181,7 +195,9 @@ impl Store {
             StoreIn::SaveHardState(hard_state) => {
                 self.superblock.set_hard_state(hard_state, &self.log, &mut self.ops, disk);
             }
-            StoreIn::Truncate { .. } | StoreIn::ResetLog { .. } if !self.is_drained() => return Some(request),
+            StoreIn::Truncate { .. } | StoreIn::ResetLog { .. } if !self.is_drained() => {
+                return Some(request);
+            }
             StoreIn::Truncate { epoch, after } => {
                 self.writer_epoch = epoch;
                 self.queue.retain(|(_, batch)| batch.index() <= after);
@@ -199,7 +215,10 @@ impl Store {
             }
             StoreIn::Recycle { below } => {
                 let base = self.log.superblock().hard_state.base.index;
-                assert!(below <= self.superblock.pending_base().unwrap_or(base).next(), "recycling above the base");
+                assert!(
+                    below <= self.superblock.pending_base().unwrap_or(base).next(),
+                    "recycling above the base"
+                );
                 self.recycle_below = below;
             }
             StoreIn::LimitFiles(count) => self.log.limit_files(count),
@@ -208,10 +227,20 @@ impl Store {
             StoreIn::Repair { batch } => self.repair(batch, disk),
             StoreIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
             StoreIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
-            StoreIn::Pacing(CheckpointPacing::Begin { attempt_id, total_bytes, log_allowance_bytes }) => {
+            StoreIn::Pacing(CheckpointPacing::Begin {
+                attempt_id,
+                total_bytes,
+                log_allowance_bytes,
+            }) => {
                 let used_bytes = self.log.used_bytes();
                 let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
-                self.pacer = Some(Pacer::new(attempt_id, total_bytes, log_allowance_bytes, used_bytes, free_bytes));
+                self.pacer = Some(Pacer::new(
+                    attempt_id,
+                    total_bytes,
+                    log_allowance_bytes,
+                    used_bytes,
+                    free_bytes,
+                ));
             }
             StoreIn::Pacing(CheckpointPacing::Written(bytes)) => {
                 self.pacer.iter_mut().for_each(|pacer| pacer.written_bytes = bytes)
@@ -221,7 +250,8 @@ impl Store {
         None
     }
 
-    /// Tells the storage stage when the growth of the log makes another extent of the checkpoint due.
+    /// Tells the storage stage when the growth of the log makes another extent of the checkpoint
+    /// due.
     fn pace_checkpoint(&mut self) {
         let Some(pacer) = &mut self.pacer else { return };
         let bytes = pacer.due_bytes(self.log.used_bytes());
@@ -232,15 +262,15 @@ impl Store {
         }
     }
 
-    /// Whether the log may be truncated or reset, which requires that no log or superblock write is in flight. A late write could
-    /// otherwise overwrite a reused slot.
+    /// Whether the log may be truncated or reset, which requires that no log or superblock write is
+    /// in flight. A late write could otherwise overwrite a reused slot.
     fn is_drained(&self) -> bool {
         self.in_flight.is_empty() && !self.ops.has_log_writes() && self.superblock.is_idle()
     }
 
-    /// Recycles the log below `recycle_below`. Waits until the new base is durable, and spares the segments that still have a
-    /// write in flight. Such writes are possible because a snapshot may cover a batch that a majority has stored but this disk
-    /// has not.
+    /// Recycles the log below `recycle_below`. Waits until the new base is durable, and spares the
+    /// segments that still have a write in flight. Such writes are possible because a snapshot may
+    /// cover a batch that a majority has stored but this disk has not.
     fn recycle(&mut self) {
         let first_in_flight = self.in_flight.first_index().unwrap_or(Index(u64::MAX));
         if self.recycle_below > self.log.superblock().hard_state.base.index.next()
@@ -253,16 +283,23 @@ impl Store {
         let free_before = self.log.free_bytes(false);
         self.log.recycle(self.recycle_below.min(first_in_flight));
         assert!(self.log.first_index() <= first_in_flight, "a batch was recycled during its write");
-        self.pacer.iter_mut().for_each(|pacer| pacer.log_free_bytes += self.log.free_bytes(false) - free_before);
+        self.pacer
+            .iter_mut()
+            .for_each(|pacer| pacer.log_free_bytes += self.log.free_bytes(false) - free_before);
         if first_in_flight >= self.recycle_below {
             self.recycle_below = Index(0);
         }
     }
 
-    /// Starts writing the queued batches in order, as far as the limits on the number and size of batches in flight allow.
+    /// Starts writing the queued batches in order, as far as the limits on the number and size of
+    /// batches in flight allow.
     fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
-        // Do not append while a truncation or reset is pending, because it moves the end of the log.
-        let is_truncating = matches!(self.blocked_request, Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. }));
+        // Do not append while a truncation or reset is pending, because it moves the end of the
+        // log.
+        let is_truncating = matches!(
+            self.blocked_request,
+            Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. })
+        );
         if is_truncating
             || self.superblock.is_truncating()
             || self.is_closing
@@ -271,14 +308,18 @@ impl Store {
             return;
         }
         let params = *self.log.params();
-        // While a checkpoint is being written, the log may grow only in step with it. This many bytes may be appended now.
-        let mut appendable_bytes =
-            self.pacer.as_ref().map_or(u64::MAX, |pacer| pacer.log_allowance(self.log.used_bytes()));
+        // While a checkpoint is being written, the log may grow only in step with it. This many
+        // bytes may be appended now.
+        let mut appendable_bytes = self
+            .pacer
+            .as_ref()
+            .map_or(u64::MAX, |pacer| pacer.log_allowance(self.log.used_bytes()));
         while let Some((_, batch)) = self.queue.front()
             && appendable_bytes > 0
             && self.in_flight.len() < params.window_batches as usize
             && (self.in_flight.is_empty()
-                || self.in_flight.size_bytes() + batch.block().padded().len() <= params.window_bytes)
+                || self.in_flight.size_bytes() + batch.block().padded().len()
+                    <= params.window_bytes)
         {
             let (epoch, batch) = self.queue.pop_front().expect("checked above");
             appendable_bytes = appendable_bytes.saturating_sub(batch.block().padded().len() as u64);
@@ -289,7 +330,12 @@ impl Store {
         }
     }
 
-    fn append(&mut self, epoch: Epoch, batch: &Batch, disk: &mut impl Disk) -> Result<(), PlacementError> {
+    fn append(
+        &mut self,
+        epoch: Epoch,
+        batch: &Batch,
+        disk: &mut impl Disk,
+    ) -> Result<(), PlacementError> {
         let index = batch.index();
         let bytes = batch.block().padded().len();
         let writes = self.log.append(batch)?;
@@ -303,8 +349,8 @@ impl Store {
         Ok(())
     }
 
-    /// Records a completed write of the batch at `index`. `fence` is the value of `InFlight::fence` when the write began. Returns
-    /// false if that batch still has writes in flight.
+    /// Records a completed write of the batch at `index`. `fence` is the value of `InFlight::fence`
+    /// when the write began. Returns false if that batch still has writes in flight.
     fn on_appended(&mut self, fence: u32, index: Index) -> bool {
         let is_complete = self.in_flight.on_write(fence, index);
         while let Some(epoch) = self.in_flight.pop_written() {
@@ -314,15 +360,23 @@ impl Store {
         is_complete
     }
 
-    /// Advances the durable index, but stops before the first damaged slot, because an acknowledgement covers all earlier
-    /// batches.
+    /// Advances the durable index, but stops before the first damaged slot, because an
+    /// acknowledgement covers all earlier batches.
     fn advance_durable(&mut self) {
         let written_index = self.in_flight.written_index();
-        assert!(written_index <= self.log.last_index(), "batch {written_index} is written, but is not in the log");
-        // A late fetch may find damage below the base. Nothing repairs it, because the checkpoint covers it.
-        let first_damaged =
-            self.damage.unknown_slots.range(self.log.superblock().hard_state.base.index.next()..).next();
-        let last_intact = first_damaged.map_or(written_index, |damaged| damaged.prev().min(written_index));
+        assert!(
+            written_index <= self.log.last_index(),
+            "batch {written_index} is written, but is not in the log"
+        );
+        // A late fetch may find damage below the base. Nothing repairs it, because the checkpoint
+        // covers it.
+        let first_damaged = self
+            .damage
+            .unknown_slots
+            .range(self.log.superblock().hard_state.base.index.next()..)
+            .next();
+        let last_intact =
+            first_damaged.map_or(written_index, |damaged| damaged.prev().min(written_index));
         self.log.durable = self.log.durable.max(last_intact);
     }
 
@@ -336,15 +390,21 @@ impl Store {
         }
     }
 
-    /// When no batch is in flight, writes a frame that records the durable index and the commit index. Returns the time of
-    /// the next check.
+    /// When no batch is in flight, writes a frame that records the durable index and the commit
+    /// index. Returns the time of the next check.
     fn write_watermark_if_idle(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
         let has_input = !self.is_closing && (self.blocked_request.is_some() || !self.rx.is_empty());
         let is_idle = self.in_flight.is_empty() && !has_input;
-        if !is_idle || self.superblock.is_truncating() || self.ops.has_watermark_write() || !self.log.has_segment() {
+        if !is_idle
+            || self.superblock.is_truncating()
+            || self.ops.has_watermark_write()
+            || !self.log.has_segment()
+        {
             return Nanos::MAX;
         }
-        let Some(due_at) = self.watermark.due_at(now, self.log.durable, self.log.commit()) else { return Nanos::MAX };
+        let Some(due_at) = self.watermark.due_at(now, self.log.durable, self.log.commit()) else {
+            return Nanos::MAX;
+        };
         if now < due_at && !self.is_closing {
             return due_at;
         }
@@ -354,21 +414,26 @@ impl Store {
         Nanos::MAX
     }
 
-    /// Begins the shutdown. The stage then records the durable index on disk without the usual delay. Without that record,
-    /// recovery would mistake later damage to the last batches for a torn tail and truncate them.
+    /// Begins the shutdown. The stage then records the durable index on disk without the usual
+    /// delay. Without that record, recovery would mistake later damage to the last batches for a
+    /// torn tail and truncate them.
     pub fn close(&mut self) {
         self.is_closing = true;
     }
 
     /// Whether no log write is in flight, and the disk records the current durable index.
     pub fn is_closed(&self) -> bool {
-        let is_watermark_written =
-            self.watermark.covers(self.log.durable) || !self.log.has_segment() || self.superblock.is_truncating();
-        self.has_failed || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
+        let is_watermark_written = self.watermark.covers(self.log.durable)
+            || !self.log.has_segment()
+            || self.superblock.is_truncating();
+        self.has_failed
+            || self.in_flight.is_empty() && is_watermark_written && !self.ops.has_watermark_write()
     }
 
     fn on_superblock_written(&mut self, disk: &mut impl Disk) {
-        let Some((superblock, change)) = self.superblock.on_written(&mut self.ops, disk) else { return };
+        let Some((superblock, change)) = self.superblock.on_written(&mut self.ops, disk) else {
+            return;
+        };
         self.log.set_superblock(superblock);
         if let Some(hard_state) = change.hard_state {
             self.damage.forget_up_to(hard_state.base.index);

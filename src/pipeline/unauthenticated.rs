@@ -1,7 +1,8 @@
 //! Connections between nodes whose other side has not identified itself yet.
 //!
-//! These connections are limited in number and duration. At the limit, a new connection replaces the oldest one. Members identify
-//! themselves quickly, so unauthenticated peers cannot lock them out.
+//! These connections are limited in number and duration. At the limit, a new connection replaces
+//! the oldest one. Members identify themselves quickly, so unauthenticated peers cannot lock them
+//! out.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,8 @@ pub struct UnauthenticatedPeers {
 }
 
 impl UnauthenticatedPeers {
-    /// Adds a connection. If that exceeds the limit, returns the oldest connection, which the caller must close.
+    /// Adds a connection. If that exceeds the limit, returns the oldest connection, which the
+    /// caller must close.
     pub fn admit(&mut self, now: Nanos, conn: ConnId) -> Option<ConnId> {
         self.connections.push_back((now.plus(HANDSHAKE_TIMEOUT), conn));
         if self.connections.len() > CONNECTIONS_MAX {
@@ -36,7 +38,11 @@ impl UnauthenticatedPeers {
 
     /// Removes and returns a connection whose deadline has passed.
     pub fn pop_expired(&mut self, now: Nanos) -> Option<ConnId> {
-        if self.deadline() > now { None } else { self.connections.pop_front().map(|(_, conn)| conn) }
+        if self.deadline() > now {
+            None
+        } else {
+            self.connections.pop_front().map(|(_, conn)| conn)
+        }
     }
 
     /// The earliest handshake deadline, or `Nanos::MAX` if there is none.

@@ -1,13 +1,14 @@
 //! Validation of requests. These checks do not depend on the state of the store.
 
 use super::ops::{
-    ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn, ArchivedWrite, KEY_MAX, PutRef,
-    TTL_S_MAX, TXN_MAX, TXN_STEPS_MAX, flag,
+    ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn,
+    ArchivedWrite, KEY_MAX, PutRef, TTL_S_MAX, TXN_MAX, TXN_STEPS_MAX, flag,
 };
 use super::write_set::WriteSet;
 use crate::reply::Status;
 
-/// A function that collects the keys that one branch of a transaction may change, and fails if two changes conflict.
+/// A function that collects the keys that one branch of a transaction may change, and fails if two
+/// changes conflict.
 type WriteSetFn = for<'a> fn(&'a ArchivedTxn, &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status>;
 
 fn check_key_length(key: &[u8]) -> Result<(), Status> {
@@ -15,15 +16,17 @@ fn check_key_length(key: &[u8]) -> Result<(), Status> {
 }
 
 impl ArchivedWrite {
-    /// Validates each operation, and the total number of transaction steps. The edge calls this before it admits a command to the
-    /// log. The apply stage checks each operation again. It does not check the total, because replicas that run different
-    /// releases must reach the same result.
+    /// Validates each operation, and the total number of transaction steps. The edge calls this
+    /// before it admits a command to the log. The apply stage checks each operation again. It does
+    /// not check the total, because replicas that run different releases must reach the same
+    /// result.
     pub fn check(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| op.check(1))
     }
 
-    /// Like `check`, but with etcd's more lenient rules for duplicate keys. `ArchivedTxn::write_set` describes them.
+    /// Like `check`, but with etcd's more lenient rules for duplicate keys.
+    /// `ArchivedTxn::write_set` describes them.
     pub fn check_for_etcd(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| match op {
@@ -33,7 +36,8 @@ impl ArchivedWrite {
     }
 
     fn check_total_steps(&self) -> Result<(), Status> {
-        let step_count = |op: &ArchivedOp| if let ArchivedOp::Txn(txn) = op { txn.step_count() } else { 0 };
+        let step_count =
+            |op: &ArchivedOp| if let ArchivedOp::Txn(txn) = op { txn.step_count() } else { 0 };
         if self.ops.iter().map(step_count).sum::<usize>() > TXN_STEPS_MAX {
             return Err(Status::TooManyOps);
         }
@@ -42,15 +46,18 @@ impl ArchivedWrite {
 }
 
 impl ArchivedOp {
-    /// Validates this operation under the rules of the feature level `level`. Only level 1 checks a transaction for duplicate
-    /// keys. At later levels, the door has done that before the command enters the log.
+    /// Validates this operation under the rules of the feature level `level`. Only level 1 checks a
+    /// transaction for duplicate keys. At later levels, the door has done that before the command
+    /// enters the log.
     pub fn check(&self, level: u16) -> Result<(), Status> {
         match self {
             ArchivedOp::Put(put) => put.as_put_ref().check(),
             ArchivedOp::Delete(delete) => delete.check(),
             ArchivedOp::Txn(txn) if level > 1 => txn.check_shape(),
             ArchivedOp::Txn(txn) => txn.check_with_keys(ArchivedTxn::strict_write_set),
-            ArchivedOp::Grant(grant) if grant.ttl_s.to_native() > TTL_S_MAX => Err(Status::LeaseTtlTooLarge),
+            ArchivedOp::Grant(grant) if grant.ttl_s.to_native() > TTL_S_MAX => {
+                Err(Status::LeaseTtlTooLarge)
+            }
             ArchivedOp::Grant(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => Ok(()),
         }
     }
@@ -82,13 +89,16 @@ impl ArchivedRange {
 
     /// Whether the range filters by a minimum or maximum modification or creation revision.
     pub fn has_filters(&self) -> bool {
-        [self.min_mod, self.max_mod, self.min_create, self.max_create].iter().any(|bound| *bound != 0)
+        [self.min_mod, self.max_mod, self.min_create, self.max_create]
+            .iter()
+            .any(|bound| *bound != 0)
     }
 }
 
 impl ArchivedTxn {
     fn step_count(&self) -> usize {
-        let step_count = |node: &ArchivedNode| node.compares.len() + node.then.len() + node.otherwise.len();
+        let step_count =
+            |node: &ArchivedNode| node.compares.len() + node.then.len() + node.otherwise.len();
         self.nodes.iter().map(step_count).sum()
     }
 
@@ -111,17 +121,20 @@ impl ArchivedTxn {
         if visited.contains(&false) { Err(Status::Malformed) } else { Ok(()) }
     }
 
-    /// Validates the structure of the transaction, and then uses `write_set` to check each of its two branches for duplicate
-    /// keys.
+    /// Validates the structure of the transaction, and then uses `write_set` to check each of its
+    /// two branches for duplicate keys.
     fn check_with_keys(&self, write_set: WriteSetFn) -> Result<(), Status> {
         self.check_shape()?;
         let root = &self.nodes[0];
-        [&root.then, &root.otherwise].into_iter().try_for_each(|branch| write_set(self, branch).map(|_| ()))
+        [&root.then, &root.otherwise]
+            .into_iter()
+            .try_for_each(|branch| write_set(self, branch).map(|_| ()))
     }
 
-    /// Collects the keys that `branch` may change, and checks etcd's rule that a branch must not put a key twice, or put a key
-    /// that it also deletes. Like etcd, the check misses two cases: a deletion without an upper bound, and a nested transaction
-    /// that deletes a key that an earlier nested transaction puts. In those cases, a key changes twice in one revision.
+    /// Collects the keys that `branch` may change, and checks etcd's rule that a branch must not
+    /// put a key twice, or put a key that it also deletes. Like etcd, the check misses two cases: a
+    /// deletion without an upper bound, and a nested transaction that deletes a key that an earlier
+    /// nested transaction puts. In those cases, a key changes twice in one revision.
     fn write_set<'a>(&'a self, branch: &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status> {
         let mut writes = WriteSet::default();
         for step in branch {
@@ -145,10 +158,16 @@ impl ArchivedTxn {
         Ok(writes)
     }
 
-    /// Validates the node at `index` and its nested nodes, and marks the nested nodes in `visited`. `width_max` limits the number
-    /// of compares and of steps in each branch. A nested node gets what its parent leaves of that limit. The recursion ends
-    /// because a node may refer only to later nodes, and to each only once.
-    fn check_node(&self, index: usize, width_max: usize, visited: &mut [bool]) -> Result<(), Status> {
+    /// Validates the node at `index` and its nested nodes, and marks the nested nodes in `visited`.
+    /// `width_max` limits the number of compares and of steps in each branch. A nested node gets
+    /// what its parent leaves of that limit. The recursion ends because a node may refer only to
+    /// later nodes, and to each only once.
+    fn check_node(
+        &self,
+        index: usize,
+        width_max: usize,
+        visited: &mut [bool],
+    ) -> Result<(), Status> {
         let node = &self.nodes[index];
         let width = node.compares.len().max(node.then.len()).max(node.otherwise.len());
         let nested_width_max = width_max.checked_sub(width).ok_or(Status::TooManyOps)?;
@@ -173,8 +192,8 @@ impl ArchivedTxn {
         Ok(())
     }
 
-    /// Collects the keys that `branch` may change, and fails if a key could change twice. The two branches of a nested node are
-    /// mutually exclusive, so they may change the same key.
+    /// Collects the keys that `branch` may change, and fails if a key could change twice. The two
+    /// branches of a nested node are mutually exclusive, so they may change the same key.
     fn strict_write_set<'a>(&'a self, branch: &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status> {
         let mut writes = WriteSet::default();
         for step in branch {

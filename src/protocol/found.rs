@@ -1,7 +1,8 @@
 //! The result of a range read as an rkyv archive, which a client uses in place.
 //!
-//! rkyv puts data first, and the relative pointers to it afterwards. So the server can write an archive in one pass, straight from
-//! the pages of its store, and can leave large values in those pages.
+//! rkyv puts data first, and the relative pointers to it afterwards. So the server can write an
+//! archive in one pass, straight from the pages of its store, and can leave large values in those
+//! pages.
 
 use std::mem::offset_of;
 
@@ -18,10 +19,12 @@ use crate::reply::{Reply, Status};
 pub struct Found {
     /// The store's revision at the time of the read.
     pub revision: u64,
-    /// The number of keys in the range. If the limit cut the result short, it is exact only if the request asked for the count.
+    /// The number of keys in the range. If the limit cut the result short, it is exact only if the
+    /// request asked for the count.
     pub count: u64,
     pub kvs: Vec<Kv>,
-    /// The key at which to continue if the server has read only part of the range, and otherwise empty.
+    /// The key at which to continue if the server has read only part of the range, and otherwise
+    /// empty.
     pub next: Vec<u8>,
     /// Whether the range has more keys than the limit allowed to be returned.
     pub more: bool,
@@ -44,7 +47,8 @@ pub struct Kv {
 }
 
 impl Found {
-    /// Validates an archive. This takes constant time for each key, regardless of the size of its value.
+    /// Validates an archive. This takes constant time for each key, regardless of the size of its
+    /// value.
     pub fn open(archive: &[u8]) -> Option<&ArchivedFound> {
         rkyv::access::<ArchivedFound, Failure>(archive).ok()
     }
@@ -52,21 +56,40 @@ impl Found {
     /// Reads the revision of an archive without validating the rest.
     pub fn peek_revision(archive: &[u8]) -> Option<u64> {
         let root = archive.last_chunk::<{ size_of::<ArchivedFound>() }>()?;
-        root[offset_of!(ArchivedFound, revision)..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes))
+        root[offset_of!(ArchivedFound, revision)..]
+            .first_chunk()
+            .map(|bytes| u64::from_le_bytes(*bytes))
     }
 }
 
 impl ArchivedKv {
     pub fn as_record(&self) -> Record<'_> {
         let [mod_revision, create_revision, version, lease] =
-            [self.modified, self.created, self.version, self.lease].map(|number| number.to_native());
-        Record { key: &self.key, value: &self.value, mod_revision, create_revision, version, lease, flags: 0 }
+            [self.modified, self.created, self.version, self.lease]
+                .map(|number| number.to_native());
+        Record {
+            key: &self.key,
+            value: &self.value,
+            mod_revision,
+            create_revision,
+            version,
+            lease,
+            flags: 0,
+        }
     }
 }
 
 impl From<Record<'_>> for Kv {
     fn from(record: Record<'_>) -> Kv {
-        let Record { key, value, mod_revision: modified, create_revision: created, version, lease, .. } = record;
+        let Record {
+            key,
+            value,
+            mod_revision: modified,
+            create_revision: created,
+            version,
+            lease,
+            ..
+        } = record;
         Kv { key: key.to_vec(), value: value.to_vec(), modified, created, version, lease }
     }
 }
@@ -86,15 +109,29 @@ impl<'a> FoundRef<'a> {
     /// The result of reading a single key.
     #[inline]
     pub fn single(revision: u64, record: Option<Record<'a>>) -> FoundRef<'a> {
-        FoundRef { revision, count: record.is_some().into(), single_record: record, ..FoundRef::default() }
+        FoundRef {
+            revision,
+            count: record.is_some().into(),
+            single_record: record,
+            ..FoundRef::default()
+        }
     }
 
     /// Parses the reply to a range read. Returns `None` if the read has failed.
     pub fn from_reply(mut reply: &'a [u8]) -> Option<FoundRef<'a>> {
-        let Reply { status: Status::Ok, flags, revision, body } = Reply::decode(&mut reply)? else { return None };
+        let Reply { status: Status::Ok, flags, revision, body } = Reply::decode(&mut reply)? else {
+            return None;
+        };
         let RangeResult { count, bytes, next_key, .. } = RangeResult::parse(body)?;
         let more = flags & reply_flag::MORE != 0;
-        Some(FoundRef { revision, count, single_record: None, encoded_records: bytes, next: next_key, more })
+        Some(FoundRef {
+            revision,
+            count,
+            single_record: None,
+            encoded_records: bytes,
+            next: next_key,
+            more,
+        })
     }
 
     #[inline]
@@ -109,7 +146,9 @@ impl<'a> FoundRef<'a> {
     #[inline]
     pub fn archive_len(&self) -> usize {
         let mut len = self.next.len() + size_of::<ArchivedFound>();
-        self.for_each_record(|record| len += record.key.len() + record.value.len() + size_of::<ArchivedKv>());
+        self.for_each_record(|record| {
+            len += record.key.len() + record.value.len() + size_of::<ArchivedKv>()
+        });
         len
     }
 
@@ -127,10 +166,26 @@ impl<'a> FoundRef<'a> {
         self.for_each_record(|record| {
             let mut kv = [0; size_of::<ArchivedKv>()];
             let value_position = key_position + record.key.len();
-            write_vec(&mut kv, position, offset_of!(ArchivedKv, key), key_position, record.key.len());
-            write_vec(&mut kv, position, offset_of!(ArchivedKv, value), value_position, record.value.len());
+            write_vec(
+                &mut kv,
+                position,
+                offset_of!(ArchivedKv, key),
+                key_position,
+                record.key.len(),
+            );
+            write_vec(
+                &mut kv,
+                position,
+                offset_of!(ArchivedKv, value),
+                value_position,
+                record.value.len(),
+            );
             write_at(&mut kv, offset_of!(ArchivedKv, modified), &record.mod_revision.to_le_bytes());
-            write_at(&mut kv, offset_of!(ArchivedKv, created), &record.create_revision.to_le_bytes());
+            write_at(
+                &mut kv,
+                offset_of!(ArchivedKv, created),
+                &record.create_revision.to_le_bytes(),
+            );
             write_at(&mut kv, offset_of!(ArchivedKv, version), &record.version.to_le_bytes());
             write_at(&mut kv, offset_of!(ArchivedKv, lease), &record.lease.to_le_bytes());
             write(&kv);
@@ -144,7 +199,13 @@ impl<'a> FoundRef<'a> {
         write_at(&mut root, offset_of!(ArchivedFound, revision), &self.revision.to_le_bytes());
         write_at(&mut root, offset_of!(ArchivedFound, count), &self.count.to_le_bytes());
         write_vec(&mut root, root_position, offset_of!(ArchivedFound, kvs), data_len, kv_count);
-        write_vec(&mut root, root_position, offset_of!(ArchivedFound, next), position, self.next.len());
+        write_vec(
+            &mut root,
+            root_position,
+            offset_of!(ArchivedFound, next),
+            position,
+            self.next.len(),
+        );
         root[offset_of!(ArchivedFound, more)] = self.more.into();
         write(&root);
     }
@@ -156,8 +217,8 @@ impl<'a> FoundRef<'a> {
     }
 }
 
-/// Fills in the vector at `offset` within a struct. The struct will be at `position` in the archive, and the elements are at
-/// `target`.
+/// Fills in the vector at `offset` within a struct. The struct will be at `position` in the
+/// archive, and the elements are at `target`.
 #[inline]
 fn write_vec(fields: &mut [u8], position: usize, offset: usize, target: usize, len: usize) {
     write_at(fields, offset, &(target as i32 - (position + offset) as i32).to_le_bytes());
@@ -179,7 +240,8 @@ mod tests {
             for _ in 0..kv_count {
                 let key = &random_bytes(&mut rng);
                 let value = &random_bytes(&mut rng);
-                let [mod_revision, create_revision, version, lease] = [(); 4].map(|()| rng.next_u64());
+                let [mod_revision, create_revision, version, lease] =
+                    [(); 4].map(|()| rng.next_u64());
                 Record { key, value, mod_revision, create_revision, version, lease, flags: 0 }
                     .write(true, &mut encoded);
             }
@@ -187,12 +249,26 @@ mod tests {
             let count = rng.next_u64();
             let next = random_bytes(&mut rng);
             let more = rng.chance(0.5);
-            let borrowed =
-                FoundRef { revision, count, single_record: None, encoded_records: &encoded, next: &next, more };
+            let borrowed = FoundRef {
+                revision,
+                count,
+                single_record: None,
+                encoded_records: &encoded,
+                next: &next,
+                more,
+            };
             let archive = borrowed.to_archive();
-            assert_eq!((archive.len(), Found::peek_revision(&archive)), (borrowed.archive_len(), Some(revision)));
-            let found =
-                Found { revision, count, kvs: Record::decode_all(&encoded).map(Kv::from).collect(), next, more };
+            assert_eq!(
+                (archive.len(), Found::peek_revision(&archive)),
+                (borrowed.archive_len(), Some(revision))
+            );
+            let found = Found {
+                revision,
+                count,
+                kvs: Record::decode_all(&encoded).map(Kv::from).collect(),
+                next,
+                more,
+            };
             assert_eq!(archive, rkyv::to_bytes::<Failure>(&found).unwrap().as_slice());
         }
     }

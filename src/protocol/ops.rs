@@ -1,10 +1,12 @@
 //! The requests of the `kv` realm, and the layout of its replies.
 //!
-//! **Requests** are rkyv archives without alignment, because they may begin at any byte of a buffer. The payload of a `WRITE`
-//! command is a `Write`, and a query is a `Query`. An archive is validated each time it is opened.
+//! **Requests** are rkyv archives without alignment, because they may begin at any byte of a
+//! buffer. The payload of a `WRITE` command is a `Write`, and a query is a `Query`. An archive is
+//! validated each time it is opened.
 //!
-//! **Replies** have a fixed layout, so that a stored record can be copied into them. A `WRITE` command gets one reply (see
-//! `reply`) for each of its operations, concatenated. A query gets one reply. The bodies are:
+//! **Replies** have a fixed layout, so that a stored record can be copied into them. A `WRITE`
+//! command gets one reply (see `reply`) for each of its operations, concatenated. A query gets one
+//! reply. The bodies are:
 //!
 //! ```text
 //! Put         records: the previous version, if requested and present
@@ -25,13 +27,15 @@
 //! 0 mod u64 | 8 create u64 | 16 version u64 | 24 lease u64 | 32 key length u16 | 34 flags u16 | 36 value length u32
 //! 40 key | value | zeros
 //! ```
-//! **Changes** are sent to watchers and returned by `HistoryQuery`. They consist of one group of events per revision, in order:
+//! **Changes** are sent to watchers and returned by `HistoryQuery`. They consist of one group of
+//! events per revision, in order:
 //! ```text
 //! 0 revision u64 | 8 events u32 | 12 length u32: of all events | events
 //! ```
-//! A group larger than `GROUP_BYTES` omits its events and has the count `EVENTS_OMITTED`. Watchers then fetch the events with
-//! `HistoryQuery`. An event is a record. In a deletion, the version, create revision and lease are zero and the value is empty.
-//! If the next record has the flag `PREV_KV`, it holds the version that the event replaced.
+//! A group larger than `GROUP_BYTES` omits its events and has the count `EVENTS_OMITTED`. Watchers
+//! then fetch the events with `HistoryQuery`. An event is a record. In a deletion, the version,
+//! create revision and lease are zero and the value is empty. If the next record has the flag
+//! `PREV_KV`, it holds the version that the event replaced.
 
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -40,37 +44,44 @@ use super::fast_path;
 pub use super::fast_path::{RangeParams, write_put, write_range};
 pub use super::records::{EventGroup, PREV_KV, RECORD_HEADER_BYTES, RangeResult, Record};
 
-/// The command kind for key operations, and the only kind that clients may encode themselves. Payload: a `Write`.
+/// The command kind for key operations, and the only kind that clients may encode themselves.
+/// Payload: a `Write`.
 pub const WRITE: u8 = 1;
-/// The command that ends a lease whose timer has expired on the leader. Payload: lease u64. From feature level 2 on, the time of
-/// the last renewal follows as a u64, and the command has no effect if the lease has been renewed since then.
+/// The command that ends a lease whose timer has expired on the leader. Payload: lease u64. From
+/// feature level 2 on, the time of the last renewal follows as a u64, and the command has no effect
+/// if the lease has been renewed since then.
 pub const EXPIRE: u8 = 2;
-/// The command that frees the next part of the history that a compaction has made obsolete. It has no payload.
+/// The command that frees the next part of the history that a compaction has made obsolete. It has
+/// no payload.
 pub const COMPACT_STEP: u8 = 3;
 /// The command that sets the size limit of the history. Payload: the limit in bytes, as a u64.
 pub const SET_BUDGET: u8 = 4;
-/// The command that renews leases. Payload: pairs of lease u64 and user u64. The reply's body has a u64 for each lease: its TTL
-/// in seconds, 0 if it does not exist, or `DENIED` if the user may not renew it.
+/// The command that renews leases. Payload: pairs of lease u64 and user u64. The reply's body has a
+/// u64 for each lease: its TTL in seconds, 0 if it does not exist, or `DENIED` if the user may not
+/// renew it.
 pub const RENEW: u8 = 5;
 pub const DENIED: u64 = u64::MAX;
 /// The command that changes users, roles or permissions. Payload: an `AuthOp`.
 pub const AUTH: u8 = 6;
-/// The command that changes alarms, the storage policy or the state of a downgrade. Payload: a `MaintenanceOp`.
+/// The command that changes alarms, the storage policy or the state of a downgrade. Payload: a
+/// `MaintenanceOp`.
 pub const MAINTAIN: u8 = 7;
-/// The command for a common kind of transaction: one put that depends on one comparison. Payload: a `GuardedPut`. The reply is
-/// the same as for `WRITE`.
+/// The command for a common kind of transaction: one put that depends on one comparison. Payload: a
+/// `GuardedPut`. The reply is the same as for `WRITE`.
 pub const UPDATE: u8 = 8;
-/// The command for one put without options, from feature level 5 on. Payload: a `PlainPut`. The reply is the same as for `WRITE`.
+/// The command for one put without options, from feature level 5 on. Payload: a `PlainPut`. The
+/// reply is the same as for `WRITE`.
 pub const PUT: u8 = 10;
 
-/// The first byte of a query that requests a *read view*: a handle through which a door can read all keys at one revision,
-/// instead of an encoded reply. If a `Query::Range` follows, the user needs read permission for that range. Otherwise the user
-/// must be root.
+/// The first byte of a query that requests a *read view*: a handle through which a door can read
+/// all keys at one revision, instead of an encoded reply. If a `Query::Range` follows, the user
+/// needs read permission for that range. Otherwise the user must be root.
 pub const READ_VIEW: u8 = 0xf1;
 
-/// If `query` requests a read view, returns the bytes after `READ_VIEW`. The first byte alone does not decide this, because an
-/// ordinary query begins with its key, which may begin with the same byte. The remaining bytes must therefore be empty or a valid
-/// query. That rules out an ordinary query, which becomes invalid when its first byte is removed.
+/// If `query` requests a read view, returns the bytes after `READ_VIEW`. The first byte alone does
+/// not decide this, because an ordinary query begins with its key, which may begin with the same
+/// byte. The remaining bytes must therefore be empty or a valid query. That rules out an ordinary
+/// query, which becomes invalid when its first byte is removed.
 #[inline]
 pub fn strip_view_prefix(query: &[u8]) -> Option<&[u8]> {
     query.strip_prefix(&[READ_VIEW]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())
@@ -78,13 +89,14 @@ pub fn strip_view_prefix(query: &[u8]) -> Option<&[u8]> {
 
 /// The maximum length of a key, in bytes.
 pub const KEY_MAX: usize = 16_000;
-/// The maximum number of compares in a transaction, and of operations in each of its branches. As in etcd, a nested transaction
-/// may use only what its parent leaves of this limit.
+/// The maximum number of compares in a transaction, and of operations in each of its branches. As
+/// in etcd, a nested transaction may use only what its parent leaves of this limit.
 pub const TXN_MAX: usize = 128;
-/// The maximum total number of compares and operations in the transactions of one command. It bounds the time that validation
-/// takes, which cannot be split across turns.
+/// The maximum total number of compares and operations in the transactions of one command. It
+/// bounds the time that validation takes, which cannot be split across turns.
 pub const TXN_STEPS_MAX: usize = 2048;
-/// The maximum total size of one revision's events that is pushed to watchers. For a larger revision, they must fetch the events.
+/// The maximum total size of one revision's events that is pushed to watchers. For a larger
+/// revision, they must fetch the events.
 pub const GROUP_BYTES: usize = 1 << 20;
 /// The event count of a group whose events were omitted.
 pub const EVENTS_OMITTED: u32 = u32::MAX;
@@ -117,8 +129,8 @@ pub mod reply_flag {
     pub const SUCCEEDED: u16 = 1;
     /// The range has more keys than the limit allowed to be returned.
     pub const MORE: u16 = 2;
-    /// The reply, including its count, covers only part of the range. To get the rest, query again from the returned key at this
-    /// reply's revision.
+    /// The reply, including its count, covers only part of the range. To get the rest, query again
+    /// from the returned key at this reply's revision.
     pub const PARTIAL: u16 = 4;
 }
 
@@ -165,7 +177,8 @@ impl ArchivedPut {
     }
 }
 
-/// Deletes the keys in `key..end`. An empty `end` selects only `key`. An `end` of one zero byte means no upper bound.
+/// Deletes the keys in `key..end`. An empty `end` selects only `key`. An `end` of one zero byte
+/// means no upper bound.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Delete {
     pub key: Vec<u8>,
@@ -173,8 +186,8 @@ pub struct Delete {
     pub flags: u16,
 }
 
-/// Reads the keys in `key..end`, where `end` has the same meaning as in `Delete`. With the default values of the other fields, it
-/// reads the newest revision without a limit or filters.
+/// Reads the keys in `key..end`, where `end` has the same meaning as in `Delete`. With the default
+/// values of the other fields, it reads the newest revision without a limit or filters.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Range {
     pub key: Vec<u8>,
@@ -193,12 +206,15 @@ impl ArchivedRange {
     /// Whether this reads the current version of a single key, without options.
     pub fn is_get(&self) -> bool {
         let has_no_options = self.revision == 0 && self.limit == 0 && self.flags == 0;
-        self.end.is_empty() && self.sort == ArchivedSort::Key && has_no_options && !self.has_filters()
+        self.end.is_empty()
+            && self.sort == ArchivedSort::Key
+            && has_no_options
+            && !self.has_filters()
     }
 }
 
-/// The sort order of a range. With an order other than `Key`, each `PARTIAL` reply is sorted separately, and the client must
-/// merge them.
+/// The sort order of a range. With an order other than `Key`, each `PARTIAL` reply is sorted
+/// separately, and the client must merge them.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[rkyv(derive(Clone, Copy, PartialEq, Eq))]
 pub enum Sort {
@@ -210,8 +226,8 @@ pub enum Sort {
     Value,
 }
 
-/// A transaction. `nodes[0]` is the top level, and the other nodes are nested transactions. A `Step::Node` may refer only to a
-/// node that comes later in `nodes`.
+/// A transaction. `nodes[0]` is the top level, and the other nodes are nested transactions. A
+/// `Step::Node` may refer only to a node that comes later in `nodes`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Txn {
     pub nodes: Vec<Node>,
@@ -234,8 +250,8 @@ pub enum Step {
     Node(u32),
 }
 
-/// A condition that must hold for every key in `key..end`. If no such key exists, versions, revisions and the lease compare as 0,
-/// and any comparison of the value is false.
+/// A condition that must hold for every key in `key..end`. If no such key exists, versions,
+/// revisions and the lease compare as 0, and any comparison of the value is false.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub struct Compare {
     pub key: Vec<u8>,
@@ -275,7 +291,8 @@ pub enum Query {
     Range(Range),
     /// Reads the past changes to the keys in a range.
     HistoryQuery(HistoryQuery),
-    /// Reads the state of a lease. If `keys` is true, the reply also lists the lease's keys, beginning at the key `from`.
+    /// Reads the state of a lease. If `keys` is true, the reply also lists the lease's keys,
+    /// beginning at the key `from`.
     Lease { lease: u64, keys: bool, from: Vec<u8> },
     /// Lists the leases whose ids are greater than `after`.
     Leases { after: u64 },
@@ -290,8 +307,8 @@ pub struct HistoryQuery {
     pub end: Vec<u8>,
     /// The first revision to return. 0 means the revision after the current one.
     pub revision: u64,
-    /// The number of events of `revision` to skip. It is nonzero only when continuing a revision that had too many events for one
-    /// reply.
+    /// The number of events of `revision` to skip. It is nonzero only when continuing a revision
+    /// that had too many events for one reply.
     pub sub_revision: u32,
     /// Either `flag::PREV_KV` or 0.
     pub flags: u16,
@@ -306,9 +323,11 @@ impl Write {
         rkyv::deserialize::<Write, Failure>(Write::open(payload)?).ok()
     }
 
-    /// Validates `payload` and returns it as an archived write, without copying. Returns `None` if it is invalid.
+    /// Validates `payload` and returns it as an archived write, without copying. Returns `None` if
+    /// it is invalid.
     pub fn open(payload: &[u8]) -> Option<&ArchivedWrite> {
-        fast_path::access_plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
+        fast_path::access_plain_puts(payload)
+            .or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
     }
 }
 
@@ -330,30 +349,36 @@ impl Query {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
     }
 
-    /// Validates `query` and returns it as an archived query, without copying. Returns `None` if it is invalid.
+    /// Validates `query` and returns it as an archived query, without copying. Returns `None` if it
+    /// is invalid.
     pub fn open(query: &[u8]) -> Option<&ArchivedQuery> {
-        fast_path::access_plain_range(query).or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
+        fast_path::access_plain_range(query)
+            .or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
     }
 }
 
-/// If the command can add data, returns the number of replies that it expects, so that a rejection for lack of space can contain
-/// one for each operation. Returns 0 if the command cannot add data, and so need not be rejected.
+/// If the command can add data, returns the number of replies that it expects, so that a rejection
+/// for lack of space can contain one for each operation. Returns 0 if the command cannot add data,
+/// and so need not be rejected.
 pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     if kind == UPDATE || kind == PUT {
         return 1;
     }
     let Some(write) = Write::open(payload).filter(|_| kind == WRITE) else { return 0 };
-    let has_put = |steps: &[ArchivedStep]| steps.iter().any(|step| matches!(step, ArchivedStep::Put(_)));
+    let has_put =
+        |steps: &[ArchivedStep]| steps.iter().any(|step| matches!(step, ArchivedStep::Put(_)));
     let adds_data = |op: &ArchivedOp| match op {
         ArchivedOp::Put(_) | ArchivedOp::Grant(_) => true,
-        ArchivedOp::Txn(txn) => txn.nodes.iter().any(|node| has_put(&node.then) || has_put(&node.otherwise)),
+        ArchivedOp::Txn(txn) => {
+            txn.nodes.iter().any(|node| has_put(&node.then) || has_put(&node.otherwise))
+        }
         ArchivedOp::Delete(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => false,
     };
     if write.ops.iter().any(adds_data) { write.ops.len() as u32 } else { 0 }
 }
 
-/// Whether `key` is in the range from `start` to `end`. As in etcd, an empty `end` selects only `start`, and a single zero byte
-/// means no upper bound.
+/// Whether `key` is in the range from `start` to `end`. As in etcd, an empty `end` selects only
+/// `start`, and a single zero byte means no upper bound.
 pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
@@ -389,20 +414,26 @@ mod tests {
 
     #[test]
     fn requests_are_read_at_any_alignment_and_always_validated() {
-        let write = Write { ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })] };
+        let write = Write {
+            ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })],
+        };
         let bytes = write.encode();
         for shift in 0..16 {
             let shifted_bytes = [vec![0; shift], bytes.clone()].concat();
             let archived = Write::open(&shifted_bytes[shift..]).unwrap();
             assert!(archived.check().is_ok());
             let ArchivedOp::Put(put) = &archived.ops[0] else { panic!("another operation") };
-            assert_eq!((put.key.as_slice(), put.value.as_slice(), put.lease.to_native()), (&b"k"[..], &b"v"[..], 3));
+            assert_eq!(
+                (put.key.as_slice(), put.value.as_slice(), put.lease.to_native()),
+                (&b"k"[..], &b"v"[..], 3)
+            );
         }
         // Truncated and corrupted archives must not cause a panic.
         for offset in 0..bytes.len() {
             let mut corrupted_bytes = bytes.clone();
             corrupted_bytes[offset] ^= 0x80;
-            let _ = [&bytes[..offset], &corrupted_bytes].map(|bytes| Write::open(bytes).map(ArchivedWrite::check));
+            let _ = [&bytes[..offset], &corrupted_bytes]
+                .map(|bytes| Write::open(bytes).map(ArchivedWrite::check));
         }
     }
 
@@ -410,20 +441,30 @@ mod tests {
     fn a_transaction_changes_a_key_once() {
         assert_eq!(check(vec![node(vec![put("a"), put("b")], vec![put("a")])]), Ok(()));
         assert_eq!(check(vec![node(vec![put("a"), put("a")], vec![])]), Err(Status::DuplicateKey));
-        assert_eq!(check(vec![node(vec![put("b"), delete("a", "c")], vec![])]), Err(Status::DuplicateKey));
+        assert_eq!(
+            check(vec![node(vec![put("b"), delete("a", "c")], vec![])]),
+            Err(Status::DuplicateKey)
+        );
         let unbounded_delete = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
         assert_eq!(
             (check(unbounded_delete.clone()), check_for_etcd(unbounded_delete)),
             (Err(Status::DuplicateKey), Ok(()))
         );
-        assert_eq!(check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]), Ok(()));
-        // Both branches of a nested transaction may put the same key, but neither may put a key that the enclosing branch also
-        // puts.
+        assert_eq!(
+            check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]),
+            Ok(())
+        );
+        // Both branches of a nested transaction may put the same key, but neither may put a key
+        // that the enclosing branch also puts.
         let inner_node = node(vec![put("x")], vec![put("x")]);
-        assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner_node.clone()]), Ok(()));
+        assert_eq!(
+            check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner_node.clone()]),
+            Ok(())
+        );
         let conflicting_nodes = vec![node(vec![Step::Node(1), put("x")], vec![]), inner_node];
         assert_eq!(check(conflicting_nodes), Err(Status::DuplicateKey));
-        // etcd lets a nested transaction delete a key that an earlier nested transaction has put, but not the reverse.
+        // etcd lets a nested transaction delete a key that an earlier nested transaction has put,
+        // but not the reverse.
         let put_node = node(vec![put("x")], vec![]);
         let delete_node = node(vec![delete("x", "")], vec![]);
         let nest_both = |first: &Node, second: &Node| {
@@ -446,8 +487,8 @@ mod tests {
         assert_eq!(check(vec![node(vec![put("")], vec![])]), Err(Status::KeyLength));
     }
 
-    /// Regression test: checking a 0.9 MB request with 20,000 nested puts for duplicate keys used to take half a second on every
-    /// node. `TXN_STEPS_MAX` now rejects such a request.
+    /// Regression test: checking a 0.9 MB request with 20,000 nested puts for duplicate keys used
+    /// to take half a second on every node. `TXN_STEPS_MAX` now rejects such a request.
     #[test]
     fn the_largest_transaction_is_checked_quickly() {
         let txn_with_puts = |count: usize| {

@@ -20,12 +20,15 @@ pub struct Record<'a> {
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 impl<'a> Record<'a> {
-    /// Decodes the first record of `input`, and advances `input` past it. Returns `None` if `input` is empty or truncated.
+    /// Decodes the first record of `input`, and advances `input` past it. Returns `None` if `input`
+    /// is empty or truncated.
     pub fn decode(input: &mut &'a [u8]) -> Option<Record<'a>> {
         let (header, rest) = input.split_first_chunk::<RECORD_HEADER_BYTES>()?;
-        let read_u64 = |offset: usize| header[offset..offset + 8].try_into().map(u64::from_le_bytes).ok();
+        let read_u64 =
+            |offset: usize| header[offset..offset + 8].try_into().map(u64::from_le_bytes).ok();
         let key_len = usize::from(u16::from_le_bytes([header[32], header[33]]));
-        let value_len = u32::from_le_bytes([header[36], header[37], header[38], header[39]]) as usize;
+        let value_len =
+            u32::from_le_bytes([header[36], header[37], header[38], header[39]]) as usize;
         let (body, rest) = rest.split_at_checked((key_len + value_len).next_multiple_of(8))?;
         *input = rest;
         Some(Record {
@@ -39,8 +42,8 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Decodes the first event of `input`, and advances `input` past it. Also returns the key's previous version, if it follows
-    /// the event.
+    /// Decodes the first event of `input`, and advances `input` past it. Also returns the key's
+    /// previous version, if it follows the event.
     pub fn decode_event(input: &mut &'a [u8]) -> Option<(Record<'a>, Option<Record<'a>>)> {
         let event = Record::decode(input)?;
         let mut rest = *input;
@@ -53,7 +56,15 @@ impl<'a> Record<'a> {
 
     /// A record that has only a key.
     pub fn from_key(key: &'a [u8]) -> Record<'a> {
-        Record { key, value: &[], mod_revision: 0, create_revision: 0, version: 0, lease: 0, flags: 0 }
+        Record {
+            key,
+            value: &[],
+            mod_revision: 0,
+            create_revision: 0,
+            version: 0,
+            lease: 0,
+            flags: 0,
+        }
     }
 
     /// Iterates over the records in a reply's body or in a group of events.
@@ -110,7 +121,8 @@ impl<'a> EventGroup<'a> {
 /// The parsed body of a `Range` reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeResult<'a> {
-    /// The number of keys in the range. If the read stopped early, only the keys visited so far are counted.
+    /// The number of keys in the range. If the read stopped early, only the keys visited so far are
+    /// counted.
     pub count: u64,
     pub record_count: u32,
     /// The encoded records. Decode them with `Record::decode_all`.

@@ -3,8 +3,9 @@
 //! ```text
 //! 0 status u16 | 2 flags u16 | 4 body length u32 | 8 revision u64: the realm's revision at the time of the reply
 //! ```
-//! All numbers are little-endian, and the body follows the header. An error reply has no body, except that a `Status::Moved`
-//! reply may contain a copy of the request, and a `Status::Lost` reply a text that names the lost keys.
+//! All numbers are little-endian, and the body follows the header. An error reply has no body,
+//! except that a `Status::Moved` reply may contain a copy of the request, and a `Status::Lost`
+//! reply a text that names the lost keys.
 
 /// The size of a reply's header.
 pub const HEADER_BYTES: usize = 16;
@@ -41,7 +42,10 @@ pub enum Status {
     Compacted = 22,
     #[error("the revision is a future revision")]
     FutureRevision = 23,
-    #[error("the keys or their history are over their quota: compact, then disarm the alarm if there is one")]
+    #[error(
+        "the keys or their history are over their quota: compact, then disarm the alarm if there \
+         is one"
+    )]
     NoSpace = 24,
     #[error("the lease was not found")]
     LeaseNotFound = 25,
@@ -52,8 +56,8 @@ pub enum Status {
     #[error("a range within a transaction spans too many records; read it outside the transaction")]
     RangeTooLarge = 28,
     #[error(
-        "no majority of the nodes has disk space or memory for more data: delete some, or give the nodes more (--disk, \
-         --memory); reads and deletions still work"
+        "no majority of the nodes has disk space or memory for more data: delete some, or give the \
+         nodes more (--disk, --memory); reads and deletions still work"
     )]
     DiskFull = 29,
     #[error("authentication is enabled, and the request has no user")]
@@ -92,25 +96,37 @@ pub enum Status {
     Corrupt = 46,
     #[error("a downgrade is in progress")]
     Downgrading = 47,
-    #[error("this cluster follows etcd and cannot serve the request now; see `quorate move status`")]
+    #[error(
+        "this cluster follows etcd and cannot serve the request now; see `quorate move status`"
+    )]
     Moved = 48,
     #[error("this cluster is loading its keys from etcd; see `quorate move status`")]
     Loading = 49,
     #[error(
-        "users and roles cannot be changed here during a move; change them while etcd is the primary, or finish the move"
+        "users and roles cannot be changed here during a move; change them while etcd is the \
+         primary, or finish the move"
     )]
     UsersFrozen = 50,
     #[error("the request, or a name in it, is too large; nothing has changed")]
     TooLarge = 51,
-    #[error("the request needs keys that are lost, because no member has an intact copy; see `quorate lost`")]
+    #[error(
+        "the request needs keys that are lost, because no member has an intact copy; see `quorate \
+         lost`"
+    )]
     Lost = 52,
-    #[error("puts that keep their old value copy too many bytes per second: try again later, or send the value")]
+    #[error(
+        "puts that keep their old value copy too many bytes per second: try again later, or send \
+         the value"
+    )]
     TooManyCopies = 53,
     #[error(
-        "the request, or the end of its lease, would touch more keys than --max-atomic-records allows; split it, or compact"
+        "the request, or the end of its lease, would touch more keys than --max-atomic-records \
+         allows; split it, or compact"
     )]
     TooManyRecords = 54,
-    #[error("this cluster's copy differs from etcd, so it serves nothing; see `quorate move status`")]
+    #[error(
+        "this cluster's copy differs from etcd, so it serves nothing; see `quorate move status`"
+    )]
     Diverged = 55,
 }
 
@@ -179,7 +195,8 @@ pub struct Reply<'a> {
 }
 
 impl<'a> Reply<'a> {
-    /// Decodes the first reply of `input`, and advances `input` past it. Returns `None` if the reply is incomplete or invalid.
+    /// Decodes the first reply of `input`, and advances `input` past it. Returns `None` if the
+    /// reply is incomplete or invalid.
     pub fn decode(input: &mut &'a [u8]) -> Option<Reply<'a>> {
         let (header, rest) = input.split_first_chunk::<HEADER_BYTES>()?;
         let status = Status::from_code(u16::from_le_bytes([header[0], header[1]]))?;
@@ -197,8 +214,8 @@ pub fn write_status(out: &mut Vec<u8>, status: Status, revision: u64) {
     finish(out, start, status, 0, revision);
 }
 
-/// Starts a reply by reserving space for its header, and returns the header's offset. Append the body, and then pass the offset
-/// to `finish`.
+/// Starts a reply by reserving space for its header, and returns the header's offset. Append the
+/// body, and then pass the offset to `finish`.
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
@@ -236,6 +253,9 @@ mod tests {
     fn every_status_code_round_trips() {
         let count = (0..100).filter_map(Status::from_code).count();
         assert_eq!(count, 46, "a status is missing in from_code's list");
-        assert_eq!(Status::from_code(Status::PermissionNotGranted as u16), Some(Status::PermissionNotGranted));
+        assert_eq!(
+            Status::from_code(Status::PermissionNotGranted as u16),
+            Some(Status::PermissionNotGranted)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The frames of the native protocol, each a fixed header followed by a body. All numbers are little-endian.
+//! The frames of the native protocol, each a fixed header followed by a body. All numbers are
+//! little-endian.
 //!
 //! ```text
 //! 0 length u32 (of the body) | 4 version u8 | 5 kind u8 | 6 flags u16 | 8 request u64 | 16 body
@@ -16,9 +17,10 @@
 //! | `KeepAlive` | lease u64 | `Reply` to a query for that lease (see `CONFIRMED`) |
 //! | `Ping` | anything | `Pong` |
 //!
-//! The server may respond to any request with `Error`. The client gives each request an id below `REQUEST_MAX`, and the response
-//! carries the same id. Responses may arrive in any order, so a read does not wait for an earlier write. Within an exactly-once
-//! session, writes have consecutive ids starting at 1 or above, and a retried write keeps its id. No other request may use these
+//! The server may respond to any request with `Error`. The client gives each request an id below
+//! `REQUEST_MAX`, and the response carries the same id. Responses may arrive in any order, so a
+//! read does not wait for an earlier write. Within an exactly-once session, writes have consecutive
+//! ids starting at 1 or above, and a retried write keeps its id. No other request may use these
 //! ids.
 
 /// The length of a frame header.
@@ -27,23 +29,25 @@ pub const HEADER_BYTES: usize = 16;
 /// The offset of the `kind` byte in a frame header.
 pub const KIND_OFFSET: usize = 5;
 
-/// The flag with which a range read asks for a `Found` response. A failed read still gets a `Reply`. Other requests and servers
-/// up to 0.3 ignore the flag.
+/// The flag with which a range read asks for a `Found` response. A failed read still gets a
+/// `Reply`. Other requests and servers up to 0.3 ignore the flag.
 pub const ARCHIVED: u16 = 1;
 
-/// The flag with which a `KeepAlive` asks for a response only after the leader has renewed the lease. Without it, the renewal may
-/// be lost although the response reports success. Servers up to 0.4.0 ignore the flag.
+/// The flag with which a `KeepAlive` asks for a response only after the leader has renewed the
+/// lease. Without it, the renewal may be lost although the response reports success. Servers up to
+/// 0.4.0 ignore the flag.
 pub const CONFIRMED: u16 = 2;
 
-/// The flag with which a read of `Query::Totals` asks for the progress of the connection's watches. The `Reply` has the same flag
-/// if all of them have been sent their events up to its revision. Servers up to 0.4.0 ignore the flag.
+/// The flag with which a read of `Query::Totals` asks for the progress of the connection's watches.
+/// The `Reply` has the same flag if all of them have been sent their events up to its revision.
+/// Servers up to 0.4.0 ignore the flag.
 pub const PROGRESS: u16 = 4;
 
 /// The protocol version.
 pub const VERSION: u8 = 1;
 
-/// The maximum length of a frame's body, in bytes. A body of this length still fits into one batch of the log, together with its
-/// command's envelope.
+/// The maximum length of a frame's body, in bytes. A body of this length still fits into one batch
+/// of the log, together with its command's envelope.
 pub const BODY_MAX: u32 = (1 << 20) - 1024;
 
 /// The exclusive upper bound of request ids.
@@ -55,14 +59,16 @@ pub const REQUEST_MAX: u64 = 1 << 62;
 pub enum RequestKind {
     /// The first frame of every connection.
     Hello = 1,
-    /// A write of one or more operations. The body becomes the payload of a command in the log, without being re-encoded.
+    /// A write of one or more operations. The body becomes the payload of a command in the log,
+    /// without being re-encoded.
     Write = 2,
-    /// A linearizable query. It is answered only after a quorum has confirmed that the node's state is current.
+    /// A linearizable query. It is answered only after a quorum has confirmed that the node's state
+    /// is current.
     Read = 3,
     /// A query served from this node's state, which may be stale.
     ReadLocal = 4,
-    /// Opens an exactly-once session, which is recorded in the log. After the reply, all writes on this connection belong to that
-    /// session.
+    /// Opens an exactly-once session, which is recorded in the log. After the reply, all writes on
+    /// this connection belong to that session.
     OpenSession = 5,
     /// Ends the connection's session.
     CloseSession = 6,
@@ -82,16 +88,19 @@ pub enum ResponseKind {
     Welcome = 64,
     /// The replies to a request, exactly as the realm has encoded them. See the module `reply`.
     Reply = 65,
-    /// The request has failed, and had no effect unless the code is `ErrorCode::UnknownOutcome`. Body: `code u16 | text`. A code
-    /// below `ERROR_CODE_BASE` is a `reply::Status`, and any other is an `ErrorCode`.
+    /// The request has failed, and had no effect unless the code is `ErrorCode::UnknownOutcome`.
+    /// Body: `code u16 | text`. A code below `ERROR_CODE_BASE` is a `reply::Status`, and any other
+    /// is an `ErrorCode`.
     Error = 66,
     /// Events of the watch that `request_id` opened, encoded as `ops::EventGroup`s.
     Event = 67,
-    /// The watch that `request_id` opened has ended. Body: `code u16 | zero u16 | zero u32 | revision u64`. All events before
-    /// `revision` have been sent, so a new watch can resume there. Code 0 means that the watch was cancelled.
+    /// The watch that `request_id` opened has ended. Body: `code u16 | zero u16 | zero u32 |
+    /// revision u64`. All events before `revision` have been sent, so a new watch can resume there.
+    /// Code 0 means that the watch was cancelled.
     WatchEnded = 68,
     Pong = 69,
-    /// A lease that was renewed through this connection has ended or is being expired. Body: lease u64.
+    /// A lease that was renewed through this connection has ended or is being expired. Body: lease
+    /// u64.
     LeaseExpired = 70,
     /// The result of a range read, as an archive of `found::Found`.
     Found = 71,
@@ -115,16 +124,22 @@ pub enum ErrorCode {
     #[error("too many watches on this connection or server; cancel some")]
     TooManyWatches = ERROR_CODE_BASE + 4,
     /// Only servers up to 0.2.0 send this code.
-    #[error("the watch's events were not read fast enough; open it again from the returned revision")]
+    #[error(
+        "the watch's events were not read fast enough; open it again from the returned revision"
+    )]
     WatchTooSlow = ERROR_CODE_BASE + 5,
     #[error("the request id is in use by a watch, or out of range")]
     BadRequestId = ERROR_CODE_BASE + 6,
     #[error("this connection has no such session")]
     NoSession = ERROR_CODE_BASE + 7,
-    #[error("this server's state is older than what the client has seen; use a linearizable read, or another server")]
+    #[error(
+        "this server's state is older than what the client has seen; use a linearizable read, or \
+         another server"
+    )]
     ServerBehind = ERROR_CODE_BASE + 8,
     #[error(
-        "too many connections from this address; close some, or raise --native-max-conns-per-address of the server"
+        "too many connections from this address; close some, or raise \
+         --native-max-conns-per-address of the server"
     )]
     TooManyConnections = ERROR_CODE_BASE + 9,
 }
@@ -146,11 +161,13 @@ pub struct Header {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
-    /// The id of the exactly-once session to which writes on this connection belong, or 0 if there is none.
+    /// The id of the exactly-once session to which writes on this connection belong, or 0 if there
+    /// is none.
     pub session: u64,
     /// The session's time to live, as the server granted it.
     pub ttl_ms: u32,
-    /// The highest revision that this client has seen. The server rejects local reads while its own state is older.
+    /// The highest revision that this client has seen. The server rejects local reads while its own
+    /// state is older.
     pub last_seen_revision: u64,
 }
 
@@ -165,7 +182,8 @@ pub struct Welcome {
     pub body_max: u32,
 }
 
-/// An invalid frame header. The connection must be closed, because the start of the next frame cannot be found.
+/// An invalid frame header. The connection must be closed, because the start of the next frame
+/// cannot be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("frame version {0}, this build supports {VERSION}")]
@@ -187,8 +205,18 @@ const MAGIC: [u8; 8] = *b"quorate\0";
 impl RequestKind {
     pub fn from_byte(byte: u8) -> Option<RequestKind> {
         use RequestKind::*;
-        const ALL: [RequestKind; 10] =
-            [Hello, Write, Read, ReadLocal, OpenSession, CloseSession, Watch, CancelWatch, KeepAlive, Ping];
+        const ALL: [RequestKind; 10] = [
+            Hello,
+            Write,
+            Read,
+            ReadLocal,
+            OpenSession,
+            CloseSession,
+            Watch,
+            CancelWatch,
+            KeepAlive,
+            Ping,
+        ];
         ALL.get(usize::from(byte).checked_sub(1)?).copied()
     }
 }
@@ -196,7 +224,8 @@ impl RequestKind {
 impl ResponseKind {
     pub fn from_byte(byte: u8) -> Option<ResponseKind> {
         use ResponseKind::*;
-        const ALL: [ResponseKind; 8] = [Welcome, Reply, Error, Event, WatchEnded, Pong, LeaseExpired, Found];
+        const ALL: [ResponseKind; 8] =
+            [Welcome, Reply, Error, Event, WatchEnded, Pong, LeaseExpired, Found];
         ALL.get(usize::from(byte).checked_sub(64)?).copied()
     }
 }
@@ -230,12 +259,17 @@ impl Hello {
         body
     }
 
-    /// Returns `None` if the body is not a `Hello`. Ignores extra bytes, which a newer client may send.
+    /// Returns `None` if the body is not a `Hello`. Ignores extra bytes, which a newer client may
+    /// send.
     pub fn decode(body: &[u8]) -> Option<Hello> {
         let body = body.first_chunk::<32>().filter(|body| body[..8] == MAGIC)?;
         let session = u64::from_le_bytes(body[8..16].try_into().ok()?);
         let ttl_ms = u32::from_le_bytes(body[16..20].try_into().ok()?);
-        Some(Hello { session, ttl_ms, last_seen_revision: u64::from_le_bytes(body[24..].try_into().ok()?) })
+        Some(Hello {
+            session,
+            ttl_ms,
+            last_seen_revision: u64::from_le_bytes(body[24..].try_into().ok()?),
+        })
     }
 }
 
@@ -269,7 +303,8 @@ impl Header {
             return Err(FrameError::Version(header[4]));
         }
         if length > max {
-            return Err(FrameError::TooLong { length, max }); // Checked before anything is allocated.
+            // Checked before anything is allocated.
+            return Err(FrameError::TooLong { length, max });
         }
         let flags = u16::from_le_bytes([header[6], header[7]]);
         let request_id = u64::from_le_bytes(header[8..].try_into().expect("eight bytes"));
@@ -277,8 +312,8 @@ impl Header {
     }
 }
 
-/// Parses the first frame of `input`, and advances `input` past it if it is complete. `max` limits the length of the body. After
-/// an error, the caller must close the connection.
+/// Parses the first frame of `input`, and advances `input` past it if it is complete. `max` limits
+/// the length of the body. After an error, the caller must close the connection.
 pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<ParseResult<'a>, FrameError> {
     let Some((header, rest)) = input.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(ParseResult::Incomplete(HEADER_BYTES));
@@ -304,7 +339,12 @@ pub fn put_flagged_frame(out: &mut Vec<u8>, kind: u8, flags: u16, request_id: u6
 }
 
 /// Appends a frame, and calls `write` to append its body.
-pub fn put_frame_with(out: &mut Vec<u8>, kind: u8, request_id: u64, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_frame_with(
+    out: &mut Vec<u8>,
+    kind: u8,
+    request_id: u64,
+    write: impl FnOnce(&mut Vec<u8>),
+) {
     let start = out.len();
     out.extend_from_slice(&Header { length: 0, kind, flags: 0, request_id }.encode());
     write(out);
@@ -327,9 +367,14 @@ mod tests {
         put_frame(&mut out, RequestKind::Write as u8, 7, b"abc");
         put_frame_with(&mut out, RequestKind::Ping as u8, 8, |_| {});
         let mut rest = &out[..];
-        let Ok(ParseResult::Frame(header, body)) = take_frame(&mut rest, 3) else { panic!("no frame") };
+        let Ok(ParseResult::Frame(header, body)) = take_frame(&mut rest, 3) else {
+            panic!("no frame")
+        };
         assert_eq!((header.kind, header.request_id, body), (2, 7, &b"abc"[..]));
-        assert!(matches!(take_frame(&mut rest, 0), Ok(ParseResult::Frame(Header { kind: 10, .. }, []))));
+        assert!(matches!(
+            take_frame(&mut rest, 0),
+            Ok(ParseResult::Frame(Header { kind: 10, .. }, []))
+        ));
         assert_eq!(take_frame(&mut &out[..15], 3), Ok(ParseResult::Incomplete(16)));
         assert_eq!(take_frame(&mut &out[..16], 3), Ok(ParseResult::Incomplete(19)));
         assert_eq!(take_frame(&mut &out[..16], 2), Err(FrameError::TooLong { length: 3, max: 2 }));
@@ -339,12 +384,17 @@ mod tests {
 
     #[test]
     fn every_code_round_trips() {
-        (0..=255).filter_map(RequestKind::from_byte).enumerate().for_each(|(n, kind)| assert_eq!(kind as usize, n + 1));
+        (0..=255)
+            .filter_map(RequestKind::from_byte)
+            .enumerate()
+            .for_each(|(n, kind)| assert_eq!(kind as usize, n + 1));
         assert_eq!((0..=255).filter_map(RequestKind::from_byte).count(), 10);
-        let response_kinds: Vec<u8> =
-            (0..=255).filter(|b| ResponseKind::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
+        let response_kinds: Vec<u8> = (0..=255)
+            .filter(|b| ResponseKind::from_byte(*b).is_some_and(|s| s as u8 == *b))
+            .collect();
         assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70, 71]);
-        let error_code_count = (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
+        let error_code_count =
+            (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
         assert_eq!(error_code_count, 10);
     }
 
@@ -354,6 +404,9 @@ mod tests {
         assert_eq!(Hello::decode(&hello.encode()), Some(hello));
         assert_eq!(Hello::decode(&[0; 32]), None);
         assert_eq!(Hello::decode(&hello.encode()[..31]), None);
-        assert_eq!(Welcome::decode(&Welcome { body_max: 6 }.encode()), Some(Welcome { body_max: 6 }));
+        assert_eq!(
+            Welcome::decode(&Welcome { body_max: 6 }.encode()),
+            Some(Welcome { body_max: 6 })
+        );
     }
 }

@@ -1,13 +1,16 @@
-//! The set of keys that a branch of a transaction may change. It detects keys that are put twice, or both put and deleted.
+//! The set of keys that a branch of a transaction may change. It detects keys that are put twice,
+//! or both put and deleted.
 //!
-//! `try_merge` and `union` add the smaller set to the larger one, which keeps the total cost close to linear.
+//! `try_merge` and `union` add the smaller set to the larger one, which keeps the total cost close
+//! to linear.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::reply::Status;
 
-/// A single key or a key range, as `(start, end)`. See `ops::in_range` for the special values of `end`.
+/// A single key or a key range, as `(start, end)`. See `ops::in_range` for the special values of
+/// `end`.
 pub type KeyRange<'a> = (&'a [u8], &'a [u8]);
 
 #[derive(Default)]
@@ -15,7 +18,8 @@ pub struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     /// The keys that are deleted individually, and not as part of a range.
     deleted_keys: BTreeSet<&'a [u8]>,
-    /// The deleted ranges, which do not overlap. Each start maps to its end, or to `None` if the range has no upper bound.
+    /// The deleted ranges, which do not overlap. Each start maps to its end, or to `None` if the
+    /// range has no upper bound.
     deleted_ranges: BTreeMap<&'a [u8], Option<&'a [u8]>>,
 }
 
@@ -35,9 +39,14 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds the keys of both branches of a nested transaction. Fails if either branch puts a key that this set already puts or
-    /// deletes. As in etcd, the branches' deletions are not checked against this set's puts.
-    pub fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Status> {
+    /// Adds the keys of both branches of a nested transaction. Fails if either branch puts a key
+    /// that this set already puts or deletes. As in etcd, the branches' deletions are not checked
+    /// against this set's puts.
+    pub fn add_nested(
+        &mut self,
+        then: WriteSet<'a>,
+        otherwise: WriteSet<'a>,
+    ) -> Result<(), Status> {
         let has_conflict = |key: &&[u8]| self.puts.contains(*key) || self.is_deleted(key);
         if then.puts.iter().chain(&otherwise.puts).any(has_conflict) {
             return Err(Status::DuplicateKey);
@@ -47,13 +56,14 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds the keys of `other`, which belongs to another step of the same branch. Fails if a key would be put twice, or both put
-    /// and deleted.
+    /// Adds the keys of `other`, which belongs to another step of the same branch. Fails if a key
+    /// would be put twice, or both put and deleted.
     pub fn try_merge(&mut self, mut other: WriteSet<'a>) -> Result<(), Status> {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
         }
-        let has_duplicate = other.puts.iter().any(|key| self.puts.contains(key) || self.is_deleted(key));
+        let has_duplicate =
+            other.puts.iter().any(|key| self.puts.contains(key) || self.is_deleted(key));
         if has_duplicate || other.deletions().any(|range| self.has_put_in(range)) {
             return Err(Status::DuplicateKey);
         }
@@ -61,7 +71,8 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds the keys of the other branch of the same transaction. Only one branch runs, so there is no check for conflicts.
+    /// Adds the keys of the other branch of the same transaction. Only one branch runs, so there is
+    /// no check for conflicts.
     pub fn union(&mut self, mut other: WriteSet<'a>) {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
@@ -79,20 +90,28 @@ impl<'a> WriteSet<'a> {
     }
 
     fn deletions(&self) -> impl Iterator<Item = KeyRange<'a>> {
-        let deleted_ranges = self.deleted_ranges.iter().map(|(&start, end)| (start, end.unwrap_or(&[0])));
+        let deleted_ranges =
+            self.deleted_ranges.iter().map(|(&start, end)| (start, end.unwrap_or(&[0])));
         self.deleted_keys.iter().map(|&key| (key, &[][..])).chain(deleted_ranges)
     }
 
     fn is_deleted(&self, key: &[u8]) -> bool {
-        let preceding_range =
-            self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        self.deleted_keys.contains(key) || preceding_range.is_some_and(|(_, end)| end.is_none_or(|end| key < end))
+        let preceding_range = self
+            .deleted_ranges
+            .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
+            .next_back();
+        self.deleted_keys.contains(key)
+            || preceding_range.is_some_and(|(_, end)| end.is_none_or(|end| key < end))
     }
 
     fn has_put_in(&self, (start, end): KeyRange<'_>) -> bool {
         match end {
             [] => self.puts.contains(start),
-            [0] => self.puts.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next().is_some(),
+            [0] => self
+                .puts
+                .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+                .next()
+                .is_some(),
             _ => {
                 let range = (Bound::Included(start), Bound::Excluded(end));
                 start < end && self.puts.range::<[u8], _>(range).next().is_some()
@@ -121,7 +140,8 @@ impl<'a> WriteSet<'a> {
         self.deleted_ranges.insert(start, end);
     }
 
-    /// The last deleted range that begins at or before `end`. If `end` is `None`, this is the last range of all.
+    /// The last deleted range that begins at or before `end`. If `end` is `None`, this is the last
+    /// range of all.
     fn last_range_up_to(&self, end: Option<&[u8]>) -> Option<(&&'a [u8], &Option<&'a [u8]>)> {
         let upper_bound = end.map_or(Bound::Unbounded, Bound::Included);
         self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, upper_bound)).next_back()
@@ -135,7 +155,8 @@ mod tests {
     use super::*;
     use crate::ops::in_range;
 
-    /// A simple reference implementation of `WriteSet`, which finds conflicts by comparing all pairs of operations.
+    /// A simple reference implementation of `WriteSet`, which finds conflicts by comparing all
+    /// pairs of operations.
     #[derive(Debug, Default)]
     struct NaiveSet {
         puts: Vec<Vec<u8>>,
@@ -195,7 +216,10 @@ mod tests {
             assert_eq!(has_conflict, first.conflicts_with(&second), "{first:?}, {second:?}");
             conflict_count += u32::from(has_conflict);
             for key in keys.iter().filter(|_| !has_conflict) {
-                assert_eq!(merged_set.is_deleted(key), first.is_deleted(key) || second.is_deleted(key));
+                assert_eq!(
+                    merged_set.is_deleted(key),
+                    first.is_deleted(key) || second.is_deleted(key)
+                );
             }
         }
         assert!((101..3_900).contains(&conflict_count));

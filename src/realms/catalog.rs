@@ -1,5 +1,5 @@
-//! The catalog realm: Consul's nodes, services, checks, sessions and keys. [`Catalog`] applies commands and [`State`] serves
-//! reads.
+//! The catalog realm: Consul's nodes, services, checks, sessions and keys. [`Catalog`] applies
+//! commands and [`State`] serves reads.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -20,7 +20,8 @@
 //! | `dual_index` | a table indexed by key and by number |
 //! | `errors` | error texts |
 //!
-//! Clients see the realm's index as `X-Consul-Index`. Each command that changes the state increments the index.
+//! Clients see the realm's index as `X-Consul-Index`. Each command that changes the state
+//! increments the index.
 
 pub mod acl;
 mod dual_index;
@@ -74,7 +75,8 @@ pub const SERF_CHECK_ID: &str = "serfHealth";
 /// The service under which the servers register.
 pub const SERVER_SERVICE: &str = "consul";
 
-/// The one-byte query for a view of the current state. `QUERY_AND_WATCH` also enables change notifications from then on.
+/// The one-byte query for a view of the current state. `QUERY_AND_WATCH` also enables change
+/// notifications from then on.
 pub const QUERY_STATE: u8 = 1;
 pub const QUERY_AND_WATCH: u8 = 2;
 
@@ -95,8 +97,8 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns a view of the state for a reader. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`. The changes of an unfinished
-    /// command are never visible in the view.
+    /// Returns a view of the state for a reader. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`. The
+    /// changes of an unfinished command are never visible in the view.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
         if query == [QUERY_AND_WATCH] {
             self.is_watched.set(true);
@@ -107,8 +109,8 @@ impl Catalog {
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
-    /// Runs the command's queued steps for one turn. Once the queue is empty, ends the command and writes an `Ok` reply without a
-    /// body.
+    /// Runs the command's queued steps for one turn. Once the queue is empty, ends the command and
+    /// writes an `Ok` reply without a body.
     fn finish(&mut self, effects: &mut Effects) -> Progress {
         let mut remaining_steps = execution::STEPS_PER_TURN;
         if !self.run_steps(&mut remaining_steps) {
@@ -126,7 +128,12 @@ impl Realm for Catalog {
         matches!(kind, ops::WRITE..=ops::EXPIRE | ops::HEARTBEAT_MISSED | ops::STAGE_RESTORE..=ops::EXPIRE_KEYS)
     }
 
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         let is_resumed = self.execution.is_running;
         self.state.table_mut(TableId::Keys).trim_read_cache();
         if !is_resumed {
@@ -135,7 +142,9 @@ impl Realm for Catalog {
         }
         match command.envelope.kind {
             ops::WRITE => return self.write(command.payload, effects),
-            ops::EXPIRE | ops::EXPIRE_KEYS | ops::HEARTBEAT_MISSED if is_resumed => return self.finish(effects),
+            ops::EXPIRE | ops::EXPIRE_KEYS | ops::HEARTBEAT_MISSED if is_resumed => {
+                return self.finish(effects);
+            }
             ops::EXPIRE_KEYS => {
                 self.save_state();
                 self.execution.push_step(execution::Step::ExpireKeys);
@@ -154,7 +163,9 @@ impl Realm for Catalog {
 
     fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
         let mut prefetcher = self.state.table(TableId::Keys).prefetcher(prefetch);
-        paging::named_keys(command).filter(|_| !self.execution.is_running).for_each(|key| prefetcher.add_key(key));
+        paging::named_keys(command)
+            .filter(|_| !self.execution.is_running)
+            .for_each(|key| prefetcher.add_key(key));
         false
     }
 
@@ -189,23 +200,34 @@ impl Realm for Catalog {
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let state = std::mem::take(&mut self.state);
         *self = Catalog { state, is_watched: self.is_watched.clone(), ..Catalog::default() };
-        let inconsistency_error = |reason: &str| InconsistentState { realm: "catalog", reason: reason.into() };
+        let inconsistency_error =
+            |reason: &str| InconsistentState { realm: "catalog", reason: reason.into() };
         self.state.read_counters().ok_or_else(|| inconsistency_error("its counters"))?;
         for (id, token) in self.state.grants(AclKind::Token).filter(|(_, token)| token.ttl > 0) {
-            self.timers.set(execution::session_timer_id(&id), Nanos(token.ttl), Nanos(token.issued_at));
+            self.timers.set(
+                execution::session_timer_id(&id),
+                Nanos(token.ttl),
+                Nanos(token.issued_at),
+            );
         }
         for (id, record) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
             let id = id.to_vec().try_into().map_err(|_| inconsistency_error("a session's id"))?;
-            let session = Session::open(record).ok_or_else(|| inconsistency_error("a session's record"))?;
+            let session =
+                Session::open(record).ok_or_else(|| inconsistency_error("a session's record"))?;
             if session.ttl > 0 {
-                self.timers.set(execution::session_timer_id(&id), Nanos(session.ttl), Nanos(session.renewed_at));
+                self.timers.set(
+                    execution::session_timer_id(&id),
+                    Nanos(session.ttl),
+                    Nanos(session.renewed_at),
+                );
             }
         }
         self.rebuild_heartbeats();
         Ok(())
     }
 
-    /// Restarts the heartbeat timer `id` of a TTL check or a server. Sessions are renewed by commands instead.
+    /// Restarts the heartbeat timer `id` of a TTL check or a server. Sessions are renewed by
+    /// commands instead.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.heartbeats.renew(id, now)
     }
@@ -220,9 +242,18 @@ impl Realm for Catalog {
         let mut expired_timers = Vec::new();
         let remaining_limit = limit.saturating_sub(out.len());
         self.timers.expire_due(now, remaining_limit, |timer| expired_timers.push(timer));
-        out.extend(expired_timers.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))));
-        self.heartbeats.expire_due(now, limit.saturating_sub(out.len()), |timer| expired_timers.push(timer));
-        out.extend(expired_timers.into_iter().map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())));
+        out.extend(
+            expired_timers
+                .drain(..)
+                .filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))),
+        );
+        self.heartbeats
+            .expire_due(now, limit.saturating_sub(out.len()), |timer| expired_timers.push(timer));
+        out.extend(
+            expired_timers
+                .into_iter()
+                .map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())),
+        );
         if out.len() < limit && self.next_key_expiry() <= now {
             self.is_key_expiry_pending = true;
             out.push((ops::EXPIRE_KEYS, Vec::new()));

@@ -1,14 +1,16 @@
 //! The core realm, which prevents the commands of all other realms from being executed twice.
 //!
-//! - *Origins*: every edge numbers its commands consecutively. With one counter per edge, the realm drops duplicates, which occur
-//!   when commands are forwarded again after a leader change. It also drops commands that follow a gap; their node resends them.
-//!   A node's new boot fences off the previous one. The order in the log decides which boot is newer, because boot counts start
-//!   from the wall clock and may be lower on a new disk.
-//! - *Sessions* of native clients store the results of their last W requests. W is the session's window: the number of requests
-//!   that the client may have pending. A retried request receives its stored result.
+//! - *Origins*: every edge numbers its commands consecutively. With one counter per edge, the realm
+//!   drops duplicates, which occur when commands are forwarded again after a leader change. It also
+//!   drops commands that follow a gap; their node resends them. A node's new boot fences off the
+//!   previous one. The order in the log decides which boot is newer, because boot counts start from
+//!   the wall clock and may be lower on a new disk.
+//! - *Sessions* of native clients store the results of their last W requests. W is the session's
+//!   window: the number of requests that the client may have pending. A retried request receives
+//!   its stored result.
 //!
-//! A batch updates the same few counters and results many times. They are therefore kept in memory, and copied into the table
-//! before a digest or snapshot.
+//! A batch updates the same few counters and results many times. They are therefore kept in memory,
+//! and copied into the table before a digest or snapshot.
 
 use std::ops::Bound;
 
@@ -20,17 +22,19 @@ use quorate_state::{Command, Table, Timers};
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};
 
-/// Stores a configuration of the cluster. Of the following command kinds, clients can submit only `OPEN_SESSION` and
-/// `CLOSE_SESSION`.
+/// Stores a configuration of the cluster. Of the following command kinds, clients can submit only
+/// `OPEN_SESSION` and `CLOSE_SESSION`.
 pub const CONFIG: u8 = 1;
 pub const SNAPSHOT: u8 = 2;
-/// Opens a session. Payload: `OpenSession`. Reply body: the session id (u64), then an `OpenSession` with the granted values.
+/// Opens a session. Payload: `OpenSession`. Reply body: the session id (u64), then an `OpenSession`
+/// with the granted values.
 pub const OPEN_SESSION: u8 = 4;
 /// Closes a session. Payload: the session id (u64).
 pub const CLOSE_SESSION: u8 = 5;
 /// Like `CLOSE_SESSION`, but proposed by the leader when the session times out.
 pub const EXPIRE: u8 = 6;
-/// Raises the feature level, from the next command on, once all members support it. Payload: level u16.
+/// Raises the feature level, from the next command on, once all members support it. Payload: level
+/// u16.
 pub const RAISE_LEVEL: u8 = 7;
 
 /// Publishes a node's URLs for etcd clients. Payload: `Announcement`.
@@ -47,15 +51,18 @@ pub const ANNOUNCEMENTS: u8 = b'a';
 pub const WINDOW_MAX: u16 = 1024;
 /// The maximum size in bytes of one stored result. A larger result is not stored.
 pub const RESULT_MAX: usize = 16 * 1024;
-/// The maximum total size in bytes of the stored results of all sessions. A result that would exceed it is not stored.
+/// The maximum total size in bytes of the stored results of all sessions. A result that would
+/// exceed it is not stored.
 pub const TOTAL_RESULT_BYTES_MAX: usize = 64 << 20;
 pub const SESSIONS_MAX: usize = 100_000;
 /// The minimum TTL of a session. A shorter TTL would let sessions expire during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
 pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
-/// If more sessions than this have changed, `end_batch` copies them into the table. The copy takes about 0.1 ms.
+/// If more sessions than this have changed, `end_batch` copies them into the table. The copy takes
+/// about 0.1 ms.
 const DIRTY_SESSIONS_MAX: usize = 256;
-/// The number of boots remembered per node, so that commands from a node's earlier boots can be rejected.
+/// The number of boots remembered per node, so that commands from a node's earlier boots can be
+/// rejected.
 const BOOTS_MAX: usize = 64;
 /// In an encoded session, this value of a length field marks a result that was not stored.
 const LOST_RESULT_LEN: u32 = u32::MAX;
@@ -92,7 +99,8 @@ pub enum RequestState<'a> {
     Rejected(Status),
 }
 
-/// Counts the commands that were not executed, by reason. The counts are metrics and are not replicated.
+/// Counts the commands that were not executed, by reason. The counts are metrics and are not
+/// replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropStats {
     pub duplicates: u64,
@@ -110,7 +118,8 @@ pub struct Core {
     /// - `s` session u64 BE: see `Session::encode`.
     /// - `n`: the next session id, u64.
     /// - `c`: the payload of the last configuration.
-    /// - `l`: the feature level, u16. Absent at level 1. Two zero bytes follow from `STORAGE_LEVEL` on.
+    /// - `l`: the feature level, u16. Absent at level 1. Two zero bytes follow from `STORAGE_LEVEL`
+    ///   on.
     /// - `a` node u8: its announcement.
     /// - `d` checksum u64 BE: a lost leaf that was dropped.
     /// - `w`: the `WorkLimits`, once they have been set.
@@ -119,7 +128,8 @@ pub struct Core {
     /// The cluster's current feature level.
     level: u16,
     origins: Vec<(Origin, u64)>,
-    /// The position in `origins` of the last command's origin. The next command usually has the same origin.
+    /// The position in `origins` of the last command's origin. The next command usually has the
+    /// same origin.
     last_origin_index: usize,
     has_dirty_origins: bool,
     sessions: ById<Session>,
@@ -178,7 +188,8 @@ impl<'a> Announcement<'a> {
     pub fn decode_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Announcement<'a>> {
         std::iter::from_fn(move || {
             let (&[node, len_low, len_high], rest) = bytes.split_first_chunk::<3>()?;
-            let (text, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes([len_low, len_high])))?;
+            let (text, rest) =
+                rest.split_at_checked(usize::from(u16::from_le_bytes([len_low, len_high])))?;
             bytes = rest;
             Some(Announcement { node: NodeId(node), text })
         })
@@ -202,7 +213,9 @@ impl Session {
 
     fn find(&self, request: u64) -> RequestState<'_> {
         match self.slot(request) {
-            Some(slot) if slot.request == request && slot.is_lost => RequestState::Rejected(Status::ResultLost),
+            Some(slot) if slot.request == request && slot.is_lost => {
+                RequestState::Rejected(Status::ResultLost)
+            }
             Some(slot) if slot.request == request => RequestState::Cached(&slot.result),
             Some(slot) if slot.request > request => RequestState::Rejected(Status::Stale),
             _ if request.saturating_add(u64::from(self.window)) <= self.highest_request => {
@@ -212,8 +225,9 @@ impl Session {
         }
     }
 
-    /// Encodes the session as `window u16 | zero u16 | ttl_ms u32 | highest_request u64`, followed by `request u64 | length u32 |
-    /// result` for each stored request, in slot order.
+    /// Encodes the session as `window u16 | zero u16 | ttl_ms u32 | highest_request
+    /// u64`, followed by `request u64 | length u32 | result` for each stored request, in slot
+    /// order.
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&u32::from(self.window).to_le_bytes());
@@ -233,13 +247,19 @@ impl Session {
         let window = u16::from_le_bytes([header[0], header[1]]);
         let ttl_ms = u32::from_le_bytes(header[4..8].try_into().ok()?);
         let highest_request = decode_u64(&header[8..16])?;
-        let mut session =
-            Session { window: (window > 0).then_some(window)?, ttl_ms, highest_request, ..Session::default() };
+        let mut session = Session {
+            window: (window > 0).then_some(window)?,
+            ttl_ms,
+            highest_request,
+            ..Session::default()
+        };
         while let Some((header, tail)) = rest.split_first_chunk::<12>() {
             let request = decode_u64(&header[..8])?;
             let len = u32::from_le_bytes(header[8..12].try_into().ok()?);
-            let (result, tail) = tail.split_at_checked(if len == LOST_RESULT_LEN { 0 } else { len as usize })?;
-            *session.slot_mut(request) = Slot { request, result: result.to_vec(), is_lost: len == LOST_RESULT_LEN };
+            let (result, tail) =
+                tail.split_at_checked(if len == LOST_RESULT_LEN { 0 } else { len as usize })?;
+            *session.slot_mut(request) =
+                Slot { request, result: result.to_vec(), is_lost: len == LOST_RESULT_LEN };
             rest = tail;
         }
         rest.is_empty().then_some(session)
@@ -277,8 +297,8 @@ impl Default for Core {
 }
 
 impl Core {
-    /// Admits a command if it has the next sequence number of its origin. The leader's own commands have no origin and are always
-    /// admitted.
+    /// Admits a command if it has the next sequence number of its origin. The leader's own commands
+    /// have no origin and are always admitted.
     #[inline]
     pub fn admit(&mut self, origin: Origin, sequence: u64) -> Admission {
         if origin == Origin::default() {
@@ -306,7 +326,8 @@ impl Core {
 
     fn admit_first(&mut self, origin: Origin, sequence: u64) -> Admission {
         let boots = self.boots(origin.node());
-        let is_fenced = boots.split_last().is_some_and(|(_, earlier)| earlier.contains(&origin.boot()));
+        let is_fenced =
+            boots.split_last().is_some_and(|(_, earlier)| earlier.contains(&origin.boot()));
         if is_fenced {
             self.drops.fenced += 1;
             return Admission::Fenced;
@@ -327,7 +348,8 @@ impl Core {
         record.chunks(8).filter_map(decode_u64).map(BootCount).collect()
     }
 
-    /// Records a node's new boot. Drops the counters of its earlier boots, whose commands are now rejected.
+    /// Records a node's new boot. Drops the counters of its earlier boots, whose commands are now
+    /// rejected.
     fn record_boot(&mut self, node: NodeId, boot: BootCount, mut boots: Vec<BootCount>) {
         if boots.last() == Some(&boot) {
             return; // The origin is another edge of the same boot.
@@ -343,7 +365,8 @@ impl Core {
         self.last_origin_index = 0;
     }
 
-    /// The cluster's current feature level. Each command must behave as it did in the release that introduced this level.
+    /// The cluster's current feature level. Each command must behave as it did in the release that
+    /// introduced this level.
     pub fn level(&self) -> u16 {
         self.level
     }
@@ -357,8 +380,8 @@ impl Core {
         }
     }
 
-    /// The highest boot count in any command applied so far. The nodes of a cluster restored from this state must use higher
-    /// counts.
+    /// The highest boot count in any command applied so far. The nodes of a cluster restored from
+    /// this state must use higher counts.
     pub fn max_boot_count(&self) -> BootCount {
         (0..=u8::MAX).flat_map(|node| self.boots(NodeId(node))).max().unwrap_or_default()
     }
@@ -372,7 +395,8 @@ impl Core {
     pub fn lookup_request(&mut self, session: u64, request: u64, now: Nanos) -> RequestState<'_> {
         if let Some(entry) = self.sessions.get(&session) {
             self.timers.renew(session, now);
-            self.drops.cached_replies += u64::from(entry.slot(request).is_some_and(|slot| slot.request == request));
+            self.drops.cached_replies +=
+                u64::from(entry.slot(request).is_some_and(|slot| slot.request == request));
             return entry.find(request);
         }
         RequestState::Rejected(Status::SessionExpired)
@@ -380,7 +404,9 @@ impl Core {
 
     /// Like `lookup_request`, but does not renew the session or update the metrics.
     pub(crate) fn find_request(&self, session: u64, request: u64) -> RequestState<'_> {
-        self.sessions.get(&session).map_or(RequestState::Rejected(Status::SessionExpired), |entry| entry.find(request))
+        self.sessions
+            .get(&session)
+            .map_or(RequestState::Rejected(Status::SessionExpired), |entry| entry.find(request))
     }
 
     /// Stores the result of a request that was just executed.
@@ -391,7 +417,8 @@ impl Core {
         self.result_bytes -= slot.result.len();
         slot.request = request;
         slot.result.clear();
-        slot.is_lost = result.len() > RESULT_MAX || self.result_bytes + result.len() > TOTAL_RESULT_BYTES_MAX;
+        slot.is_lost =
+            result.len() > RESULT_MAX || self.result_bytes + result.len() > TOTAL_RESULT_BYTES_MAX;
         if !slot.is_lost {
             slot.result.extend_from_slice(result);
             self.result_bytes += result.len();
@@ -401,7 +428,8 @@ impl Core {
         }
     }
 
-    /// Copies the changed sessions into the table if there are many, so that `flush` stays short. Call this after each batch.
+    /// Copies the changed sessions into the table if there are many, so that `flush` stays short.
+    /// Call this after each batch.
     pub fn end_batch(&mut self) {
         if self.dirty_sessions.len() > DIRTY_SESSIONS_MAX {
             self.flush_sessions();
@@ -459,11 +487,24 @@ impl Realm for Core {
     fn supports(&self, kind: u8) -> bool {
         matches!(
             kind,
-            CONFIG | SNAPSHOT | OPEN_SESSION | CLOSE_SESSION | EXPIRE | RAISE_LEVEL | ANNOUNCE | DROP | SET_LIMITS
+            CONFIG
+                | SNAPSHOT
+                | OPEN_SESSION
+                | CLOSE_SESSION
+                | EXPIRE
+                | RAISE_LEVEL
+                | ANNOUNCE
+                | DROP
+                | SET_LIMITS
         )
     }
 
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         let payload = command.payload;
         let status = match command.envelope.kind {
             CONFIG => {
@@ -484,19 +525,24 @@ impl Realm for Core {
                 self.raise_level(u16::from_le_bytes(level));
                 Status::Ok
             }),
-            ANNOUNCE => Announcement::decode_all(payload).next().map_or(Status::Malformed, |announcement| {
-                self.tables[0].put(&[tag::ANNOUNCEMENTS, announcement.node.0], announcement.text);
-                Status::Ok
-            }),
-            CLOSE_SESSION | EXPIRE => decode_u64(payload).map_or(Status::Malformed, |id| self.close_session(id)),
+            ANNOUNCE => {
+                Announcement::decode_all(payload).next().map_or(Status::Malformed, |announcement| {
+                    self.tables[0]
+                        .put(&[tag::ANNOUNCEMENTS, announcement.node.0], announcement.text);
+                    Status::Ok
+                })
+            }
+            CLOSE_SESSION | EXPIRE => {
+                decode_u64(payload).map_or(Status::Malformed, |id| self.close_session(id))
+            }
             _ => Status::Malformed,
         };
         reply::write_status(&mut effects.reply, status, 0);
         Progress::Done
     }
 
-    /// Serves the query `ANNOUNCEMENTS`, or checks a session id (u64). The reply to a session check is empty, with status `Ok` or
-    /// `SessionExpired`.
+    /// Serves the query `ANNOUNCEMENTS`, or checks a session id (u64). The reply to a session check
+    /// is empty, with status `Ok` or `SessionExpired`.
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         budget.spend(1, 0);
         if query == [ANNOUNCEMENTS] {
@@ -536,22 +582,30 @@ impl Realm for Core {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistency_error = |reason: &str| InconsistentState { realm: "core", reason: reason.into() };
-        *self = Core { tables: std::mem::take(&mut self.tables), drops: self.drops, ..Core::default() };
+        let inconsistency_error =
+            |reason: &str| InconsistentState { realm: "core", reason: reason.into() };
+        *self =
+            Core { tables: std::mem::take(&mut self.tables), drops: self.drops, ..Core::default() };
         for (key, value) in self.tables[0].ascend(Bound::Unbounded) {
             let key = key.to_vec();
             match key[0] {
                 tag::ORIGIN => {
                     let origin = key[1..].try_into().map(u64::from_be_bytes);
-                    let origin = Origin(origin.map_err(|_| inconsistency_error("an origin's key"))?);
-                    self.origins
-                        .push((origin, decode_u64(value).ok_or_else(|| inconsistency_error("an origin's counter"))?));
+                    let origin =
+                        Origin(origin.map_err(|_| inconsistency_error("an origin's key"))?);
+                    self.origins.push((
+                        origin,
+                        decode_u64(value)
+                            .ok_or_else(|| inconsistency_error("an origin's counter"))?,
+                    ));
                 }
                 tag::SESSION => {
                     let id = key[1..].try_into().map(u64::from_be_bytes);
                     let id = id.map_err(|_| inconsistency_error("a session's key"))?;
-                    let session = Session::decode(value).ok_or_else(|| inconsistency_error("a session's record"))?;
-                    self.result_bytes += session.slots.iter().map(|slot| slot.result.len()).sum::<usize>();
+                    let session = Session::decode(value)
+                        .ok_or_else(|| inconsistency_error("a session's record"))?;
+                    self.result_bytes +=
+                        session.slots.iter().map(|slot| slot.result.len()).sum::<usize>();
                     self.timers.set(id, session.ttl(), Nanos(0));
                     self.sessions.insert(id, session);
                 }
@@ -560,9 +614,14 @@ impl Realm for Core {
                     self.level = level.ok_or_else(|| inconsistency_error("the feature level"))?;
                 }
                 tag::LIMITS => {
-                    self.limits = WorkLimits::decode(value).ok_or_else(|| inconsistency_error("the limits"))?
+                    self.limits = WorkLimits::decode(value)
+                        .ok_or_else(|| inconsistency_error("the limits"))?
                 }
-                tag::ANNOUNCEMENTS | tag::CONFIG | tag::DROPPED | tag::BOOTS | tag::NEXT_SESSION_ID => {}
+                tag::ANNOUNCEMENTS
+                | tag::CONFIG
+                | tag::DROPPED
+                | tag::BOOTS
+                | tag::NEXT_SESSION_ID => {}
                 _ => return Err(inconsistency_error("a record of an unknown kind")),
             }
         }

@@ -1,7 +1,7 @@
 //! A view of the current keys and znodes, from which an edge serves short reads.
 //!
-//! Unlike the `ReadView`s of the realms, it has no history and never reads from the disk. It is cheap to create, because the apply
-//! stage replaces it after every batch.
+//! Unlike the `ReadView`s of the realms, it has no history and never reads from the disk. It is
+//! cheap to create, because the apply stage replaces it after every batch.
 
 use quorate_state::RealmId;
 
@@ -18,7 +18,10 @@ pub struct CurrentView {
 impl CurrentView {
     /// Takes a view of a machine that is not in the middle of a command.
     pub fn new(machine: &Machine) -> CurrentView {
-        CurrentView { keys: CurrentKeys::new(machine.kv()), nodes: CurrentNodes::new(machine.tree()) }
+        CurrentView {
+            keys: CurrentKeys::new(machine.kv()),
+            nodes: CurrentNodes::new(machine.tree()),
+        }
     }
 
     /// Whether views contain data of this realm.
@@ -44,7 +47,8 @@ impl CurrentView {
         }
     }
 
-    /// Returns the response that the apply stage would give, or `None` if only that stage can execute the query.
+    /// Returns the response that the apply stage would give, or `None` if only that stage can
+    /// execute the query.
     pub fn read<'a>(
         &self,
         realm: u8,

@@ -1,8 +1,9 @@
-//! Ordered keys with revisions, transactions, leases and history. The native and etcd doors share this realm, which has etcd's
-//! semantics.
+//! Ordered keys with revisions, transactions, leases and history. The native and etcd doors share
+//! this realm, which has etcd's semantics.
 //!
-//! Every transaction that changes a key increments the revision. All versions of a key are kept until compaction (see `store`). A
-//! read at a revision sees the newest version at or below it. `ops` defines the requests and the layout of replies.
+//! Every transaction that changes a key increments the revision. All versions of a key are kept
+//! until compaction (see `store`). A read at a revision sees the newest version at or below it.
+//! `ops` defines the requests and the layout of replies.
 
 pub mod activity;
 mod auth;
@@ -41,7 +42,8 @@ mod unordered;
 mod version;
 mod write;
 
-/// The commands and queries of this realm. Some belong to the native protocol, and the rest are internal to the servers.
+/// The commands and queries of this realm. Some belong to the native protocol, and the rest are
+/// internal to the servers.
 pub mod ops {
     pub use quorate_protocol::found::{Found, FoundRef};
     pub use quorate_protocol::ops::*;
@@ -82,17 +84,19 @@ use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Rea
 
 /// The maximum number of records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
-/// The number of record visits that even a small command makes. Only visits beyond this number count towards `Effects::work`.
+/// The number of record visits that even a small command makes. Only visits beyond this number
+/// count towards `Effects::work`.
 const COMMAND_BASE_VISITS: usize = 16;
 /// The fixed cost of a query, in record visits.
 const QUERY_BASE_VISITS: usize = 2;
-/// The maximum number of keys that one turn may delete. Each deletion costs a lookup and two writes.
+/// The maximum number of keys that one turn may delete. Each deletion costs a lookup and two
+/// writes.
 const DELETES_PER_TURN: usize = 250;
-/// The number of deletions that one `COMPACT_STEP` command frees from the history. Other changes are cheaper to free and count
-/// for less; see `Kv::free_history`.
+/// The number of deletions that one `COMPACT_STEP` command frees from the history. Other changes
+/// are cheaper to free and count for less; see `Kv::free_history`.
 const FREES_PER_STEP: usize = 250;
-/// The maximum number of `COMPACT_STEP` commands that are proposed but not yet applied. Several are allowed, so that one can be
-/// applied while the next is being replicated.
+/// The maximum number of `COMPACT_STEP` commands that are proposed but not yet applied. Several are
+/// allowed, so that one can be applied while the next is being replicated.
 const COMPACT_STEPS_MAX: u32 = 4;
 /// The maximum size of the history in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
@@ -103,10 +107,16 @@ fn visits_to_work(visit_count: usize) -> usize {
 }
 
 /// Warms the CPU cache with the key that each payload names.
-fn prefetch_keys<'a>(table: &mut Table, payloads: &[&'a [u8]], extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>) {
+fn prefetch_keys<'a>(
+    table: &mut Table,
+    payloads: &[&'a [u8]],
+    extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>,
+) {
     if table.should_prefetch() {
         let mut keys = [&[][..]; PREFETCH_KEYS_MAX];
-        keys.iter_mut().zip(payloads).for_each(|(slot, bytes)| *slot = extract_key(bytes).unwrap_or_default());
+        keys.iter_mut()
+            .zip(payloads)
+            .for_each(|(slot, bytes)| *slot = extract_key(bytes).unwrap_or_default());
         table.prefetch_paths(&keys[..payloads.len().min(PREFETCH_KEYS_MAX)]);
     }
 }
@@ -120,7 +130,8 @@ pub struct Kv {
     is_freeing_history: bool,
     /// The number of lease ids generated so far.
     lease_id_counter: u64,
-    /// The unfinished command. It is boxed, because each command moves it out of the realm and back.
+    /// The unfinished command. It is boxed, because each command moves it out of the realm and
+    /// back.
     execution: Option<Box<execution::Execution>>,
     /// The last finished execution, kept so that the next command can reuse its buffers.
     spare_execution: Option<Box<execution::Execution>>,
@@ -132,10 +143,12 @@ pub struct Kv {
     limits: WorkLimits,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     latest_time: Nanos,
-    /// The cluster time of the last command. Unlike `latest_time`, it is never ahead of the time of the next command.
+    /// The cluster time of the last command. Unlike `latest_time`, it is never ahead of the time of
+    /// the next command.
     applied_at: Nanos,
-    /// How much detail the events for watchers must contain. Every watch on this node starts with a history query, which raises
-    /// this value to what the watch needs. Until the first such query, commands produce no events.
+    /// How much detail the events for watchers must contain. Every watch on this node starts with a
+    /// history query, which raises this value to what the watch needs. Until the first such query,
+    /// commands produce no events.
     watch_detail: Cell<WatchDetail>,
     retained: retained::RetainedHistory,
     pub page_sizes: PageSizes,
@@ -159,8 +172,8 @@ enum WatchDetail {
 
 /// State that only the leader uses.
 struct LeaderState {
-    /// A history size in bytes. If it is below `Kv::history_bytes_max`, automatic compaction keeps the history under this size
-    /// instead. `None` disables automatic compaction by size.
+    /// A history size in bytes. If it is below `Kv::history_bytes_max`, automatic compaction keeps
+    /// the history under this size instead. `None` disables automatic compaction by size.
     auto_compact_limit: Option<u64>,
     /// The disk space in bytes that the rest of the state leaves for the history.
     history_space_bytes: u64,
@@ -221,8 +234,9 @@ impl Kv {
         }
     }
 
-    /// Makes this node, while it is the leader, compact the history before it reaches its replicated maximum size or `limit`
-    /// bytes, whichever is smaller. `None` disables automatic compaction by size. The setting is not replicated.
+    /// Makes this node, while it is the leader, compact the history before it reaches its
+    /// replicated maximum size or `limit` bytes, whichever is smaller. `None` disables automatic
+    /// compaction by size. The setting is not replicated.
     pub fn set_auto_compact_limit(&mut self, limit: Option<u64>) {
         self.leader.auto_compact_limit = limit;
     }
@@ -257,26 +271,37 @@ impl Kv {
         self.store.tombstones.len()
     }
 
-    /// The number of bytes that compaction could free, and the maximum size of the history in bytes.
+    /// The number of bytes that compaction could free, and the maximum size of the history in
+    /// bytes.
     pub fn history_bytes(&self) -> (u64, u64) {
         (self.store.history_bytes() + self.store.covered_bytes(), self.history_bytes_max)
     }
 
     #[inline]
-    fn execute(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn execute(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         let payload_u64 = command.payload.try_into().map(u64::from_le_bytes);
         let status = match (command.envelope.kind, payload_u64) {
             (ops::WRITE, _) => return self.apply_write(ctx, command, effects),
             (ops::PUT, _) => return self.apply_plain_put(command, effects),
             (ops::UPDATE, _) => return self.update(command, effects),
             (ops::AUTH, _) => {
-                if self.apply_auth(command.envelope.principal, command.payload, ctx.ticks, effects) {
+                if self.apply_auth(command.envelope.principal, command.payload, ctx.ticks, effects)
+                {
                     self.force_watch_resync(effects);
                 }
                 return Progress::Done;
             }
             (ops::MAINTAIN, _) => {
-                self.apply_maintenance(command.envelope.principal, command.payload, &mut effects.reply);
+                self.apply_maintenance(
+                    command.envelope.principal,
+                    command.payload,
+                    &mut effects.reply,
+                );
                 return Progress::Done;
             }
             (MOVE, _) => {
@@ -303,14 +328,19 @@ impl Kv {
         Progress::Done
     }
 
-    /// Tells the watches that events were omitted, so that each of them queries the history. That query checks the watcher's
-    /// permissions again.
+    /// Tells the watches that events were omitted, so that each of them queries the history. That
+    /// query checks the watcher's permissions again.
     fn force_watch_resync(&self, effects: &mut Effects) {
         if self.watch_detail.get() != WatchDetail::Off {
             self.expect_history_reads(self.store.revision + 1);
             let start = effects.changes.len();
             effects.changes.extend_from_slice(&[0; 16]);
-            write::close_group(self.store.revision + 1, start, ops::EVENTS_OMITTED, &mut effects.changes);
+            write::close_group(
+                self.store.revision + 1,
+                start,
+                ops::EVENTS_OMITTED,
+                &mut effects.changes,
+            );
         }
     }
 }
@@ -320,7 +350,12 @@ impl Realm for Kv {
         (ops::WRITE..=ops::PUT).contains(&kind)
     }
 
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         self.latest_time = self.latest_time.max(ctx.ticks);
         self.applied_at = ctx.ticks;
         self.level = ctx.level;
@@ -342,20 +377,27 @@ impl Realm for Kv {
     }
 
     fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
-        // No write has more operations than `REPLIES_MAX`. A larger count can come only from a faulty member.
+        // No write has more operations than `REPLIES_MAX`. A larger count can come only from a
+        // faulty member.
         const REPLIES_MAX: u32 = (quorate_state::PAYLOAD_MAX / size_of::<ops::ArchivedOp>()) as u32;
         for _ in 0..command.envelope.rejected_replies.min(REPLIES_MAX) {
-            reply::write_status(&mut effects.reply, crate::reject::status(command), self.store.revision);
+            reply::write_status(
+                &mut effects.reply,
+                crate::reject::status(command),
+                self.store.revision,
+            );
         }
     }
 
     fn prefetch(&mut self, kind: u8, payloads: &[&[u8]]) {
         match kind {
             ops::WRITE => prefetch_keys(&mut self.store.tables[KEYS], payloads, fast_path::put_key),
-            ops::PUT => prefetch_keys(&mut self.store.tables[KEYS], payloads, ops::PlainPut::parse_key),
-            ops::UPDATE => {
-                prefetch_keys(&mut self.store.tables[KEYS], payloads, |update| Some(GuardedPut::parse(update)?.put.key))
+            ops::PUT => {
+                prefetch_keys(&mut self.store.tables[KEYS], payloads, ops::PlainPut::parse_key)
             }
+            ops::UPDATE => prefetch_keys(&mut self.store.tables[KEYS], payloads, |update| {
+                Some(GuardedPut::parse(update)?.put.key)
+            }),
             _ => {}
         }
     }
@@ -373,16 +415,22 @@ impl Realm for Kv {
     }
 
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values and for no other records.
-        (table == KEYS).then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
+        // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values
+        // and for no other records.
+        (table == KEYS)
+            .then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
     }
 
-    /// Executes a query in a single turn. If the reply is partial, the client continues with another query.
+    /// Executes a query in a single turn. If the reply is partial, the client continues with
+    /// another query.
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let start_len = out.len();
         let mut visits = self.page_sizes.query_records;
         self.execute_query(query, &mut visits, out);
-        budget.spend(QUERY_BASE_VISITS + self.page_sizes.query_records - visits, out.len() - start_len);
+        budget.spend(
+            QUERY_BASE_VISITS + self.page_sizes.query_records - visits,
+            out.len() - start_len,
+        );
         Progress::Done
     }
 
@@ -402,9 +450,13 @@ impl Realm for Kv {
         Some(&mut self.store.history)
     }
 
-    /// Stores the counters in the `META` table under the key `m`. Their order is part of the snapshot format.
+    /// Stores the counters in the `META` table under the key `m`. Their order is part of the
+    /// snapshot format.
     fn flush(&mut self) {
-        assert!(self.command_start_revision.is_none(), "a command is in progress: its batch is not finished");
+        assert!(
+            self.command_start_revision.is_none(),
+            "a command is in progress: its batch is not finished"
+        );
         let store = &mut self.store;
         let counters = [
             store.revision,
@@ -421,28 +473,41 @@ impl Realm for Kv {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistency_error = |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
-        // Reset all derived state. Keep the loaded tables and history, and the settings that belong to this node.
+        let inconsistency_error =
+            |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
+        // Reset all derived state. Keep the loaded tables and history, and the settings that belong
+        // to this node.
         let old_kv = std::mem::take(self);
         self.store.tables = old_kv.store.tables;
         self.store.history = old_kv.store.history;
         self.level = old_kv.level;
         self.watch_detail = old_kv.watch_detail;
         self.page_sizes = old_kv.page_sizes;
-        self.leader = LeaderState { proposed_compaction: 0, pending_compact_steps: 0, ..old_kv.leader };
+        self.leader =
+            LeaderState { proposed_compaction: 0, pending_compact_steps: 0, ..old_kv.leader };
         let Some(meta) = self.store.tables[META].get(b"m") else {
-            let is_empty = self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
-            return if is_empty { Ok(()) } else { Err(inconsistency_error("its counters are missing")) };
+            let is_empty =
+                self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
+            return if is_empty {
+                Ok(())
+            } else {
+                Err(inconsistency_error("its counters are missing"))
+            };
         };
-        let (counters, []) = meta.as_chunks::<8>() else { return Err(inconsistency_error("its counters' size")) };
+        let (counters, []) = meta.as_chunks::<8>() else {
+            return Err(inconsistency_error("its counters' size"));
+        };
         let mut counters = counters.iter().map(|word| u64::from_le_bytes(*word));
-        let mut next_counter = || counters.next().ok_or_else(|| inconsistency_error("its counters' size"));
-        self.auth =
-            auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("users and roles"))?.into();
+        let mut next_counter =
+            || counters.next().ok_or_else(|| inconsistency_error("its counters' size"));
+        self.auth = auth::Auth::rebuild(&self.store.tables[META])
+            .ok_or_else(|| inconsistency_error("users and roles"))?
+            .into();
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
-        self.maintenance = maintenance.ok_or_else(|| inconsistency_error("the alarms and the quota"))?;
-        self.move_state =
-            MoveState::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("the record of a move"))?;
+        self.maintenance =
+            maintenance.ok_or_else(|| inconsistency_error("the alarms and the quota"))?;
+        self.move_state = MoveState::rebuild(&self.store.tables[META])
+            .ok_or_else(|| inconsistency_error("the record of a move"))?;
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
         // The order of the counters is part of the snapshot format.
         self.store.revision = next_counter()?;
@@ -459,18 +524,21 @@ impl Realm for Kv {
         }
         self.store.history.bound_lost_blocks(self.store.revision.to_le_bytes());
         let history = &self.store.history;
-        if history.end() != history_end || !(history.first()..=history_end).contains(&self.store.first_unfreed_change) {
+        if history.end() != history_end
+            || !(history.first()..=history_end).contains(&self.store.first_unfreed_change)
+        {
             return Err(inconsistency_error("the numbers of its changes"));
         }
         self.store.change_bytes = history.bytes_from(self.store.first_unfreed_change);
         self.store.rebuild_deleted_keys();
         self.store.tombstones = tombstones::Tombstones::load(&self.store.tables[META])
             .ok_or_else(|| inconsistency_error("its range tombstones"))?;
-        let covered_count =
-            self.store.tables[KEYS].len().checked_sub(self.store.deleted_keys.len() + self.store.live_keys);
-        if covered_count
-            .is_none_or(|count| count > self.store.tombstones.iter().map(|tombstone| tombstone.key_count).sum())
-        {
+        let covered_count = self.store.tables[KEYS]
+            .len()
+            .checked_sub(self.store.deleted_keys.len() + self.store.live_keys);
+        if covered_count.is_none_or(|count| {
+            count > self.store.tombstones.iter().map(|tombstone| tombstone.key_count).sum()
+        }) {
             return Err(inconsistency_error("the number of its deleted keys"));
         }
         if self.store.revision < self.store.compact_revision {
@@ -490,8 +558,9 @@ impl Realm for Kv {
         self.recount(ranges);
     }
 
-    /// Renews a lease's timer. If authentication is enabled, returns true without renewing, because a keep-alive carries no user.
-    /// Clients must then renew leases with `RENEW`, which checks permissions.
+    /// Renews a lease's timer. If authentication is enabled, returns true without renewing, because
+    /// a keep-alive carries no user. Clients must then renew leases with `RENEW`, which checks
+    /// permissions.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.latest_time = self.latest_time.max(now);
         self.auth.is_enabled() || self.timers.renew(id, now)
@@ -513,7 +582,9 @@ impl Realm for Kv {
         if self.can_expire_leases() {
             self.timers.expire_due(now, remaining_limit, |lease| expired_leases.push(lease));
         }
-        expired_leases.iter().for_each(|lease| *self.leader.pending_expiries.entry(*lease).or_default() += 1);
+        expired_leases
+            .iter()
+            .for_each(|lease| *self.leader.pending_expiries.entry(*lease).or_default() += 1);
         let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
         out.extend(expired_leases.into_iter().map(|lease| {
             let payload_fields = [Some(lease), renewed_at(lease)];
@@ -531,16 +602,21 @@ impl Realm for Kv {
         {
             out.push((ops::COMPACT_STEP, revision.to_le_bytes().into()));
         }
-        while self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX && out.len() < limit {
+        while self.is_freeing_history
+            && self.leader.pending_compact_steps < COMPACT_STEPS_MAX
+            && out.len() < limit
+        {
             self.leader.pending_compact_steps += 1;
             out.push((ops::COMPACT_STEP, Vec::new()));
         }
     }
 
     fn next_deadline(&self) -> Nanos {
-        let needs_free_step = self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX;
+        let needs_free_step =
+            self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX;
         let is_due = needs_free_step || self.compaction_target().is_some();
-        let next_expiry = if self.can_expire_leases() { self.timers.next_deadline() } else { Nanos::MAX };
+        let next_expiry =
+            if self.can_expire_leases() { self.timers.next_deadline() } else { Nanos::MAX };
         if is_due {
             Nanos(0)
         } else {

@@ -1,8 +1,8 @@
-//! The replicated state machines, called realms. Each realm owns its tables. All realms apply commands from one log and share the
-//! same snapshot.
+//! The replicated state machines, called realms. Each realm owns its tables. All realms apply
+//! commands from one log and share the same snapshot.
 //!
-//! Start with the trait [`Realm`], and then [`Machine`], which holds all realms and routes commands to them. [`register`] is the
-//! smallest example.
+//! Start with the trait [`Realm`], and then [`Machine`], which holds all realms and routes commands
+//! to them. [`register`] is the smallest example.
 
 pub mod catalog;
 pub mod core;
@@ -39,8 +39,8 @@ pub struct ApplyContext {
     pub wall_ms: u64,
     /// The cluster time, which all deadlines use.
     pub ticks: Nanos,
-    /// The cluster's current feature level. A command must behave as it did in the release that introduced this level, or
-    /// replicas that run different releases would diverge.
+    /// The cluster's current feature level. A command must behave as it did in the release that
+    /// introduced this level, or replicas that run different releases would diverge.
     pub level: u16,
     pub limits: WorkLimits,
 }
@@ -48,18 +48,21 @@ pub struct ApplyContext {
 /// A command's output for the edges. The caller owns the buffers and reuses their capacity.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The realm appends the reply here, in the door's wire format. The reply is optional unless `needs_reply` is set.
+    /// The realm appends the reply here, in the door's wire format. The reply is optional unless
+    /// `needs_reply` is set.
     pub reply: Vec<u8>,
-    /// The realm appends the changes for watchers here, in its own encoding. The changes are optional if there are no watchers.
+    /// The realm appends the changes for watchers here, in its own encoding. The changes are
+    /// optional if there are no watchers.
     pub changes: Vec<u8>,
-    /// The extra work that the command's last turn did, compared with a small command. `quorate_base::work` defines the unit.
+    /// The extra work that the command's last turn did, compared with a small command.
+    /// `quorate_base::work` defines the unit.
     pub work: usize,
     needs_reply: bool,
 }
 
 impl Effects {
-    /// Creates the effects of one command. `needs_reply` stays fixed even if the command takes several turns, because a reply may
-    /// become replicated state.
+    /// Creates the effects of one command. `needs_reply` stays fixed even if the command takes
+    /// several turns, because a reply may become replicated state.
     pub fn new(needs_reply: bool) -> Effects {
         Effects { needs_reply, ..Effects::default() }
     }
@@ -83,16 +86,17 @@ impl Effects {
 #[must_use]
 pub enum Progress {
     Done,
-    /// The command touches more records than one turn allows. Call `apply` again in a later turn, with the same command and
-    /// effects, before any other command. Readers never see its partial result. An unfinished query continues likewise with
-    /// `read_step`.
+    /// The command touches more records than one turn allows. Call `apply` again in a later turn,
+    /// with the same command and effects, before any other command. Readers never see its partial
+    /// result. An unfinished query continues likewise with `read_step`.
     Pending,
 }
 
 /// A turn's remaining budget for queries, and the progress of a query that takes several turns.
 #[derive(Debug, Default)]
 pub struct QueryBudget {
-    /// The number of records that may still be visited. Copying `BYTES_PER_VISIT` bytes counts as one more visit.
+    /// The number of records that may still be visited. Copying `BYTES_PER_VISIT` bytes counts as
+    /// one more visit.
     pub visits: usize,
     /// Where the query resumes, or `None` if it has not started.
     pub resume: Option<QueryCursor>,
@@ -108,7 +112,8 @@ pub struct QueryCursor {
     /// The number of records found so far. `bytes` is their total size.
     pub count: u64,
     pub bytes: u64,
-    /// For a query with several parts, the first unfinished part: its offset in the request, or the index of its key range.
+    /// For a query with several parts, the first unfinished part: its offset in the request, or the
+    /// index of its key range.
     pub next_part: usize,
     /// The offset at which the result of the first unfinished part starts in the response.
     pub part_result_offset: usize,
@@ -132,53 +137,68 @@ pub const BYTES_PER_VISIT: usize = 2 << 10;
 
 /// The error for a snapshot whose tables are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the snapshot's {realm} state is not consistent: {reason}; fetch another snapshot from a peer")]
+#[error(
+    "the snapshot's {realm} state is not consistent: {reason}; fetch another snapshot from a peer"
+)]
 pub struct InconsistentState {
     pub realm: &'static str,
     pub reason: String,
 }
 
-/// A deterministic state machine. The same commands in the same order give the same tables, digest and replies on every node.
+/// A deterministic state machine. The same commands in the same order give the same tables, digest
+/// and replies on every node.
 ///
-/// A realm keeps all replicated state in its tables and its history, so all realms share the code for snapshots and digests.
+/// A realm keeps all replicated state in its tables and its history, so all realms share the code
+/// for snapshots and digests.
 pub trait Realm {
     /// Whether this build can apply commands of this kind. An unknown kind halts the node.
     fn supports(&self, kind: u8) -> bool;
 
-    /// Applies one committed command. A malformed payload must produce an error reply, without a panic or a change of state.
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress;
+    /// Applies one committed command. A malformed payload must produce an error reply, without a
+    /// panic or a change of state.
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress;
 
-    /// Writes the error reply for a command that the leader replaced with a rejection (see the module `reject`). Changes no data.
+    /// Writes the error reply for a command that the leader replaced with a rejection (see the
+    /// module `reject`). Changes no data.
     fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
         reply::write_status(&mut effects.reply, reject::status(command), 0);
     }
 
-    /// Warms the CPU cache with the records that the next commands will touch. All of them have the given kind. Changes no state.
+    /// Warms the CPU cache with the records that the next commands will touch. All of them have the
+    /// given kind. Changes no state.
     fn prefetch(&mut self, _kind: u8, _payloads: &[&[u8]]) {}
 
     /// Warms the CPU cache with the records that the next queries will read.
     fn prefetch_reads(&mut self, _queries: &[&[u8]]) {}
 
-    /// Adds the evicted leaves that this command's next turn needs to the prefetch set. Returns false if the set may be
-    /// incomplete. Missing leaves are then read with blocking calls, which is slow but gives the same result.
+    /// Adds the evicted leaves that this command's next turn needs to the prefetch set. Returns
+    /// false if the set may be incomplete. Missing leaves are then read with blocking calls, which
+    /// is slow but gives the same result.
     fn request_leaves(&self, _command: &Command<'_>, _prefetch: &mut PrefetchSet) -> bool {
         true
     }
 
-    /// Like `request_leaves`, but for a query. Returns true if the query's result depends on only one leaf. Later requests may
-    /// then overtake the query.
+    /// Like `request_leaves`, but for a query. Returns true if the query's result depends on only
+    /// one leaf. Later requests may then overtake the query.
     fn request_query_leaves(&self, _query: &[u8], _prefetch: &mut PrefetchSet) -> bool {
         false
     }
 
-    /// If the table's leaves may stay on disk after startup, returns a function that picks the data that `rebuild` needs from its
-    /// records. Checkpoints store that data separately, so it is available without reading the leaves.
+    /// If the table's leaves may stay on disk after startup, returns a function that picks the data
+    /// that `rebuild` needs from its records. Checkpoints store that data separately, so it is
+    /// available without reading the leaves.
     fn summary_fn(&self, _table: usize) -> Option<SummaryFn> {
         None
     }
 
-    /// Executes a query on the current state, and writes the response in the door's wire format. Returns `Progress::Pending` if
-    /// `budget` runs out. The caller must not apply commands or modify `out` until the query has finished.
+    /// Executes a query on the current state, and writes the response in the door's wire format.
+    /// Returns `Progress::Pending` if `budget` runs out. The caller must not apply commands or
+    /// modify `out` until the query has finished.
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress;
 
     /// Like `read_step`, without a budget.
@@ -194,7 +214,8 @@ pub trait Realm {
         false
     }
 
-    /// The tables that hold the replicated state, always in the same order. They are up to date only after `flush`.
+    /// The tables that hold the replicated state, always in the same order. They are up to date
+    /// only after `flush`.
     fn tables(&self) -> &[Table];
 
     fn tables_mut(&mut self) -> &mut [Table];
@@ -208,7 +229,8 @@ pub trait Realm {
         None
     }
 
-    /// Copies state that `apply` caches in memory, such as counters, into the tables. Must take only microseconds.
+    /// Copies state that `apply` caches in memory, such as counters, into the tables. Must take
+    /// only microseconds.
     fn flush(&mut self) {}
 
     /// Rebuilds all derived state after the tables have been replaced.
@@ -217,8 +239,8 @@ pub trait Realm {
     /// Makes the realm consistent again after these ranges were removed from its evictable table.
     fn on_dropped(&mut self, _ranges: &[loss::LostRange]) {}
 
-    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if the session or lease is
-    /// unknown or expiring.
+    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if
+    /// the session or lease is unknown or expiring.
     fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
         false
     }
@@ -226,8 +248,8 @@ pub trait Realm {
     /// Called when this node becomes the leader. Restarts every timer with its full duration.
     fn on_become_leader(&mut self, now: Nanos);
 
-    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each command is returned once. A
-    /// later keep-alive does not cancel it.
+    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each
+    /// command is returned once. A later keep-alive does not cancel it.
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>);
 
     /// The earliest time at which `poll_due_commands` may return a command.

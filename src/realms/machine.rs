@@ -1,5 +1,5 @@
-//! The replicated state machine, which combines all realms. The apply stage runs it, snapshots store it, and replicas compare its
-//! digest.
+//! The replicated state machine, which combines all realms. The apply stage runs it, snapshots
+//! store it, and replicas compare its digest.
 
 mod loss;
 mod parts;
@@ -16,12 +16,15 @@ use super::catalog::{self, Catalog};
 use super::core::{Admission, Core, RequestState};
 use super::kv::{self, Kv, ReadView};
 pub use super::level::{
-    ADVERTISED_LEVEL, FEATURE_LEVEL, LIMITS_LEVEL, LOCKS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL, TEST_FEATURE_LEVEL,
+    ADVERTISED_LEVEL, FEATURE_LEVEL, LIMITS_LEVEL, LOCKS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL,
+    TEST_FEATURE_LEVEL,
 };
 use super::register::Registers;
 use super::tree::{self, Tree};
 use super::v2::V2;
-use super::{ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm, precheck, reply};
+use super::{
+    ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm, precheck, reply,
+};
 
 pub struct Machine {
     /// The newest supported feature level. Tests can override it.
@@ -46,17 +49,18 @@ pub enum ApplyResult {
     Done,
     /// The command needs another turn. Call `apply` again with the same command.
     Pending,
-    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. A dropped command has no effect
-    /// and no reply.
+    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. A
+    /// dropped command has no effect and no reply.
     Dropped(Admission),
 }
 
-/// A command that this build cannot apply. The node must stop, because skipping it would make replicas diverge.
+/// A command that this build cannot apply. The node must stop, because skipping it would make
+/// replicas diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HaltError {
     #[error(
-        "the cluster is at feature level {needed}, this build knows levels up to {max_level}; start the newer release on \
-         this node again"
+        "the cluster is at feature level {needed}, this build knows levels up to {max_level}; \
+         start the newer release on this node again"
     )]
     UnsupportedLevel { needed: u16, max_level: u16 },
     #[error(
@@ -197,8 +201,9 @@ impl Machine {
         self.tree.reap_interval = interval;
     }
 
-    /// Applies one command of the log, unless its origin's sequence number or its session's request number shows a duplicate.
-    /// `has_waiter` means that a client of this node needs the reply. The flag never affects replicated state.
+    /// Applies one command of the log, unless its origin's sequence number or its session's request
+    /// number shows a duplicate. `has_waiter` means that a client of this node needs the reply. The
+    /// flag never affects replicated state.
     pub fn apply(
         &mut self,
         ctx: &ApplyContext,
@@ -206,11 +211,13 @@ impl Machine {
         has_waiter: bool,
         effects: &mut Effects,
     ) -> Result<ApplyResult, HaltError> {
-        let Envelope { realm, kind, feature, session, request, origin, sequence, .. } = command.envelope;
+        let Envelope { realm, kind, feature, session, request, origin, sequence, .. } =
+            command.envelope;
         // Only the `kv` realm uses the core realm's exactly-once sessions.
         let is_exactly_once = realm == RealmId::Kv as u8 && session != 0 && request != 0;
         if !self.is_mid_command {
-            // The result of an exactly-once request is replicated state, so every replica must compute it.
+            // The result of an exactly-once request is replicated state, so every replica must
+            // compute it.
             effects.reset(has_waiter || is_exactly_once);
             self.check_level(feature)?;
             if !self.realm(realm).is_some_and(|target| target.supports(kind)) {
@@ -255,15 +262,16 @@ impl Machine {
         Ok(ApplyResult::Done)
     }
 
-    /// Warms the CPU cache for the first commands in `body`, a sequence of encoded commands. Returns how many bytes of `body` it
-    /// covered.
+    /// Warms the CPU cache for the first commands in `body`, a sequence of encoded commands.
+    /// Returns how many bytes of `body` it covered.
     pub fn prefetch(&mut self, body: &[u8]) -> usize {
         let mut payloads = [&[][..]; PREFETCH_KEYS_MAX];
         let mut count = 0;
         let mut rest = body;
         let mut kind = None;
         while count < PREFETCH_KEYS_MAX {
-            // A batch leaves the CPU cache while it waits for its commit. Fetch the commands of the next call in advance.
+            // A batch leaves the CPU cache while it waits for its commit. Fetch the commands of the
+            // next call in advance.
             prefetch_lines(rest.as_ptr().wrapping_add(3 << 10), 3);
             let mut lookahead = rest;
             let Some(command) = Command::decode(&mut lookahead) else { break };
@@ -304,7 +312,11 @@ impl Machine {
         query: &[u8],
         visit_count: &mut usize,
     ) -> Result<(), reply::Status> {
-        if realm == RealmId::Kv as u8 { self.kv.authorize_query(user, query, visit_count) } else { Ok(()) }
+        if realm == RealmId::Kv as u8 {
+            self.kv.authorize_query(user, query, visit_count)
+        } else {
+            Ok(())
+        }
     }
 
     /// See `Kv::try_forward_query`. Call this after `authorize_query`.
@@ -319,16 +331,27 @@ impl Machine {
         realm == RealmId::Kv as u8 && self.kv.try_forward_query(user, is_linearizable, query, out)
     }
 
-    /// Returns a read view of the `kv` realm if the query starts with the prefix that requests a view.
+    /// Returns a read view of the `kv` realm if the query starts with the prefix that requests a
+    /// view.
     pub fn kv_view(&self, realm: u8, query: &[u8]) -> Option<Arc<ReadView>> {
-        let is_requested = realm == RealmId::Kv as u8 && kv::ops::strip_view_prefix(query).is_some();
+        let is_requested =
+            realm == RealmId::Kv as u8 && kv::ops::strip_view_prefix(query).is_some();
         is_requested.then(|| self.kv.read_view())
     }
 
-    /// Returns a read view of the tree if the query can run on a view, concurrently with commands. One turn of the query may then
-    /// visit `visits_per_turn` records.
-    pub fn tree_view(&self, realm: u8, query: &[u8], visits_per_turn: usize) -> Option<Arc<tree::ReadView>> {
-        if realm == RealmId::Tree as u8 { self.tree.view_for_query(query, visits_per_turn) } else { None }
+    /// Returns a read view of the tree if the query can run on a view, concurrently with commands.
+    /// One turn of the query may then visit `visits_per_turn` records.
+    pub fn tree_view(
+        &self,
+        realm: u8,
+        query: &[u8],
+        visits_per_turn: usize,
+    ) -> Option<Arc<tree::ReadView>> {
+        if realm == RealmId::Tree as u8 {
+            self.tree.view_for_query(query, visits_per_turn)
+        } else {
+            None
+        }
     }
 
     /// Returns a read view of the catalog, which the door reads directly.
@@ -345,7 +368,13 @@ impl Machine {
     }
 
     /// Executes as much of a query as the budget allows. See `Realm::read_step`.
-    pub fn read_step(&self, realm: u8, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+    pub fn read_step(
+        &self,
+        realm: u8,
+        query: &[u8],
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Progress {
         match (precheck::decode_query(realm, query), self.realm(realm)) {
             (Some(command), _) => self.precheck(&command, budget, out),
             (None, Some(target)) => return target.read_step(query, budget, out),
@@ -376,7 +405,8 @@ impl Machine {
         hash128(&digests)
     }
 
-    /// Takes a copy-on-write view of all state for a snapshot at `index`. Commands can continue at once.
+    /// Takes a copy-on-write view of all state for a snapshot at `index`. Commands can continue at
+    /// once.
     pub fn freeze(&mut self, index: Index) -> SnapshotEncoder {
         let mut parts = Vec::new();
         for (id, realm) in self.enabled_realms() {
@@ -395,11 +425,13 @@ impl Machine {
     pub fn size(&self) -> (u64, u64) {
         let (records, bytes) = self.table_size();
         let histories = self.realms().into_iter().filter_map(|(_, realm)| realm.history());
-        histories.fold((records, bytes), |total, history| (total.0 + history.len(), total.1 + history.size_bytes()))
+        histories.fold((records, bytes), |total, history| {
+            (total.0 + history.len(), total.1 + history.size_bytes())
+        })
     }
 
-    /// Estimates the size of a snapshot in bytes. Also tells the `kv` realm how much of `size_limit_bytes` is left for its
-    /// history.
+    /// Estimates the size of a snapshot in bytes. Also tells the `kv` realm how much of
+    /// `size_limit_bytes` is left for its history.
     pub fn update_size_estimate(&mut self) -> u64 {
         let (records, bytes) = self.size();
         let total_bytes = bytes + 8 * records + bytes / 64;
@@ -408,13 +440,15 @@ impl Machine {
         total_bytes
     }
 
-    /// Leader only: sets the size to which the state may grow. A majority of the nodes must have disk space for that size.
+    /// Leader only: sets the size to which the state may grow. A majority of the nodes must have
+    /// disk space for that size.
     pub fn set_size_limit(&mut self, bytes: u64) {
         self.size_limit_bytes = bytes;
         self.update_size_estimate();
     }
 
-    /// Replaces all state with a snapshot's parts, given as (realm, table number, contents). Missing parts are empty.
+    /// Replaces all state with a snapshot's parts, given as (realm, table number, contents).
+    /// Missing parts are empty.
     pub fn install(&mut self, parts: Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState> {
         let mut machine = Machine::new();
         for (realm, table_index, part) in parts {
@@ -426,7 +460,9 @@ impl Machine {
                 LoadedPart::History(history) => target.history_mut().map(|slot| *slot = history),
             });
             if result.is_none() {
-                let reason = format!("it has a table {table_index} of realm {realm}, which this build does not know");
+                let reason = format!(
+                    "it has a table {table_index} of realm {realm}, which this build does not know"
+                );
                 return Err(InconsistentState { realm: "machine", reason });
             }
         }
@@ -469,7 +505,8 @@ impl Machine {
             realm.poll_due_commands(now, limit - count, &mut commands);
             for (kind, payload) in commands.drain(..) {
                 let principal = if id == RealmId::Kv { kv::ops::INTERNAL_USER } else { 0 };
-                Envelope { realm: id as u8, kind, principal, ..Envelope::default() }.write(&payload, out);
+                Envelope { realm: id as u8, kind, principal, ..Envelope::default() }
+                    .write(&payload, out);
                 count += 1;
             }
         }
@@ -477,7 +514,11 @@ impl Machine {
     }
 
     pub fn next_deadline(&self) -> Nanos {
-        self.realms().into_iter().map(|(_, realm)| realm.next_deadline()).min().unwrap_or(Nanos::MAX)
+        self.realms()
+            .into_iter()
+            .map(|(_, realm)| realm.next_deadline())
+            .min()
+            .unwrap_or(Nanos::MAX)
     }
 }
 

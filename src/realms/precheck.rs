@@ -1,8 +1,9 @@
-//! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` checks the commands of
-//! the tree realm.
+//! Checks the permission for a command of the `kv` or `core` realm before it is logged.
+//! `tree::precheck` checks the commands of the tree realm.
 //!
-//! The result of a precheck may hold a password hash, so clients must not be able to request a precheck. A precheck is therefore
-//! a query of the `core` realm, because clients cannot choose the bytes of such queries.
+//! The result of a precheck may hold a password hash, so clients must not be able to request a
+//! precheck. A precheck is therefore a query of the `core` realm, because clients cannot choose the
+//! bytes of such queries.
 
 use quorate_state::{Command, Envelope, RealmId};
 
@@ -19,7 +20,8 @@ pub enum PrecheckResult<'a> {
     Reply(&'a [u8]),
     /// The command may be logged.
     Permitted,
-    /// The command may be logged, and its user may write at least one key as long as users and roles stay at `auth_revision`.
+    /// The command may be logged, and its user may write at least one key as long as users and
+    /// roles stay at `auth_revision`.
     Writer { auth_revision: u64 },
 }
 
@@ -28,7 +30,9 @@ impl PrecheckResult<'_> {
         match self {
             PrecheckResult::Reply(reply) => out.extend([0].iter().chain(reply)),
             PrecheckResult::Permitted => out.push(1),
-            PrecheckResult::Writer { auth_revision } => out.extend([2].iter().chain(&auth_revision.to_le_bytes())),
+            PrecheckResult::Writer { auth_revision } => {
+                out.extend([2].iter().chain(&auth_revision.to_le_bytes()))
+            }
         }
     }
 
@@ -36,9 +40,9 @@ impl PrecheckResult<'_> {
         match response.split_first()? {
             (0, reply) => Some(PrecheckResult::Reply(reply)),
             (1, _) => Some(PrecheckResult::Permitted),
-            (_, revision_bytes) => {
-                Some(PrecheckResult::Writer { auth_revision: u64::from_le_bytes(revision_bytes.try_into().ok()?) })
-            }
+            (_, revision_bytes) => Some(PrecheckResult::Writer {
+                auth_revision: u64::from_le_bytes(revision_bytes.try_into().ok()?),
+            }),
         }
     }
 }
@@ -46,7 +50,9 @@ impl PrecheckResult<'_> {
 pub fn write_query(command: &Command<'_>, out: &mut Vec<u8>) {
     let Envelope { realm, kind, principal, session, request, .. } = command.envelope;
     out.extend_from_slice(&[PRECHECK, realm, kind]);
-    out.extend_from_slice([principal.into(), session, request].map(u64::to_le_bytes).as_flattened());
+    out.extend_from_slice(
+        [principal.into(), session, request].map(u64::to_le_bytes).as_flattened(),
+    );
     out.extend_from_slice(command.payload);
 }
 
@@ -56,16 +62,24 @@ pub(crate) fn decode_query(realm: u8, query: &[u8]) -> Option<Command<'_>> {
     if realm != RealmId::Core as u8 {
         return None;
     }
-    let (&[PRECHECK, realm, kind, ref words @ ..], payload) = query.split_first_chunk::<27>()? else {
+    let (&[PRECHECK, realm, kind, ref words @ ..], payload) = query.split_first_chunk::<27>()?
+    else {
         return None;
     };
-    let [user, session, request] = [0, 1, 2].map(|index| u64::from_le_bytes(words.as_chunks().0[index]));
-    let envelope = Envelope { realm, kind, principal: user as u32, session, request, ..Envelope::default() };
+    let [user, session, request] =
+        [0, 1, 2].map(|index| u64::from_le_bytes(words.as_chunks().0[index]));
+    let envelope =
+        Envelope { realm, kind, principal: user as u32, session, request, ..Envelope::default() };
     Some(Command { envelope, payload })
 }
 
 impl Machine {
-    pub(crate) fn precheck(&self, command: &Command<'_>, query_budget: &mut QueryBudget, out: &mut Vec<u8>) {
+    pub(crate) fn precheck(
+        &self,
+        command: &Command<'_>,
+        query_budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) {
         let Envelope { realm, kind, session, request, .. } = command.envelope;
         let kv = self.kv();
         let mut buffer = Vec::new();
@@ -74,7 +88,8 @@ impl Machine {
         let result = match self.core().find_request(session, request) {
             _ if !is_core && session == 0 => kv.precheck(command, query_budget, &mut buffer),
             _ if !kv.is_auth_enabled() => Ok(PrecheckResult::Permitted),
-            // Exactly-once sessions have no user, so clients cannot open such sessions while authentication is enabled.
+            // Exactly-once sessions have no user, so clients cannot open such sessions while
+            // authentication is enabled.
             _ if session == 0 => Err(Status::UserEmpty),
             RequestState::Rejected(Status::SessionExpired) => Err(Status::SessionExpired),
             _ if is_core && kind == core::CLOSE_SESSION => Ok(PrecheckResult::Permitted),

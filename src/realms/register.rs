@@ -1,7 +1,8 @@
 //! A set of registers: the smallest state machine that can test the guarantees of the log.
 //!
-//! Every reply includes the register's previous value, and every change has its own revision, so that histories can be checked.
-//! The realm stores the reply to each session's latest request and returns it again for a retry.
+//! Every reply includes the register's previous value, and every change has its own revision, so
+//! that histories can be checked. The realm stores the reply to each session's latest request and
+//! returns it again for a retry.
 
 use quorate_base::Nanos;
 use quorate_state::checkpoint::SummaryFn;
@@ -89,7 +90,8 @@ fn take_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
 /// - `s` + session id: the session's latest request number and reply.
 /// - `v`: the revision.
 /// - `t`: the wall time of the last change. A replica that used its own clock would diverge here.
-/// - `l`: the last revision written at `TEST_FEATURE_LEVEL`. A replica that used the wrong level would diverge here.
+/// - `l`: the last revision written at `TEST_FEATURE_LEVEL`. A replica that used the wrong level
+///   would diverge here.
 #[derive(Default)]
 pub struct Registers {
     tables: [Table; 1],
@@ -119,8 +121,8 @@ impl Registers {
         key
     }
 
-    /// Calls `run` only if the request is new. A retry of the session's latest request gets the stored reply, and an older
-    /// request gets `Stale`.
+    /// Calls `run` only if the request is new. A retry of the session's latest request gets the
+    /// stored reply, and an older request gets `Stale`.
     fn apply_once(
         &mut self,
         envelope: &Envelope,
@@ -149,11 +151,19 @@ impl Registers {
         }
     }
 
-    fn execute(&mut self, ctx: &ApplyContext, kind: u8, payload: &[u8], changes: &mut Vec<u8>) -> Reply {
+    fn execute(
+        &mut self,
+        ctx: &ApplyContext,
+        kind: u8,
+        payload: &[u8],
+        changes: &mut Vec<u8>,
+    ) -> Reply {
         let Some((register, rest)) = take_u32(payload) else { return Reply::Malformed };
         let (expected, new_value) = match (kind, rest.as_chunks()) {
             (WRITE, (&[new_value], [])) => (None, u64::from_le_bytes(new_value)),
-            (SWAP, (&[expected, new_value], [])) => (Some(u64::from_le_bytes(expected)), u64::from_le_bytes(new_value)),
+            (SWAP, (&[expected, new_value], [])) => {
+                (Some(u64::from_le_bytes(expected)), u64::from_le_bytes(new_value))
+            }
             _ => return Reply::Malformed,
         };
         let key = Registers::register_key(register);
@@ -178,7 +188,12 @@ impl Realm for Registers {
         matches!(kind, WRITE | SWAP)
     }
 
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         self.apply_once(&command.envelope, effects, |realm, effects| {
             realm.execute(ctx, command.envelope.kind, command.payload, &mut effects.changes)
         });
@@ -210,7 +225,8 @@ impl Realm for Registers {
         &mut self.tables
     }
 
-    /// Makes the table evictable although it is small, so that every simulated world exercises eviction.
+    /// Makes the table evictable although it is small, so that every simulated world exercises
+    /// eviction.
     fn summary_fn(&self, _table: usize) -> Option<SummaryFn> {
         Some(|_, _| None)
     }
@@ -221,7 +237,9 @@ impl Realm for Registers {
     }
 
     fn request_query_leaves(&self, _query: &[u8], prefetch: &mut PrefetchSet) -> bool {
-        self.tables[0].prefetcher(prefetch).add_range(ScanRange { from: &[], end: None, reverse: false }, usize::MAX);
+        self.tables[0]
+            .prefetcher(prefetch)
+            .add_range(ScanRange { from: &[], end: None, reverse: false }, usize::MAX);
         false
     }
 
@@ -245,7 +263,13 @@ mod tests {
     use super::*;
 
     fn run(realm: &mut Registers, session: u64, request: u64, kind: u8, payload: &[u8]) -> Reply {
-        let envelope = Envelope { realm: RealmId::Register as u8, kind, session, request, ..Envelope::default() };
+        let envelope = Envelope {
+            realm: RealmId::Register as u8,
+            kind,
+            session,
+            request,
+            ..Envelope::default()
+        };
         let mut effects = Effects::default();
         let _ = realm.apply(&ApplyContext::default(), &Command { envelope, payload }, &mut effects);
         Reply::decode(&effects.reply).unwrap()
@@ -254,12 +278,24 @@ mod tests {
     #[test]
     fn a_resend_gets_the_stored_reply_and_changes_nothing() {
         let mut realm = Registers::default();
-        assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Done { previous: 0, revision: 1 });
-        assert_eq!(run(&mut realm, 8, 1, SWAP, &encode_swap(3, 50, 60)), Reply::Done { previous: 50, revision: 2 });
+        assert_eq!(
+            run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)),
+            Reply::Done { previous: 0, revision: 1 }
+        );
+        assert_eq!(
+            run(&mut realm, 8, 1, SWAP, &encode_swap(3, 50, 60)),
+            Reply::Done { previous: 50, revision: 2 }
+        );
         let digest = realm.table().digest();
-        assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Done { previous: 0, revision: 1 });
+        assert_eq!(
+            run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)),
+            Reply::Done { previous: 0, revision: 1 }
+        );
         assert_eq!(realm.table().digest(), digest);
-        assert_eq!(run(&mut realm, 7, 2, SWAP, &encode_swap(3, 1, 9)), Reply::Done { previous: 60, revision: 2 });
+        assert_eq!(
+            run(&mut realm, 7, 2, SWAP, &encode_swap(3, 1, 9)),
+            Reply::Done { previous: 60, revision: 2 }
+        );
         assert_eq!(run(&mut realm, 7, 1, WRITE, &encode_write(3, 50)), Reply::Stale);
         assert_eq!(run(&mut realm, 7, 3, WRITE, b"short"), Reply::Malformed);
         let mut out = Vec::new();

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_base::Nanos;
 use quorate_state::checkpoint::{
-    self, CheckpointIndex, CheckpointWriter, ColdLeaves, CorruptionError, LeafLoader, LeafReader, PartId, SavedTables,
-    StateParts, SummaryFn,
+    self, CheckpointIndex, CheckpointWriter, ColdLeaves, CorruptionError, LeafLoader, LeafReader,
+    PartId, SavedTables, StateParts, SummaryFn,
 };
 use quorate_state::table::Builder;
 use quorate_state::{Command, Envelope, History, PrefetchSet, Table};
@@ -21,7 +21,11 @@ pub fn command(kind: u8, payload: &[u8]) -> Command<'_> {
 }
 
 /// Applies a command completely. Returns its effects and the number of turns.
-pub fn apply_all_turns(realm: &mut impl Realm, ctx: ApplyContext, command: Command<'_>) -> (Effects, u32) {
+pub fn apply_all_turns(
+    realm: &mut impl Realm,
+    ctx: ApplyContext,
+    command: Command<'_>,
+) -> (Effects, u32) {
     let mut effects = Effects::new(true);
     let mut turns = 1;
     while realm.apply(&ctx, &command, &mut effects) == Progress::Pending {
@@ -92,7 +96,12 @@ impl MemoryDisk {
         let mut index = CheckpointIndex::new(EXTENT_BYTES);
         let mut saved_tables = SavedTables::default();
         let mut bytes = Vec::new();
-        let mut writer = CheckpointWriter::begin(&mut index, saved_tables.begin_checkpoint(&mut parts), 1, u64::MAX);
+        let mut writer = CheckpointWriter::begin(
+            &mut index,
+            saved_tables.begin_checkpoint(&mut parts),
+            1,
+            u64::MAX,
+        );
         while saved_tables.can_collect(&parts) {
             writer.on_changed(saved_tables.collect(&mut parts).unwrap());
         }

@@ -1,12 +1,13 @@
 //! The tree realm: znodes and sessions with ZooKeeper's semantics. Start with [`Tree`].
 //!
-//! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's authenticated ids followed by the
-//! client's unchanged request record. A reply is the part of the response after the xid (`zxid i64, err i32, body`).
-//! `read::Query` encodes queries. The realm does not store watches. It reports what changed (see `changes`), and the edges fire
-//! the watches.
+//! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's
+//! authenticated ids followed by the client's unchanged request record. A reply is the part of the
+//! response after the xid (`zxid i64, err i32, body`). `read::Query` encodes queries. The realm
+//! does not store watches. It reports what changed (see `changes`), and the edges fire the watches.
 //!
-//! Every write takes one zxid, even if it fails. The exceptions are the commands that move a session to another edge, announce a
-//! node's address, set the secret for session passwords, or change the `Settings`.
+//! Every write takes one zxid, even if it fails. The exceptions are the commands that move a
+//! session to another edge, announce a node's address, set the secret for session passwords, or
+//! change the `Settings`.
 
 pub mod acl;
 mod apply;
@@ -60,8 +61,9 @@ const SASL_LEVEL: u16 = 2;
 /// The size of the record that holds the realm's counters.
 const META_RECORD_BYTES: usize = 17;
 
-/// The approximate number of ephemeral znodes that the proposed but unapplied session expiries may delete in total. Deleting this
-/// many takes a few milliseconds. A limit twice as high delayed other clients by 70 ms.
+/// The approximate number of ephemeral znodes that the proposed but unapplied session expiries may
+/// delete in total. Deleting this many takes a few milliseconds. A limit twice as high delayed
+/// other clients by 70 ms.
 const EXPIRING_NODES_MAX: usize = 8192;
 
 /// Settings that must be equal on all replicas, and are therefore set through the log.
@@ -100,7 +102,8 @@ pub struct OrphanedEphemerals {
 /// The maximum number of container and TTL znodes that one turn scans.
 const REAP_SCANS_PER_TURN: usize = 500;
 
-/// The kinds of commands that the server generates itself. All other kinds carry a client's request.
+/// The kinds of commands that the server generates itself. All other kinds carry a client's
+/// request.
 const INTERNAL_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
 
 pub struct Tree {
@@ -123,9 +126,11 @@ pub struct Tree {
     scratch: apply::Scratch,
     /// The current command, if it takes more than one turn.
     execution: Option<execution::Execution>,
-    /// The work that the current command leaves for later steps. `Tree::start` moves it into the command's `Execution`.
+    /// The work that the current command leaves for later steps. `Tree::start` moves it into the
+    /// command's `Execution`.
     task: execution::Task,
-    /// Leader only: the last path that the scan for expired container and TTL znodes has visited. The scan resumes after it.
+    /// Leader only: the last path that the scan for expired container and TTL znodes has visited.
+    /// The scan resumes after it.
     reap_cursor: Vec<u8>,
 }
 
@@ -166,21 +171,22 @@ impl Tree {
         self.zxid
     }
 
-    /// The number of further session expiries that may be proposed now. The number is limited because client commands queue
-    /// behind expiries.
+    /// The number of further session expiries that may be proposed now. The number is limited
+    /// because client commands queue behind expiries.
     fn expiry_budget(&self) -> usize {
         let mean_ephemerals = self.store.ephemeral_count as usize / self.sessions.len().max(1);
         (EXPIRING_NODES_MAX / (mean_ephemerals + 1)).max(1).saturating_sub(self.pending_expiries)
     }
 
-    /// For monitoring: the number of znodes, the number of ephemeral znodes, the size of all znodes in bytes, and the number of
-    /// sessions.
+    /// For monitoring: the number of znodes, the number of ephemeral znodes, the size of all znodes
+    /// in bytes, and the number of sessions.
     pub fn stats(&self) -> [u64; 4] {
         let nodes = &self.store.tables[table::NODES];
         [nodes.len(), self.store.ephemeral_count, nodes.size_bytes(), self.sessions.len() as u64]
     }
 
-    /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on the leader.
+    /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on
+    /// the leader.
     pub fn session_deadlines(&self) -> impl Iterator<Item = (u64, u64)> {
         let ids = session::ids(&self.store.tables[table::SESSIONS]);
         ids.filter_map(|id| Some((id, self.sessions.timers.remaining(id, Nanos(0))?.as_millis())))
@@ -188,11 +194,17 @@ impl Tree {
 
     /// For monitoring: the ephemeral paths of each session.
     pub fn ephemerals(&self) -> impl Iterator<Item = (u64, impl Iterator<Item = &[u8]>)> {
-        self.store.ephemeral_owners().map(|(session, paths)| (session, paths.iter().map(Vec::as_slice)))
+        self.store
+            .ephemeral_owners()
+            .map(|(session, paths)| (session, paths.iter().map(Vec::as_slice)))
     }
 
     /// For monitoring: the ephemeral znodes after the given session and path, as (session, path).
-    pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    pub fn ephemerals_after(
+        &self,
+        session: u64,
+        path: &[u8],
+    ) -> impl Iterator<Item = (u64, &[u8])> {
         self.store.ephemerals_after(session, path)
     }
 
@@ -213,7 +225,11 @@ impl Tree {
 
     /// For the simulator's oracles: checks that every ephemeral znode has a live session.
     pub fn check_invariants(&self) -> Result<(), OrphanedEphemerals> {
-        match self.store.ephemeral_owners().find(|(session, _)| self.sessions.get(*session).is_none()) {
+        match self
+            .store
+            .ephemeral_owners()
+            .find(|(session, _)| self.sessions.get(*session).is_none())
+        {
             None => Ok(()),
             Some((session, paths)) => Err(OrphanedEphemerals { session, count: paths.len() }),
         }
@@ -227,12 +243,29 @@ impl Tree {
 impl Realm for Tree {
     fn supports(&self, kind: u8) -> bool {
         use ops::op::*;
-        const CLIENT_OPS: [i32; 10] =
-            [CREATE, DELETE, SET_DATA, SET_ACL, CHECK, MULTI, CREATE2, CREATE_CONTAINER, CREATE_TTL, RECONFIG];
-        INTERNAL_KINDS.contains(&kind) || CLIENT_OPS.contains(&kind.into()) || keeper::is_op(ops::opcode_of(kind))
+        const CLIENT_OPS: [i32; 10] = [
+            CREATE,
+            DELETE,
+            SET_DATA,
+            SET_ACL,
+            CHECK,
+            MULTI,
+            CREATE2,
+            CREATE_CONTAINER,
+            CREATE_TTL,
+            RECONFIG,
+        ];
+        INTERNAL_KINDS.contains(&kind)
+            || CLIENT_OPS.contains(&kind.into())
+            || keeper::is_op(ops::opcode_of(kind))
     }
 
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         self.execute(ctx, command, effects)
     }
 
@@ -289,9 +322,12 @@ impl Realm for Tree {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistency_error = |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
+        let inconsistency_error =
+            |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
         let tables = &mut self.store.tables;
-        let Some(record) = tables[table::META].get(b"tree").and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
+        let Some(record) = tables[table::META]
+            .get(b"tree")
+            .and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
         else {
             if tables.iter().all(Table::is_empty) {
                 *self = Tree::new();
@@ -299,7 +335,8 @@ impl Realm for Tree {
             }
             return Err(inconsistency_error("its counters are missing"));
         };
-        let u64_at = |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().unwrap());
         self.sessions = Sessions::from_table(&tables[table::SESSIONS])
             .ok_or_else(|| inconsistency_error("a session's record is short"))?;
         self.sessions.last_id = u64_at(8);
@@ -357,8 +394,11 @@ impl Realm for Tree {
     }
 
     fn next_deadline(&self) -> Nanos {
-        let reap_deadline =
-            if self.is_leader && !self.store.reapable_paths.is_empty() { self.next_reap_at } else { Nanos::MAX };
+        let reap_deadline = if self.is_leader && !self.store.reapable_paths.is_empty() {
+            self.next_reap_at
+        } else {
+            Nanos::MAX
+        };
         if self.is_config_stale && self.is_leader {
             Nanos(0)
         } else {

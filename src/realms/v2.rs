@@ -1,4 +1,5 @@
-//! The store of etcd's v2 API: directories and files. It has its own index and shares no data with `kv`.
+//! The store of etcd's v2 API: directories and files. It has its own index and shares no data with
+//! `kv`.
 //!
 //! | table | key | value |
 //! |---|---|---|
@@ -26,8 +27,8 @@ const NODES: usize = 0;
 const EXPIRIES: usize = 1;
 const EVENTS: usize = 2;
 
-/// The maximum number of events in the history, the same as in etcd. If this or `EVENT_BYTES_MAX` is exceeded, the realm drops
-/// the oldest events, but it always keeps the newest event.
+/// The maximum number of events in the history, the same as in etcd. If this or `EVENT_BYTES_MAX`
+/// is exceeded, the realm drops the oldest events, but it always keeps the newest event.
 const EVENTS_MAX: u64 = 1000;
 const EVENT_BYTES_MAX: u64 = 32 << 20;
 /// The maximum number of nodes removed in one turn.
@@ -41,12 +42,14 @@ pub struct V2 {
     tables: [Table; 3],
     /// The index of the last change, which equals that of the newest event.
     index: u64,
-    /// The key prefix of the directory that is being removed, which can take several turns. `None` if no removal is in progress.
+    /// The key prefix of the directory that is being removed, which can take several turns. `None`
+    /// if no removal is in progress.
     removal_prefix: Option<Vec<u8>>,
-    /// The cluster time of the last command. It is not part of the replicated state, because that command may have changed
-    /// nothing.
+    /// The cluster time of the last command. It is not part of the replicated state, because that
+    /// command may have changed nothing.
     latest_time: Nanos,
-    /// A key of the `EXPIRIES` table. The leader has already proposed an `EXPIRE` command for each key below it.
+    /// A key of the `EXPIRIES` table. The leader has already proposed an `EXPIRE` command for each
+    /// key below it.
     expiry_cursor: Vec<u8>,
     action_counts: Cell<ActionCounts>,
 }
@@ -88,7 +91,8 @@ impl V2 {
         Node::decode(self.tables[NODES].get(key)?)
     }
 
-    /// Finds the node at a path. The error reports the first path prefix that is missing or is not a directory.
+    /// Finds the node at a path. The error reports the first path prefix that is missing or is not
+    /// a directory.
     fn find(&self, path: &[u8]) -> Result<Node<'_>, OpError> {
         if path.is_empty() {
             return Ok(Node::ROOT);
@@ -99,7 +103,9 @@ impl V2 {
         for prefix in path_prefixes(path) {
             match self.node(&path_to_key(prefix)) {
                 None => return Err((ops::code::NOT_FOUND, prefix.to_vec())),
-                Some(node) if !node.is_dir() => return Err((ops::code::NOT_A_DIRECTORY, prefix.to_vec())),
+                Some(node) if !node.is_dir() => {
+                    return Err((ops::code::NOT_A_DIRECTORY, prefix.to_vec()));
+                }
                 Some(_) => {}
             }
         }
@@ -112,16 +118,21 @@ impl V2 {
         self.action_counts.set(action_counts);
     }
 
-    /// Removes the next nodes under `removal_prefix`, if a removal is in progress. Returns `Pending` if more may remain.
+    /// Removes the next nodes under `removal_prefix`, if a removal is in progress. Returns
+    /// `Pending` if more may remain.
     fn continue_removal(&mut self, effects: &mut Effects) -> Progress {
         let Some(prefix) = &self.removal_prefix else { return Progress::Done };
-        let keys = self.tables[NODES].scan_prefix(prefix).take(REMOVALS_PER_TURN).map(|(key, _)| key.to_vec());
+        let keys = self.tables[NODES]
+            .scan_prefix(prefix)
+            .take(REMOVALS_PER_TURN)
+            .map(|(key, _)| key.to_vec());
         let keys: Vec<_> = keys.collect();
         keys.iter().for_each(|key| self.remove(key));
         if keys.len() == REMOVALS_PER_TURN {
             return Progress::Pending;
         }
-        // The first node is not counted as work, because it is part of the fixed cost of every command.
+        // The first node is not counted as work, because it is part of the fixed cost of every
+        // command.
         effects.work = keys.len().saturating_sub(1) * (work::TURN_BUDGET / REMOVALS_PER_TURN);
         self.removal_prefix = None;
         Progress::Done
@@ -139,7 +150,12 @@ impl Realm for V2 {
         matches!(kind, kind::CHANGE | kind::EXPIRE | kind::CLOCK)
     }
 
-    fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    fn apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         if self.removal_prefix.is_some() {
             return self.continue_removal(effects);
         }
@@ -178,9 +194,12 @@ impl Realm for V2 {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let newest_key = self.tables[EVENTS].descend(Bound::Unbounded).next().map(|(key, _)| key.to_vec());
-        let index = newest_key.map_or(Some(0), |key| Some(u64::from_be_bytes(key.try_into().ok()?)));
-        let inconsistency_error = || InconsistentState { realm: "v2", reason: "an event has no index".into() };
+        let newest_key =
+            self.tables[EVENTS].descend(Bound::Unbounded).next().map(|(key, _)| key.to_vec());
+        let index =
+            newest_key.map_or(Some(0), |key| Some(u64::from_be_bytes(key.try_into().ok()?)));
+        let inconsistency_error =
+            || InconsistentState { realm: "v2", reason: "an event has no index".into() };
         self.index = index.ok_or_else(inconsistency_error)?;
         Ok(())
     }
@@ -190,8 +209,12 @@ impl Realm for V2 {
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let expiries = self.tables[EXPIRIES].ascend(Bound::Included(&self.expiry_cursor)).map(|(key, _)| key.to_vec());
-        for expiry_key in expiries.take_while(|expiry_key| change::expiry_time(expiry_key) <= now).take(limit) {
+        let expiries = self.tables[EXPIRIES]
+            .ascend(Bound::Included(&self.expiry_cursor))
+            .map(|(key, _)| key.to_vec());
+        for expiry_key in
+            expiries.take_while(|expiry_key| change::expiry_time(expiry_key) <= now).take(limit)
+        {
             self.expiry_cursor = [&expiry_key[..], &[0]].concat();
             out.push((kind::EXPIRE, expiry_key));
         }

@@ -3,8 +3,8 @@
 /// The payload of `core::SET_LIMITS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkLimits {
-    /// The number of records that one command may delete one by one, or 0 for no limit. An expiry is never rejected, so the limit
-    /// applies when a key is added to its lease or session.
+    /// The number of records that one command may delete one by one, or 0 for no limit. An expiry
+    /// is never rejected, so the limit applies when a key is added to its lease or session.
     pub atomic_records_max: u32,
     /// The deletion of more keys than this writes a range tombstone. Only tests change it.
     pub tombstone_keys: u32,
@@ -25,7 +25,11 @@ impl WorkLimits {
 
     /// Lowers `record_count` to the limit.
     pub fn cap(self, record_count: u32) -> u32 {
-        if self.is_exceeded_by(|| record_count.into()) { self.atomic_records_max } else { record_count }
+        if self.is_exceeded_by(|| record_count.into()) {
+            self.atomic_records_max
+        } else {
+            record_count
+        }
     }
 
     pub(crate) fn tombstone_threshold(self) -> u64 {
@@ -37,7 +41,8 @@ impl WorkLimits {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<WorkLimits> {
-        let [atomic_records_max, tombstone_keys] = bytes.as_chunks().0.first_chunk()?.map(u32::from_le_bytes);
+        let [atomic_records_max, tombstone_keys] =
+            bytes.as_chunks().0.first_chunk()?.map(u32::from_le_bytes);
         Some(WorkLimits { atomic_records_max, tombstone_keys })
     }
 }

@@ -8,7 +8,8 @@ use crate::log::Log;
 use crate::peer::Peer;
 
 impl Replica {
-    /// Whether this node has lost the snapshot at the base of its log, and must fetch the state from a peer.
+    /// Whether this node has lost the snapshot at the base of its log, and must fetch the state
+    /// from a peer.
     pub fn is_stateless(&self) -> bool {
         self.snapshots.is_stateless()
     }
@@ -67,7 +68,8 @@ impl Replica {
         }
     }
 
-    /// Returns a description for debugging: of what this node knows about `peer_id`, or of this node itself if that is `None`.
+    /// Returns a description for debugging: of what this node knows about `peer_id`, or of this
+    /// node itself if that is `None`.
     pub fn describe(&self, peer_id: Option<NodeId>) -> String {
         match peer_id {
             Some(id) => format!("tracks it as {:?}", self.peer(id)),
@@ -79,7 +81,11 @@ impl Replica {
                 self.leader(),
                 self.follower,
                 self.incarnations.rejected(),
-                self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id.0).collect::<Vec<_>>()
+                self.peers
+                    .iter()
+                    .filter(|peer| peer.is_connected)
+                    .map(|peer| peer.id.0)
+                    .collect::<Vec<_>>()
             ),
         }
     }
@@ -106,9 +112,11 @@ impl Replica {
         self.peers.iter().filter(|peer| peer.is_connected).count()
     }
 
-    /// Whether a member has the newest configuration and all but the last few batches. Meaningful only on the leader.
+    /// Whether a member has the newest configuration and all but the last few batches. Meaningful
+    /// only on the leader.
     pub fn is_caught_up(&self, id: NodeId) -> bool {
-        let match_index = self.config().member(id).map_or(Index(0), |member| self.match_index(member));
+        let match_index =
+            self.config().member(id).map_or(Index(0), |member| self.match_index(member));
         match_index >= self.log.config_index() && match_index.0 + 64 > self.log.last_index().0
     }
 
@@ -176,7 +184,9 @@ impl Replica {
     /// The match index of each peer. Empty unless this node leads.
     pub fn match_indexes(&self) -> impl Iterator<Item = (MemberId, Index)> {
         let peers = self.peers.iter().filter(|_| self.is_leader());
-        peers.filter_map(|peer| Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index)))
+        peers.filter_map(|peer| {
+            Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index))
+        })
     }
 
     /// Whether a leadership transfer has sent `TimeoutNow` and is still pending.
@@ -184,14 +194,14 @@ impl Replica {
         matches!(&self.state, State::Leader(state) if state.transferee.is_some_and(|(transferee, _)| transferee == NodeId(0)))
     }
 
-    /// The best target for a leadership transfer. Voters with free disk space are preferred, and among them the one with the
-    /// highest match index.
+    /// The best target for a leadership transfer. Voters with free disk space are preferred, and
+    /// among them the one with the highest match index.
     pub fn best_transferee(&self) -> Option<NodeId> {
         self.pick_transferee(|_| true)
     }
 
-    /// Like `best_transferee`, but considers only voters that have reported in this epoch that their disk can hold a state of
-    /// size `bytes`.
+    /// Like `best_transferee`, but considers only voters that have reported in this epoch that
+    /// their disk can hold a state of size `bytes`.
     pub fn transferee_with_capacity(&self, bytes: u64) -> Option<NodeId> {
         self.pick_transferee(|peer| peer.match_index.0 > 0 && peer.capacity_bytes >= bytes.max(1))
     }

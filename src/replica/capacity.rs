@@ -1,12 +1,13 @@
-//! The largest state that the cluster can store. Each node reports its disk's capacity, and the leader combines the
-//! reports.
+//! The largest state that the cluster can store. Each node reports its disk's capacity, and the
+//! leader combines the reports.
 
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
 
 use crate::core::Replica;
 
 impl Replica {
-    /// Sets the size of the largest state that fits on the local disk. Zero means that the disk has no room for a new file.
+    /// Sets the size of the largest state that fits on the local disk. Zero means that the disk has
+    /// no room for a new file.
     pub fn set_capacity(&mut self, bytes: u64) {
         self.space.set_capacity(bytes);
     }
@@ -23,8 +24,8 @@ impl Replica {
         }
     }
 
-    /// The size in bytes of the largest state that fits on a majority of the voters, as known to the leader. Unresponsive voters
-    /// count as having no capacity.
+    /// The size in bytes of the largest state that fits on a majority of the voters, as known to
+    /// the leader. Unresponsive voters count as having no capacity.
     pub fn quorum_capacity(&self, now: Nanos) -> u64 {
         let timeout = Nanos(2 * self.options.timing.election_timeout.0);
         let capacity_of = |member: &Member| {

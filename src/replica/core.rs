@@ -1,4 +1,5 @@
-//! The replica: its state, the dispatch of messages to their handlers, and `finish_step`, which runs after every input.
+//! The replica: its state, the dispatch of messages to their handlers, and `finish_step`, which
+//! runs after every input.
 
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::{Base, HardState, StoreIn};
@@ -13,8 +14,8 @@ use crate::leader::LeaderState;
 use crate::lease::LeaseContact;
 use crate::log::Log;
 use crate::parts::{
-    BatchRequests, DiskState, ElectionTimer, FollowerState, ForwardedReads, Promise, Retention, Snapshots, SpaceState,
-    SuperblockState,
+    BatchRequests, DiskState, ElectionTimer, FollowerState, ForwardedReads, Promise, Retention,
+    Snapshots, SpaceState, SuperblockState,
 };
 use crate::peer::Peers;
 use crate::stats::ReplicaStats;
@@ -31,7 +32,8 @@ pub enum Effect {
     Store(StoreIn),
     /// Every batch up to this index is committed.
     Committed(Index),
-    /// This node has become the leader. From now on it advances the cluster time, the clock that the log replicates.
+    /// This node has become the leader. From now on it advances the cluster time, the clock that
+    /// the log replicates.
     BecameLeader {
         epoch: Epoch,
     },
@@ -48,14 +50,16 @@ pub enum Effect {
     ReadFailed {
         id: u64,
     },
-    /// The apply stage must prepare to build the checkpoint at this base from a peer's delta, which holds the changed key ranges.
-    /// The caller then calls `on_ready_for_delta`.
+    /// The apply stage must prepare to build the checkpoint at this base from a peer's delta, which
+    /// holds the changed key ranges. The caller then calls `on_ready_for_delta`.
     ReceiveDelta(Base),
     /// The next part of the delta that is being received.
     DeltaPart(Vec<u8>),
-    /// The apply stage must load a fetched snapshot from disk. The caller then calls `on_snapshot_loaded`.
+    /// The apply stage must load a fetched snapshot from disk. The caller then calls
+    /// `on_snapshot_loaded`.
     LoadSnapshot(Base),
-    /// The log now starts at `base`. The `obsolete` snapshots may be deleted once the superblock records the new base.
+    /// The log now starts at `base`. The `obsolete` snapshots may be deleted once the superblock
+    /// records the new base.
     Rebased {
         base: Base,
         obsolete: Vec<Index>,
@@ -68,8 +72,8 @@ pub enum Effect {
     LookUpKeys {
         members: Vec<(NodeId, String)>,
     },
-    /// Close the connections from this peer. The peer then resends the messages that were ignored before its key was
-    /// known.
+    /// Close the connections from this peer. The peer then resends the messages that were ignored
+    /// before its key was known.
     Disconnect(NodeId),
     /// A line for the operator's log.
     Log(String),
@@ -92,7 +96,8 @@ pub(super) enum State {
 }
 
 /// One node's side of the consensus algorithm. The crate's documentation explains how to drive it.
-// The simulator's exhaustive search identifies a state by its `Debug` output, so every part must print all its fields.
+// The simulator's exhaustive search identifies a state by its `Debug` output, so every part must
+// print all its fields.
 #[derive(Clone, Debug)]
 pub struct Replica {
     pub(super) options: Options,
@@ -150,9 +155,13 @@ impl Replica {
             log.restore_earlier_configs(base_config, &recovered.configs);
         }
         let disk = DiskState::recover(hard_state.base.index, log.last_index(), log.first_missing());
-        let promise =
-            Promise::recover(hard_state.promised, hard_state.vote, log.epoch(log.last_index()).unwrap_or_default());
-        let mut superblock = SuperblockState::new(hard_state.incarnation, hard_state.boot, hard_state.config_index);
+        let promise = Promise::recover(
+            hard_state.promised,
+            hard_state.vote,
+            log.epoch(log.last_index()).unwrap_or_default(),
+        );
+        let mut superblock =
+            SuperblockState::new(hard_state.incarnation, hard_state.boot, hard_state.config_index);
         if !promise.is_durable() {
             superblock.set_dirty();
         }
@@ -162,14 +171,19 @@ impl Replica {
             promise,
             follower: FollowerState::default(),
             timer: ElectionTimer::new(options.seed),
-            // A restarted node does not know its last contact with a leader, so it assumes contact just now.
+            // A restarted node does not know its last contact with a leader, so it assumes contact
+            // just now.
             lease_contact: LeaseContact::new(if options.timing.lease { now } else { Nanos(0) }),
             log,
             commit: hard_state.commit.max(hard_state.base.index).min(disk.durable()),
             disk,
             superblock,
             space: SpaceState::unlimited(),
-            snapshots: Snapshots::recover(hard_state.base, recovered.stateless, recovered.leftover_snapshots),
+            snapshots: Snapshots::recover(
+                hard_state.base,
+                recovered.stateless,
+                recovered.leftover_snapshots,
+            ),
             retention: Retention::default(),
             install: None,
             data_loss: DataLoss::default(),
@@ -195,13 +209,14 @@ impl Replica {
         replica
     }
 
-    /// Trims the batch cache to its size limit. Only durable batches up to the index `up_to` can be evicted. The caller must
-    /// already have passed them to the apply stage.
+    /// Trims the batch cache to its size limit. Only durable batches up to the index `up_to` can be
+    /// evicted. The caller must already have passed them to the apply stage.
     pub fn evict(&mut self, up_to: Index) {
         self.log.evict(up_to.min(self.durable()), self.options.cache_bytes);
     }
 
-    /// Evicts one durable batch, regardless of its age. The batch is read back from disk when it is needed.
+    /// Evicts one durable batch, regardless of its age. The batch is read back from disk when it is
+    /// needed.
     pub fn evict_batch(&mut self, index: Index) {
         if index <= self.durable() {
             self.log.evict_batch(index);
@@ -213,8 +228,9 @@ impl Replica {
         self.effects.drain(..)
     }
 
-    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn, after all input, so that one
-    /// message carries the new batches, the commit index and the request to confirm reads.
+    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn,
+    /// after all input, so that one message carries the new batches, the commit index and the
+    /// request to confirm reads.
     pub fn flush(&mut self, now: Nanos) {
         if self.is_leader() {
             self.broadcast(now);
@@ -223,12 +239,14 @@ impl Replica {
 
     // Handlers for input.
 
-    /// Handles a message. If the message is admitted but the order stage must handle it, returns it to the caller.
+    /// Handles a message. If the message is admitted but the order stage must handle it, returns it
+    /// to the caller.
     pub fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) -> Option<Msg> {
         if !self.admit(now, sender, &msg) {
             return None;
         }
-        if msg.is_for_clients() || matches!(msg, Msg::FetchDelta { .. } | Msg::FetchSnapshot { .. }) {
+        if msg.is_for_clients() || matches!(msg, Msg::FetchDelta { .. } | Msg::FetchSnapshot { .. })
+        {
             return Some(msg);
         }
         self.timestamp_lease_contact(now);
@@ -247,13 +265,27 @@ impl Replica {
                 // Ignore responses from an incarnation that is in no active configuration.
                 self.stats.outsider_messages += 1;
             }
-            Msg::PreVoteResponse { epoch, granted } => self.on_pre_vote_response(now, sender, epoch, granted),
-            Msg::VoteResponse { epoch, granted, report } => self.on_vote_response(now, sender, epoch, granted, report),
+            Msg::PreVoteResponse { epoch, granted } => {
+                self.on_pre_vote_response(now, sender, epoch, granted)
+            }
+            Msg::VoteResponse { epoch, granted, report } => {
+                self.on_vote_response(now, sender, epoch, granted, report)
+            }
             Msg::Append(append) => self.on_append(now, from, append),
-            Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity } => {
+            Msg::AppendResponse {
+                epoch,
+                read_round,
+                received,
+                durable,
+                snapshot,
+                lease_ms,
+                capacity,
+            } => {
                 self.set_peer_lease(from, epoch, lease_ms);
                 self.set_peer_capacity(from, epoch, capacity);
-                self.on_append_response(now, sender, epoch, read_round, received, durable, snapshot);
+                self.on_append_response(
+                    now, sender, epoch, read_round, received, durable, snapshot,
+                );
             }
             Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
                 self.on_append_rejected(now, from, epoch, read_round, hint, hint_epoch);
@@ -262,14 +294,18 @@ impl Replica {
                 let offer = SnapshotInstall::new(from, base, config, config_index);
                 self.on_snapshot_offer(now, epoch, is_leader, length, offer);
             }
-            Msg::SnapshotRequest { epoch, newer_than } => self.on_snapshot_request(now, from, epoch, newer_than),
+            Msg::SnapshotRequest { epoch, newer_than } => {
+                self.on_snapshot_request(now, from, epoch, newer_than)
+            }
             Msg::SnapshotPart { epoch, index, offset, bytes } => {
                 self.on_snapshot_part(now, from, epoch, index, offset, bytes)
             }
             Msg::BatchRequest { index } => self.on_batch_request(from, index),
             Msg::BatchResponse { batch } => self.on_batch_response(now, sender, batch),
             Msg::ReadIndex { epoch, id } => self.on_read_index(now, sender, epoch, id),
-            Msg::ReadIndexResponse { epoch, id, index } => self.on_read_index_response(epoch, id, index),
+            Msg::ReadIndexResponse { epoch, id, index } => {
+                self.on_read_index_response(epoch, id, index)
+            }
             Msg::HeartbeatResponse { epoch, read_round, lease_ms } => {
                 self.set_peer_lease(from, epoch, lease_ms);
                 self.on_heartbeat_response(now, from, epoch, read_round);
@@ -277,7 +313,9 @@ impl Replica {
             Msg::ShuttingDown => self.on_peer_exited(now, from),
             Msg::TimeoutNow { epoch } => self.on_timeout_now(now, from, epoch),
             Msg::MembershipRequest => self.send_membership(from),
-            Msg::Membership { epoch, index, config } => self.on_membership(now, sender, (epoch, index), &config),
+            Msg::Membership { epoch, index, config } => {
+                self.on_membership(now, sender, (epoch, index), &config)
+            }
             Msg::Forward { .. }
             | Msg::KeepAlives { .. }
             | Msg::Expired { .. }
@@ -311,7 +349,9 @@ impl Replica {
 
     pub fn deadline(&self) -> Nanos {
         match &self.state {
-            State::Leader(state) => state.tick_at.min(self.lease_deadline()).min(self.reads_deadline()),
+            State::Leader(state) => {
+                state.tick_at.min(self.lease_deadline()).min(self.reads_deadline())
+            }
             _ => self.timer.deadline().min(self.lease_contact_deadline()),
         }
     }
@@ -331,7 +371,8 @@ impl Replica {
             if let Some(since) = pending_since
                 && self.leader().is_none()
             {
-                // Extend the timeout by this disk's latency, because the other voters' disks may be just as slow.
+                // Extend the timeout by this disk's latency, because the other voters' disks may be
+                // just as slow.
                 self.reset_election_timer(now);
                 self.timer.extend(now.since(since));
             }
@@ -353,8 +394,9 @@ impl Replica {
         self.log.configs_since(self.commit).rev()
     }
 
-    /// Sends a message. A message that depends on the promised epoch or the vote is deferred until both are durable.
-    /// Otherwise a crash could make this node break a promise that a peer has already counted.
+    /// Sends a message. A message that depends on the promised epoch or the vote is deferred until
+    /// both are durable. Otherwise a crash could make this node break a promise that a peer has
+    /// already counted.
     pub(super) fn send(&mut self, to: NodeId, msg: Msg) {
         let needs_promise = !matches!(
             msg,
@@ -391,10 +433,14 @@ impl Replica {
             self.reset_election_timer(now);
         }
         if let State::Leader(state) = &mut self.state {
-            let reads = std::mem::take(&mut state.reads).into_iter().map(|read| (read.from, read.id));
-            let pending_reads: Vec<(MemberId, u64)> = reads.chain(std::mem::take(&mut state.deferred_reads)).collect();
+            let reads =
+                std::mem::take(&mut state.reads).into_iter().map(|read| (read.from, read.id));
+            let pending_reads: Vec<(MemberId, u64)> =
+                reads.chain(std::mem::take(&mut state.deferred_reads)).collect();
             self.stats.reads_rejected += pending_reads.len() as u64;
-            for (_, id) in pending_reads.into_iter().filter(|(from, _)| from.id == self.options.node_id) {
+            for (_, id) in
+                pending_reads.into_iter().filter(|(from, _)| from.id == self.options.node_id)
+            {
                 self.effects.push(Effect::ReadFailed { id });
             }
         }
@@ -418,17 +464,19 @@ impl Replica {
         self.follower.on_contact(now);
         self.record_lease_contact(now);
         self.reset_election_timer(now);
-        // A forwarded read or its response can be lost when a connection breaks, even though the leader stays the same. Only this
-        // timeout detects such a loss.
+        // A forwarded read or its response can be lost when a connection breaks, even though the
+        // leader stays the same. Only this timeout detects such a loss.
         if self.forwarded_reads.has_timed_out(now, self.options.timing.election_timeout) {
             self.fail_forwarded_reads();
         }
     }
 
-    /// Whether this node believes that a leader is alive. A node with a live leader rejects candidates.
+    /// Whether this node believes that a leader is alive. A node with a live leader rejects
+    /// candidates.
     pub(super) fn is_leader_alive(&self, now: Nanos) -> bool {
         match &self.state {
-            State::Leader(_) => true, // A leader steps down by itself when it loses contact with its quorum.
+            // A leader steps down by itself when it loses contact with its quorum.
+            State::Leader(_) => true,
             State::Follower { leader: Some(_) } => {
                 self.follower.is_leader_alive(now, self.options.timing.election_timeout)
             }
@@ -437,26 +485,53 @@ impl Replica {
     }
 
     pub(super) fn append(&mut self, batch: Batch) {
-        assert!(!self.disk.is_truncating(), "batch {} is appended during a truncation", batch.index());
+        assert!(
+            !self.disk.is_truncating(),
+            "batch {} is appended during a truncation",
+            batch.index()
+        );
         let is_config = batch.has_flag(quorate_journal::flag::CONFIG);
         self.log.push(batch.clone());
-        self.trace.record(|| TraceEvent::Appended(*batch.header(), is_config.then(|| self.log.config().clone())));
+        self.trace.record(|| {
+            TraceEvent::Appended(*batch.header(), is_config.then(|| self.log.config().clone()))
+        });
         self.effects.push(Effect::Store(StoreIn::Append { epoch: self.promised(), batch }));
         self.stats.config_changes += is_config as u64;
     }
 
     /// Seals the commands in `builder` as the next batch of this leader's epoch.
-    pub(super) fn seal(&self, builder: BatchBuilder, flags: u16, wall_ms: u64, ticks: Nanos) -> Batch {
+    pub(super) fn seal(
+        &self,
+        builder: BatchBuilder,
+        flags: u16,
+        wall_ms: u64,
+        ticks: Nanos,
+    ) -> Batch {
         assert!(self.is_leader(), "a node that does not lead creates a batch");
         let last_index = self.log.last_index();
         let prev = self.log.chain(last_index).expect("a leader's log has no unknown slots");
         let ticks = ticks.max(self.log.ticks());
-        builder.seal(self.options.cluster, self.promised(), last_index.next(), prev, flags, wall_ms, ticks)
+        builder.seal(
+            self.options.cluster,
+            self.promised(),
+            last_index.next(),
+            prev,
+            flags,
+            wall_ms,
+            ticks,
+        )
     }
 
     pub(super) fn truncate(&mut self, after: Index) {
-        assert!(after >= self.commit, "the log is truncated after {after}, below the commit index {}", self.commit);
-        assert!(after < self.log.last_index(), "the log is truncated after {after}, but has no later batch");
+        assert!(
+            after >= self.commit,
+            "the log is truncated after {after}, below the commit index {}",
+            self.commit
+        );
+        assert!(
+            after < self.log.last_index(),
+            "the log is truncated after {after}, but has no later batch"
+        );
         assert!(!self.is_leader(), "a leader truncates its own log");
         self.stats.truncations += 1;
         self.log.truncate(after);
@@ -476,8 +551,8 @@ impl Replica {
         }
     }
 
-    /// Runs after every input. On the leader, advances the commit index and confirms reads. Saves the hard state if it has
-    /// changed.
+    /// Runs after every input. On the leader, advances the commit index and confirms reads. Saves
+    /// the hard state if it has changed.
     pub(super) fn finish_step(&mut self, now: Nanos) {
         self.update_peers(now);
         if self.leader().is_some() {
@@ -488,8 +563,9 @@ impl Replica {
             self.renew_lease(now);
             self.confirm_reads(now);
         }
-        // Persist a committed membership change once it is locally durable. After a restart, proving the commit again
-        // would need a majority of the previous members, some of which may be gone.
+        // Persist a committed membership change once it is locally durable. After a restart,
+        // proving the commit again would need a majority of the previous members, some of which may
+        // be gone.
         self.superblock.require_config(self.log.config_for(self.commit.min(self.durable())).0);
         if self.superblock.is_dirty() && !self.is_resetting_log() {
             let hard_state = self.hard_state();

@@ -1,4 +1,5 @@
-//! The log on this node's disk: how far it is durable, which slots are damaged, and how they are repaired.
+//! The log on this node's disk: how far it is durable, which slots are damaged, and how they are
+//! repaired.
 
 use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_journal::Batch;
@@ -16,7 +17,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Recomputes the durable index after a write or a change of the log. A follower acknowledges any progress.
+    /// Recomputes the durable index after a write or a change of the log. A follower acknowledges
+    /// any progress.
     pub(super) fn update_durable(&mut self) {
         if self.disk.update(self.log.first_missing()) {
             self.trace.record(|| TraceEvent::Durable(self.disk.durable()));
@@ -24,8 +26,8 @@ impl Replica {
         }
     }
 
-    /// Called when the log runs out of spare segments or regains one. A follower must not append to a full log, because
-    /// a failed append would halt the node.
+    /// Called when the log runs out of spare segments or regains one. A follower must not append to
+    /// a full log, because a failed append would halt the node.
     pub fn on_log_full(&mut self, now: Nanos, is_full: bool) {
         self.space.set_full(is_full);
         if !is_full {
@@ -34,10 +36,11 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Handles a batch that can no longer be read from disk. The batch still counts in elections, and is fetched from
-    /// other members.
+    /// Handles a batch that can no longer be read from disk. The batch still counts in elections,
+    /// and is fetched from other members.
     pub fn on_damage(&mut self, now: Nanos, index: Index) {
-        // Ignore reports about a slot that is already known to be damaged, or that is being repaired.
+        // Ignore reports about a slot that is already known to be damaged, or that is being
+        // repaired.
         let is_new_damage = !self.log.is_repairing(index) && !self.log.is_unknown(index);
         if is_new_damage && index > self.log.base().index && index <= self.log.last_index() {
             match self.log.batch(index).cloned() {
@@ -61,13 +64,15 @@ impl Replica {
         }
     }
 
-    /// The hard state to save. Its commit index and last epoch never exceed what is durable on this disk.
+    /// The hard state to save. Its commit index and last epoch never exceed what is durable on this
+    /// disk.
     pub(super) fn hard_state(&self) -> HardState {
         let durable_index = self.durable().max(self.log.base().index);
         let commit = self.commit.min(durable_index);
         let (config_index, config) = self.log.config_for(commit).clone();
         let base_config = Some(self.log.config_of_snapshot(self.log.base().index));
-        let base_config = base_config.filter(|(index, _)| *index < config_index && *index <= self.log.base().index);
+        let base_config = base_config
+            .filter(|(index, _)| *index < config_index && *index <= self.log.base().index);
         HardState {
             promised: self.promised(),
             vote: self.vote(),
@@ -83,8 +88,9 @@ impl Replica {
         }
     }
 
-    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not durable, because a crash would
-    /// lose that promise, and an older leader could then overwrite batches below the persisted commit index.
+    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not
+    /// durable, because a crash would lose that promise, and an older leader could then overwrite
+    /// batches below the persisted commit index.
     pub fn persistable_commit(&self) -> Option<Index> {
         (self.promise.durable_epoch() == self.promised()).then_some(self.commit)
     }
@@ -96,7 +102,8 @@ impl Replica {
         self.rewrite(batch);
     }
 
-    /// Writes `batch` over its damaged copy on disk. Until the write completes, the durable index stays below this batch.
+    /// Writes `batch` over its damaged copy on disk. Until the write completes, the durable index
+    /// stays below this batch.
     pub(super) fn rewrite(&mut self, batch: Batch) {
         self.stats.repairs += 1;
         self.log.begin_repair(batch.index());
@@ -104,15 +111,16 @@ impl Replica {
         self.effects.push(Effect::Store(StoreIn::Repair { batch }));
     }
 
-    /// Called when the store has rewritten a damaged slot. Repairs of earlier slots may still be in progress.
+    /// Called when the store has rewritten a damaged slot. Repairs of earlier slots may still be in
+    /// progress.
     pub fn on_repaired(&mut self, now: Nanos, index: Index) {
         self.log.finish_repair(index);
         self.update_durable();
         self.finish_step(now);
     }
 
-    /// Requests the batch of the first unknown slot from all connected nodes. A copy that provably matches the slot is accepted
-    /// even from a removed node.
+    /// Requests the batch of the first unknown slot from all connected nodes. A copy that provably
+    /// matches the slot is accepted even from a removed node.
     pub(super) fn request_unknown_batch(&mut self) {
         let Some(index) = self.log.first_unknown() else { return };
         for id in self.peers.connected() {
@@ -120,9 +128,9 @@ impl Replica {
         }
     }
 
-    /// Asks the peers for lost data while there is no leader: for the first lost batch, and for a snapshot that covers that batch
-    /// or replaces the lost snapshot at the log's base. Also reads the batch from the local disk again, because the disk error
-    /// may have been transient.
+    /// Asks the peers for lost data while there is no leader: for the first lost batch, and for a
+    /// snapshot that covers that batch or replaces the lost snapshot at the log's base. Also reads
+    /// the batch from the local disk again, because the disk error may have been transient.
     pub(super) fn request_lost_data(&mut self) {
         self.request_unknown_batch();
         let lost_index = self.log.first_unknown();
@@ -130,13 +138,14 @@ impl Replica {
             let request_id = u64::from(self.options.node_id.0);
             self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from, bytes: 1 }));
         }
-        let first_needed = if self.is_stateless() { Some(self.log.base().index) } else { lost_index };
+        let first_needed =
+            if self.is_stateless() { Some(self.log.base().index) } else { lost_index };
         if let Some(newer_than) = first_needed.map(Index::prev) {
             let connected_peers: Vec<NodeId> =
                 self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id).collect();
-            connected_peers
-                .into_iter()
-                .for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), newer_than }));
+            connected_peers.into_iter().for_each(|id| {
+                self.send(id, Msg::SnapshotRequest { epoch: self.promised(), newer_than })
+            });
         }
     }
 
@@ -152,10 +161,13 @@ impl Replica {
         }
     }
 
-    /// Sends a batch to a node that has lost it. An unknown slot earlier in the local log is no obstacle, because the requester
-    /// verifies the batch.
+    /// Sends a batch to a node that has lost it. An unknown slot earlier in the local log is no
+    /// obstacle, because the requester verifies the batch.
     pub(super) fn on_batch_request(&mut self, from: NodeId, index: Index) {
-        if self.log.is_unknown(index) || index <= self.log.base().index || index > self.disk.written() {
+        if self.log.is_unknown(index)
+            || index <= self.log.base().index
+            || index > self.disk.written()
+        {
             return;
         }
         match self.log.batch(index) {
@@ -164,26 +176,32 @@ impl Replica {
                 self.send(from, Msg::BatchResponse { batch });
             }
             None => {
-                // Remember the request, so that the batch is sent as soon as the read completes. A full cache would evict the
-                // batch before the peer asks again.
+                // Remember the request, so that the batch is sent as soon as the read completes. A
+                // full cache would evict the batch before the peer asks again.
                 let request_id = u64::from(from.0);
                 self.batch_requests.push(from, index);
-                self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: index, bytes: 1 }));
+                self.effects.push(Effect::Store(StoreIn::Fetch {
+                    request_id,
+                    from: index,
+                    bytes: 1,
+                }));
             }
         }
     }
 
-    /// Handles batches that were read from disk. `request_id` is the node id of the peer that needs them. If it names no peer,
-    /// the batches were read for this node, and are cached.
+    /// Handles batches that were read from disk. `request_id` is the node id of the peer that needs
+    /// them. If it names no peer, the batches were read for this node, and are cached.
     pub fn on_fetched(&mut self, now: Nanos, request_id: u64, batches: &[Batch]) {
         self.restore_readable_slots(batches);
         self.serve_batch_requests(batches);
         let peer_index = self.peers.iter().position(|peer| u64::from(peer.id.0) == request_id);
         match peer_index {
             Some(peer_index) => {
-                // Keep only the batches that still match the log, which may have changed since the request.
-                let valid_prefix =
-                    batches.iter().take_while(|batch| self.log.chain(batch.index()) == Some(batch.chain()));
+                // Keep only the batches that still match the log, which may have changed since the
+                // request.
+                let valid_prefix = batches
+                    .iter()
+                    .take_while(|batch| self.log.chain(batch.index()) == Some(batch.chain()));
                 let valid_prefix = valid_prefix.count();
                 self.peers[peer_index].is_fetching = false;
                 self.peers[peer_index].set_prefetched(&batches[..valid_prefix]);
@@ -199,7 +217,9 @@ impl Replica {
             let index = batch.index();
             let requesters = self.batch_requests.take(index);
             if self.log.chain(index) == Some(batch.chain()) && !self.log.is_unknown(index) {
-                requesters.into_iter().for_each(|from| self.send(from, Msg::BatchResponse { batch: batch.clone() }));
+                requesters
+                    .into_iter()
+                    .for_each(|from| self.send(from, Msg::BatchResponse { batch: batch.clone() }));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The follower. It appends batches that continue its log, truncates batches that conflict with the leader's, and
-//! acknowledges durable batches.
+//! The follower. It appends batches that continue its log, truncates batches that conflict with the
+//! leader's, and acknowledges durable batches.
 
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 use quorate_journal::{Batch, flag};
@@ -9,13 +9,17 @@ use crate::core::{Effect, Replica, State};
 use crate::msg::{Append, LogPosition};
 
 impl Replica {
-    /// Follows the leader of `epoch`, unless this node has promised a later epoch. Returns whether the sender was
-    /// accepted as leader.
+    /// Follows the leader of `epoch`, unless this node has promised a later epoch. Returns whether
+    /// the sender was accepted as leader.
     pub(super) fn accept_leader(&mut self, now: Nanos, from: NodeId, epoch: Epoch) -> bool {
         if epoch < self.promised() {
             // Reply with the higher epoch, which makes the stale leader step down.
-            let msg =
-                Msg::AppendRejected { epoch: self.promised(), read_round: 0, hint: Index(0), hint_epoch: Epoch(0) };
+            let msg = Msg::AppendRejected {
+                epoch: self.promised(),
+                read_round: 0,
+                hint: Index(0),
+                hint_epoch: Epoch(0),
+            };
             self.send(from, msg);
             return false;
         }
@@ -34,20 +38,22 @@ impl Replica {
         true
     }
 
-    /// Halts because two nodes lead the same epoch, which means that a voter has forgotten its promise. Following
-    /// either leader could truncate batches that the other has committed.
+    /// Halts because two nodes lead the same epoch, which means that a voter has forgotten its
+    /// promise. Following either leader could truncate batches that the other has committed.
     fn halt_on_two_leaders(&mut self, from: NodeId, other: Option<NodeId>) {
         let other = other.map_or("another node".to_owned(), |id| format!("node {id}"));
         self.effects.push(Effect::Halt(format!(
-            "{other} and node {from} both lead epoch {}: a data directory was restored from an old copy, and voted again. \
-             Stop the members, find the one whose disk was restored (`quorate log inspect` shows the votes), and replace it by \
-             a new directory; this log was not truncated",
+            "{other} and node {from} both lead epoch {}: a data directory was restored from an old \
+             copy, and voted again. Stop the members, find the one whose disk was restored \
+             (`quorate log inspect` shows the votes), and replace it by a new directory; this log \
+             was not truncated",
             self.promised()
         )));
     }
 
-    /// Removes the batch at `index`, which conflicts with the leader's log, and all later batches. A leader never loses its own
-    /// batches, so a conflict in a log that ends in the current epoch proves a second leader, and the node halts.
+    /// Removes the batch at `index`, which conflicts with the leader's log, and all later batches.
+    /// A leader never loses its own batches, so a conflict in a log that ends in the current epoch
+    /// proves a second leader, and the node halts.
     fn truncate_conflict(&mut self, leader: NodeId, index: Index) {
         let last_epoch = self.log.epoch(self.log.last_index());
         if last_epoch == Some(self.promised()) {
@@ -57,20 +63,33 @@ impl Replica {
     }
 
     pub(super) fn on_append(&mut self, now: Nanos, from: NodeId, append: Append) {
-        let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches } = append;
+        let Append {
+            epoch,
+            read_round,
+            commit,
+            prev,
+            recyclable,
+            min_match,
+            needs_response,
+            batches,
+        } = append;
         if !self.accept_leader(now, from, epoch) {
             return;
         }
         self.follower.on_leader_commit(commit);
-        // A node that has lost its state requests a snapshot. It asks again if the installation has stalled, because the sending
-        // node may have deleted the snapshot that it offered.
+        // A node that has lost its state requests a snapshot. It asks again if the installation has
+        // stalled, because the sending node may have deleted the snapshot that it offered.
         if self.is_stateless() && !self.is_installing(now) {
-            // Ask for a snapshot at or above the log's base. An older snapshot would leave a gap before the log.
-            self.send(from, Msg::SnapshotRequest { epoch, newer_than: self.log.base().index.prev() });
+            // Ask for a snapshot at or above the log's base. An older snapshot would leave a gap
+            // before the log.
+            self.send(
+                from,
+                Msg::SnapshotRequest { epoch, newer_than: self.log.base().index.prev() },
+            );
         }
         if self.disk.is_truncating() || self.is_installing(now) {
-            // Append nothing for now. When the truncation or the snapshot installation completes, `report_log_end` tells the
-            // leader where to resume.
+            // Append nothing for now. When the truncation or the snapshot installation completes,
+            // `report_log_end` tells the leader where to resume.
             self.keep_fetch_alive();
             let lease_ms = self.lease_ms();
             return self.send(from, Msg::HeartbeatResponse { epoch, read_round, lease_ms });
@@ -81,52 +100,63 @@ impl Replica {
             let hint_epoch = self.log.epoch(hint).unwrap_or_default();
             return self.send(from, Msg::AppendRejected { epoch, read_round, hint, hint_epoch });
         }
-        // `prev` may lie below the base if the leader has not learnt that this node installed a snapshot. The batches
-        // up to the base are committed, so they match the leader's too.
+        // `prev` may lie below the base if the leader has not learnt that this node installed a
+        // snapshot. The batches up to the base are committed, so they match the leader's too.
         self.follower.advance_verified(prev.index.max(self.log.base().index));
         for batch in batches {
             let frees_space = batch.has_flag(flag::EPOCH_START) || batch.has_flag(flag::SNAPSHOT);
             if self.space.is_full() && !frees_space && batch.index() > self.log.last_index() {
                 let is_committed = batch.index() <= commit;
                 if !self.should_force_append(now, from, is_committed) {
-                    break; // The leader will resend the batch. Save the remaining space until a snapshot frees more.
+                    // The leader will resend the batch. Save the remaining space until a snapshot
+                    // frees more.
+                    break;
                 }
             }
             if !self.accept_batch(from, batch) {
                 break;
             }
         }
-        // Only the verified prefix is known to match the leader's log, so cap the commit index there.
+        // Only the verified prefix is known to match the leader's log, so cap the commit index
+        // there.
         self.advance_commit(commit.min(self.follower.verified_index()));
         if needs_response {
             self.send_append_response();
         }
     }
 
-    /// Whether to append a batch although the log is full. Refusing forever could block the cluster, because the batch that would
-    /// free space comes later in the log. An uncommitted batch is accepted after two election timeouts, because the leader may
-    /// need this node's acknowledgement before it can take a snapshot.
+    /// Whether to append a batch although the log is full. Refusing forever could block the
+    /// cluster, because the batch that would free space comes later in the log. An uncommitted
+    /// batch is accepted after two election timeouts, because the leader may need this node's
+    /// acknowledgement before it can take a snapshot.
     ///
-    /// If a committed batch does not fit, a full disk has prevented the last local snapshot. This node then first requests the
-    /// leader's snapshot, which replaces the whole log. It accepts the batch after 12 election timeouts, because the leader may
-    /// be unable to take a snapshot without this node's acknowledgement (simulator seed 5706).
+    /// If a committed batch does not fit, a full disk has prevented the last local snapshot. This
+    /// node then first requests the leader's snapshot, which replaces the whole log. It accepts the
+    /// batch after 12 election timeouts, because the leader may be unable to take a snapshot
+    /// without this node's acknowledgement (simulator seed 5706).
     fn should_force_append(&mut self, now: Nanos, leader: NodeId, is_committed: bool) -> bool {
         let wait_time = self.space.reject_batch(now);
         let election_timeout = self.options.timing.election_timeout.0;
         if is_committed && self.space.should_request_snapshot(now, Nanos(4 * election_timeout)) {
-            self.send(leader, Msg::SnapshotRequest { epoch: self.promised(), newer_than: self.commit });
+            self.send(
+                leader,
+                Msg::SnapshotRequest { epoch: self.promised(), newer_than: self.commit },
+            );
         }
         wait_time > Nanos(if is_committed { 12 } else { 2 } * election_timeout)
     }
 
-    /// Checks that the log matches the leader's up to `prev`. On a mismatch, returns the index that the leader should
-    /// probe next.
+    /// Checks that the log matches the leader's up to `prev`. On a mismatch, returns the index that
+    /// the leader should probe next.
     fn check_log_match(&self, prev: LogPosition) -> Result<(), Index> {
         let base = self.log.base();
         if prev.index < base.index {
-            return Ok(()); // Batches covered by a snapshot are committed, so they match the leader's.
+            // Batches covered by a snapshot are committed, so they match the leader's.
+            return Ok(());
         }
-        if let Some(lost_index) = self.log.first_unknown().filter(|&lost_index| lost_index <= prev.index) {
+        if let Some(lost_index) =
+            self.log.first_unknown().filter(|&lost_index| lost_index <= prev.index)
+        {
             return Err(lost_index.prev()); // Let the leader send the lost batch again.
         }
         if prev.index > self.log.last_index() {
@@ -135,13 +165,17 @@ impl Replica {
         if self.log.chain(prev.index) == Some(prev.chain) {
             return Ok(());
         }
-        assert!(prev.index > self.commit, "the leader contradicts the committed batch {}", prev.index);
+        assert!(
+            prev.index > self.commit,
+            "the leader contradicts the committed batch {}",
+            prev.index
+        );
         let hint = self.log.find_conflict_by_epoch(prev.index.prev(), prev.epoch);
         Err(hint.max(self.commit))
     }
 
-    /// Processes the next batch from the leader. Returns false if the rest of the message must be dropped. The leader
-    /// then resends those batches.
+    /// Processes the next batch from the leader. Returns false if the rest of the message must be
+    /// dropped. The leader then resends those batches.
     fn accept_batch(&mut self, leader: NodeId, batch: Batch) -> bool {
         let index = batch.index();
         if index <= self.log.base().index {
@@ -156,8 +190,9 @@ impl Replica {
                 self.truncate_conflict(leader, index);
                 return false;
             }
-            // Overwrite the slot with the leader's batch. Either it is the lost batch, or the lost batch was never
-            // committed. Truncating instead would briefly report a possibly acknowledged batch as absent.
+            // Overwrite the slot with the leader's batch. Either it is the lost batch, or the lost
+            // batch was never committed. Truncating instead would briefly report a possibly
+            // acknowledged batch as absent.
             self.repair(batch);
             self.follower.advance_verified(index);
             return true;
@@ -185,15 +220,28 @@ impl Replica {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         // Report only up to the first unknown slot, so that the leader resends that batch.
         let verified_index = self.follower.verified_index();
-        let received =
-            self.log.first_unknown().map_or(verified_index, |lost_index| lost_index.prev().min(verified_index));
+        let received = self
+            .log
+            .first_unknown()
+            .map_or(verified_index, |lost_index| lost_index.prev().min(verified_index));
         let epoch = self.promised();
         let read_round = self.follower.read_round();
         let durable = self.durable().min(received);
         let snapshot = self.snapshot_index();
         let lease_ms = self.lease_ms();
         let capacity = self.space.capacity();
-        self.send(leader, Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity });
+        self.send(
+            leader,
+            Msg::AppendResponse {
+                epoch,
+                read_round,
+                received,
+                durable,
+                snapshot,
+                lease_ms,
+                capacity,
+            },
+        );
     }
 
     /// On a follower, acknowledges an advance of the durable index.
@@ -203,8 +251,8 @@ impl Replica {
         }
     }
 
-    /// Tells the leader where the local log ends, in the hint of an `AppendRejected`. Replication then resumes there after a
-    /// truncation or a snapshot installation.
+    /// Tells the leader where the local log ends, in the hint of an `AppendRejected`. Replication
+    /// then resumes there after a truncation or a snapshot installation.
     pub(super) fn report_log_end(&mut self) {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         let hint = self.log.first_unknown().map_or(self.log.last_index(), Index::prev);

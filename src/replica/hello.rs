@@ -6,7 +6,8 @@ use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, No
 
 use crate::PeerState;
 
-/// The first frame on a peer link. It identifies the dialling node and the node that it wants to reach.
+/// The first frame on a peer link. It identifies the dialling node and the node that it wants to
+/// reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub cluster: ClusterId,
@@ -17,9 +18,11 @@ pub struct Hello {
     pub connection_seq: u64,
     /// The sender's address. The members need it to reach a joining node.
     pub address: Option<SocketAddr>,
-    /// Random bytes for authentication with the cluster's shared secret. `None` if the sender has no secret.
+    /// Random bytes for authentication with the cluster's shared secret. `None` if the sender has
+    /// no secret.
     pub nonce: Option<[u8; 32]>,
-    /// The signature of `auth_input`, made with the key of the sender's data directory. `decode` does not verify it.
+    /// The signature of `auth_input`, made with the key of the sender's data directory. `decode`
+    /// does not verify it.
     pub signature: Option<KeySignature>,
 }
 
@@ -47,13 +50,14 @@ impl KeySignature {
     }
 }
 
-/// The size of a hello's fixed part. The layout is `magic u64 | total length u16 | from u8 | to u8 | crc u32 over the
-/// rest | cluster u128 | incarnation u64 | ip 16 | port u16 | max_level u16 | zero u32 | boot u64 | promised u64 |
-/// last_index u64 | connection_seq u64`. The optional fields `nonce 32 | public key 32 | signature 64` follow. An
-/// all-zero nonce means that the sender has no nonce.
+/// The size of a hello's fixed part. The layout is `magic u64 | total length u16 | from u8 | to
+/// u8 | crc u32 over the rest | cluster u128 | incarnation u64 | ip 16 | port u16 | max_level u16 |
+/// zero u32 | boot u64 | promised u64 | last_index u64 | connection_seq
+/// u64`. The optional fields `nonce 32 | public key 32 | signature 64` follow. An all-zero nonce
+/// means that the sender has no nonce.
 ///
-/// The ip is an IPv6 or IPv4-mapped address, and port 0 means no address. To allow rolling upgrades, later releases may
-/// only append fields, which earlier releases skip.
+/// The ip is an IPv6 or IPv4-mapped address, and port 0 means no address. To allow rolling
+/// upgrades, later releases may only append fields, which earlier releases skip.
 pub const HELLO_BYTES: usize = 96;
 const NONCE_BYTES: usize = 32;
 /// The maximum size of a hello in any release.
@@ -65,8 +69,9 @@ impl Hello {
         let start = out.len();
         out.extend_from_slice(HELLO_MAGIC);
         let nonce = self.nonce.or(self.signature.map(|_| [0; NONCE_BYTES]));
-        let length =
-            HELLO_BYTES + nonce.map_or(0, |_| NONCE_BYTES) + self.signature.map_or(0, |_| KeySignature::LENGTH);
+        let length = HELLO_BYTES
+            + nonce.map_or(0, |_| NONCE_BYTES)
+            + self.signature.map_or(0, |_| KeySignature::LENGTH);
         out.extend_from_slice(&(length as u16).to_le_bytes());
         out.extend_from_slice(&[self.from.id.0, self.to.0]);
         out.extend_from_slice(&[0; 4]);
@@ -82,15 +87,19 @@ impl Hello {
         let PeerState { boot, promised, last_index, max_level } = self.peer_state;
         out.extend_from_slice(&max_level.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
-        out.extend([boot.0, promised.0, last_index.0, self.connection_seq].into_iter().flat_map(u64::to_le_bytes));
+        out.extend(
+            [boot.0, promised.0, last_index.0, self.connection_seq]
+                .into_iter()
+                .flat_map(u64::to_le_bytes),
+        );
         out.extend(nonce.into_iter().flatten());
         out.extend(self.signature.into_iter().flat_map(|signature| signature.to_bytes()));
         let crc = checksum::crc32c(&out[start + 16..]);
         out[start + 12..start + 16].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The bytes that authentication covers. These are the fixed fields that all releases know, without nonce and
-    /// signature.
+    /// The bytes that authentication covers. These are the fixed fields that all releases know,
+    /// without nonce and signature.
     pub fn auth_input(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
@@ -111,7 +120,8 @@ impl Hello {
             return Err("a hello fails its checksum");
         }
         *input = rest;
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
         let ip: [u8; 16] = bytes[40..56].try_into().unwrap();
         let port = u16::from_le_bytes([bytes[56], bytes[57]]);
         Ok(Some(Hello {
@@ -126,7 +136,10 @@ impl Hello {
                 max_level: u16::from_le_bytes([bytes[58], bytes[59]]),
             },
             connection_seq: u64_at(88),
-            nonce: frame[HELLO_BYTES..].first_chunk().copied().filter(|nonce| *nonce != [0; NONCE_BYTES]),
+            nonce: frame[HELLO_BYTES..]
+                .first_chunk()
+                .copied()
+                .filter(|nonce| *nonce != [0; NONCE_BYTES]),
             signature: frame.get(HELLO_BYTES + NONCE_BYTES..).and_then(KeySignature::from_bytes),
         }))
     }
@@ -142,7 +155,12 @@ mod tests {
             cluster: ClusterId(3),
             from: MemberId { id: NodeId(1), incarnation: Incarnation(3) },
             to: NodeId(2),
-            peer_state: PeerState { boot: BootCount(9), promised: Epoch(7), last_index: Index(5), max_level: 3 },
+            peer_state: PeerState {
+                boot: BootCount(9),
+                promised: Epoch(7),
+                last_index: Index(5),
+                max_level: 3,
+            },
             connection_seq: 3,
             address: "10.0.0.1:7400".parse().ok(),
             nonce: None,
@@ -152,7 +170,8 @@ mod tests {
         hello.encode(&mut bytes);
         assert_eq!(bytes.len(), HELLO_BYTES);
         assert_eq!(Hello::decode(&mut &bytes[..]).unwrap(), Some(hello));
-        // Imitate a later release that sends more fields. The decoder must skip them and leave the following bytes in the input.
+        // Imitate a later release that sends more fields. The decoder must skip them and leave the
+        // following bytes in the input.
         bytes.extend_from_slice(b"more");
         bytes[8..10].copy_from_slice(&(HELLO_BYTES as u16 + 4).to_le_bytes());
         let crc = checksum::crc32c(&bytes[16..]);

@@ -1,8 +1,8 @@
-//! Installs a peer's snapshot: fetches the snapshot in parts, waits until it is verified and loaded, and continues the
-//! log after it.
+//! Installs a peer's snapshot: fetches the snapshot in parts, waits until it is verified and
+//! loaded, and continues the log after it.
 //!
-//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The storage stage builds a new checkpoint
-//! from the delta.
+//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The storage
+//! stage builds a new checkpoint from the delta.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::trace::TraceEvent;
 
 /// The nominal size of a part of a delta. Offsets in messages advance by this amount for each part.
 pub const PART_BYTES: usize = 256 << 10;
-/// The `length` that a snapshot offer states for a checkpoint. It is a placeholder, because the size of the delta is not known in
-/// advance.
+/// The `length` that a snapshot offer states for a checkpoint. It is a placeholder, because the
+/// size of the delta is not known in advance.
 pub const DELTA_LENGTH: u64 = u64::MAX;
-/// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids one round trip per
-/// part.
+/// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids
+/// one round trip per part.
 const PARTS_IN_FLIGHT_MAX: u64 = 16;
 
 /// A snapshot that is being fetched to this disk.
@@ -39,9 +39,11 @@ pub struct SnapshotInstall {
     unwritten_part_count: u64,
     phase: Phase,
     progress_at: Nanos,
-    /// The index of the local checkpoint that the delta builds on. `None` until the storage stage has reported it.
+    /// The index of the local checkpoint that the delta builds on. `None` until the storage stage
+    /// has reported it.
     local_index: Option<Index>,
-    /// Whether the sending node has stopped responding. A new offer of the same snapshot resumes the fetch.
+    /// Whether the sending node has stopped responding. A new offer of the same snapshot resumes
+    /// the fetch.
     is_stalled: bool,
 }
 
@@ -49,7 +51,8 @@ pub struct SnapshotInstall {
 enum Phase {
     #[default]
     Fetching,
-    /// All parts have arrived, and the storage stage is writing and verifying the checkpoint's root file.
+    /// All parts have arrived, and the storage stage is writing and verifying the checkpoint's root
+    /// file.
     Verifying,
     /// The storage stage is loading the snapshot.
     Loading,
@@ -58,20 +61,26 @@ enum Phase {
 }
 
 impl SnapshotInstall {
-    pub(super) fn new(from: NodeId, base: Base, config: Membership, config_index: Index) -> SnapshotInstall {
+    pub(super) fn new(
+        from: NodeId,
+        base: Base,
+        config: Membership,
+        config_index: Index,
+    ) -> SnapshotInstall {
         SnapshotInstall { from, base, config, config_index, ..SnapshotInstall::default() }
     }
 
-    /// Whether `offer` is for the delta that is being fetched. The senders must match too, because each node produces a
-    /// different delta.
+    /// Whether `offer` is for the delta that is being fetched. The senders must match too, because
+    /// each node produces a different delta.
     fn matches_offer(&self, offer: &SnapshotInstall) -> bool {
         (self.base, self.from) == (offer.base, offer.from)
     }
 }
 
 impl Replica {
-    /// Abandons a fetch once the commit index has reached the index of its snapshot, unless the snapshot would replace lost data.
-    /// The partial file would collide with the local snapshot at that index, and the wrong file could later be removed.
+    /// Abandons a fetch once the commit index has reached the index of its snapshot, unless the
+    /// snapshot would replace lost data. The partial file would collide with the local snapshot at
+    /// that index, and the wrong file could later be removed.
     pub(super) fn abandon_obsolete_install(&mut self) {
         let lost_index = self.log.first_unknown();
         let is_obsolete = |install: &&SnapshotInstall| {
@@ -108,24 +117,29 @@ impl Replica {
             return;
         }
         let base = offer.base.index;
-        // Accept a non-leader's offer only while there is no leader, and only if the log continues the snapshot, so
-        // that no batch is lost.
+        // Accept a non-leader's offer only while there is no leader, and only if the log continues
+        // the snapshot, so that no batch is lost.
         if !is_leader
-            && (self.leader().is_some() || base > self.log.last_index() || !self.log.continues_from(&offer.base))
+            && (self.leader().is_some()
+                || base > self.log.last_index()
+                || !self.log.continues_from(&offer.base))
         {
             return;
         }
-        // A snapshot that covers a damaged slot is useful even if this node has already applied its index. No log may hold the
-        // lost batch any more, and committing the next snapshot may need this node's acknowledgement.
-        let covers_lost_slot = self.log.first_unknown().is_some_and(|lost_index| lost_index <= base);
+        // A snapshot that covers a damaged slot is useful even if this node has already applied its
+        // index. No log may hold the lost batch any more, and committing the next snapshot may need
+        // this node's acknowledgement.
+        let covers_lost_slot =
+            self.log.first_unknown().is_some_and(|lost_index| lost_index <= base);
         let is_useful = base > self.commit || self.is_stateless() || covers_lost_slot;
         if !is_useful || offer.base.index < self.log.base().index {
             return self.report_log_end(); // The offered snapshot is not needed.
         }
         if length != DELTA_LENGTH {
-            // The sender has only a snapshot file at this index. The request makes the sender write and offer a
-            // checkpoint.
-            return self.send(from, Msg::SnapshotRequest { epoch: self.promised(), newer_than: base });
+            // The sender has only a snapshot file at this index. The request makes the sender write
+            // and offer a checkpoint.
+            return self
+                .send(from, Msg::SnapshotRequest { epoch: self.promised(), newer_than: base });
         }
         if !self.snapshots.can_fetch(now, base) {
             return; // Ignoring the offer is safe, because the sender repeats it.
@@ -133,13 +147,17 @@ impl Replica {
         match &mut self.install {
             Some(current) if current.matches_offer(&offer) => {
                 current.is_stalled = false;
-                current.requested_offset = current.offset; // Request the in-flight parts again, since they may be lost.
+                // Request the in-flight parts again, since they may be lost.
+                current.requested_offset = current.offset;
             }
             _ => {
                 self.abandon_install();
-                // The disk has space for only two copies of the state. The local log will be replaced anyway, so move its base
-                // forward now, which releases the older snapshots.
-                if let Some(local_base) = self.next_base(0, false).filter(|_| base > self.log.last_index()) {
+                // The disk has space for only two copies of the state. The local log will be
+                // replaced anyway, so move its base forward now, which releases the older
+                // snapshots.
+                if let Some(local_base) =
+                    self.next_base(0, false).filter(|_| base > self.log.last_index())
+                {
                     self.rebase(now, local_base);
                 }
                 self.effects.push(Effect::ReceiveDelta(offer.base));
@@ -153,12 +171,17 @@ impl Replica {
     /// Requests as many parts as may be in flight.
     fn request_parts(&mut self) {
         let epoch = self.promised();
-        let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching) else { return };
+        let Some(install) =
+            self.install.as_mut().filter(|install| install.phase == Phase::Fetching)
+        else {
+            return;
+        };
         let Some(since) = install.local_index else { return };
         let to = install.from;
         let index = install.base.index;
         let mut offsets = Vec::new();
-        while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_part_count
+        while (install.requested_offset - install.offset) / PART_BYTES as u64
+            + install.unwritten_part_count
             < PARTS_IN_FLIGHT_MAX
         {
             if !install.out_of_order_parts.contains_key(&install.requested_offset) {
@@ -171,7 +194,8 @@ impl Replica {
         }
     }
 
-    /// Called when the storage stage is ready to receive a delta on top of its checkpoint at `since`.
+    /// Called when the storage stage is ready to receive a delta on top of its checkpoint at
+    /// `since`.
     pub fn on_ready_for_delta(&mut self, now: Nanos, since: Index) {
         if let Some(install) = &mut self.install {
             install.local_index = Some(since);
@@ -180,21 +204,28 @@ impl Replica {
         self.request_parts();
     }
 
-    /// Called when the storage stage has received the whole delta, and is writing the checkpoint's root file.
+    /// Called when the storage stage has received the whole delta, and is writing the checkpoint's
+    /// root file.
     pub fn on_delta_received(&mut self) {
         self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
     }
 
-    /// Reports progress while the snapshot is being verified and loaded, so that the leader keeps retaining its log for
-    /// this node.
+    /// Reports progress while the snapshot is being verified and loaded, so that the leader keeps
+    /// retaining its log for this node.
     pub(super) fn keep_fetch_alive(&mut self) {
         let epoch = self.promised();
-        if let Some(install) = self.install.as_ref().filter(|install| install.phase != Phase::Fetching) {
-            self.send(install.from, Msg::FetchSnapshot { epoch, index: install.base.index, offset: DELTA_LENGTH });
+        if let Some(install) =
+            self.install.as_ref().filter(|install| install.phase != Phase::Fetching)
+        {
+            self.send(
+                install.from,
+                Msg::FetchSnapshot { epoch, index: install.base.index, offset: DELTA_LENGTH },
+            );
         }
     }
 
-    /// Called when the storage stage has consumed a part of the delta for `index`, so that another part may be requested.
+    /// Called when the storage stage has consumed a part of the delta for `index`, so that another
+    /// part may be requested.
     pub fn on_part_written(&mut self, index: Index) {
         if let Some(install) = self.install.as_mut().filter(|install| install.base.index == index) {
             install.unwritten_part_count = install.unwritten_part_count.saturating_sub(1);
@@ -211,13 +242,18 @@ impl Replica {
         offset: u64,
         bytes: Vec<u8>,
     ) {
-        if epoch == self.promised() && self.leader() == Some(from) && self.follower.dead_leader() != Some(from) {
+        if epoch == self.promised()
+            && self.leader() == Some(from)
+            && self.follower.dead_leader() != Some(from)
+        {
             self.on_leader_contact(now);
         }
         let Some(install) = &mut self.install else { return };
-        let is_current = install.from == from && install.base.index == index && install.phase == Phase::Fetching;
-        let is_expected =
-            offset >= install.offset && offset < install.requested_offset && offset.is_multiple_of(PART_BYTES as u64);
+        let is_current =
+            install.from == from && install.base.index == index && install.phase == Phase::Fetching;
+        let is_expected = offset >= install.offset
+            && offset < install.requested_offset
+            && offset.is_multiple_of(PART_BYTES as u64);
         if !is_current || !is_expected {
             return;
         }
@@ -231,8 +267,8 @@ impl Replica {
         self.request_parts();
     }
 
-    /// Called when the storage stage has read back a fetched snapshot. Returns whether the snapshot belongs to the current
-    /// installation.
+    /// Called when the storage stage has read back a fetched snapshot. Returns whether the snapshot
+    /// belongs to the current installation.
     pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, is_verified: bool) -> bool {
         let is_current = |install: &&mut SnapshotInstall| {
             install.base.index == index && (install.phase == Phase::Verifying || !is_verified)
@@ -242,7 +278,8 @@ impl Replica {
             install.phase = Phase::Loading;
             self.effects.push(Effect::LoadSnapshot(install.base));
         } else {
-            self.abandon_install(); // The snapshot was damaged in transit or on disk, so fetch it again.
+            // The snapshot was damaged in transit or on disk, so fetch it again.
+            self.abandon_install();
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             self.report_log_end();
         }
@@ -250,10 +287,12 @@ impl Replica {
         true
     }
 
-    /// Called when the apply stage has loaded and verified a snapshot. Resets the log, unless the log continues the
-    /// snapshot.
+    /// Called when the apply stage has loaded and verified a snapshot. Resets the log, unless the
+    /// log continues the snapshot.
     pub fn on_snapshot_loaded(&mut self, now: Nanos, base: Base) {
-        let is_loading = |install: &&mut SnapshotInstall| install.phase == Phase::Loading && install.base == base;
+        let is_loading = |install: &&mut SnapshotInstall| {
+            install.phase == Phase::Loading && install.base == base
+        };
         let Some(install) = self.install.as_mut().filter(is_loading) else {
             return self.on_local_snapshot_loaded(now, base);
         };
@@ -277,31 +316,43 @@ impl Replica {
             let config = install.config.clone();
             let config_index = install.config_index;
             let epoch = self.promised();
-            self.effects.push(Effect::Store(StoreIn::ResetLog { epoch, base, config, config_index }));
+            self.effects.push(Effect::Store(StoreIn::ResetLog {
+                epoch,
+                base,
+                config,
+                config_index,
+            }));
         }
         self.finish_step(now);
     }
 
-    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have a copy. No
-    /// local snapshot is deleted until another one has loaded, because the file may be intact, and this build or this machine may
-    /// be at fault.
+    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no
+    /// other node can have a copy. No local snapshot is deleted until another one has loaded,
+    /// because the file may be intact, and this build or this machine may be at fault.
     pub fn on_load_failed(&mut self, now: Nanos, base: Index, reason: &str) {
-        let has_other_voters = self.config().voters().any(|member| member.id != self.options.node_id);
-        // Do not halt a new member whose configuration is still empty. Other voters exist, and their leader will
-        // contact it.
+        let has_other_voters =
+            self.config().voters().any(|member| member.id != self.options.node_id);
+        // Do not halt a new member whose configuration is still empty. Other voters exist, and
+        // their leader will contact it.
         if !has_other_voters && !self.config().members().is_empty() && self.install.is_none() {
             self.effects.push(Effect::Halt(format!(
-                "{reason}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, \
-                 restore a backup, or save what is readable with `quorate salvage`"
+                "{reason}; there is no other voter to take a copy from. Nothing was removed: \
+                 restore the file from a copy, restore a backup, or save what is readable with \
+                 `quorate salvage`"
             )));
             return;
         }
-        let is_loading = |install: &mut SnapshotInstall| install.base.index == base && install.phase == Phase::Loading;
+        let is_loading = |install: &mut SnapshotInstall| {
+            install.base.index == base && install.phase == Phase::Loading
+        };
         if let Some(install) = self.install.take_if(is_loading) {
             self.effects.push(Effect::DiscardSnapshot(base));
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             // The sender may not know that its file is damaged, so request a newer snapshot.
-            self.send(install.from, Msg::SnapshotRequest { epoch: self.promised(), newer_than: base });
+            self.send(
+                install.from,
+                Msg::SnapshotRequest { epoch: self.promised(), newer_than: base },
+            );
         } else {
             self.snapshots.remove(base);
             self.snapshots.on_state_lost();
@@ -311,7 +362,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Called when the apply stage has dropped its own state to load a peer's state, and that load has failed.
+    /// Called when the apply stage has dropped its own state to load a peer's state, and that load
+    /// has failed.
     pub fn on_state_dropped(&mut self, now: Nanos) {
         self.snapshots.on_state_lost();
         self.step_down(now);
@@ -321,8 +373,15 @@ impl Replica {
     pub fn on_log_reset(&mut self, now: Nanos) {
         let Some(install) = self.install.take() else { return };
         let base = install.base;
-        assert!(install.phase == Phase::ResettingLog, "the store reset the log before the snapshot was loaded");
-        assert!(base.index >= self.commit, "a log reset at {} drops batches that are committed", base.index);
+        assert!(
+            install.phase == Phase::ResettingLog,
+            "the store reset the log before the snapshot was loaded"
+        );
+        assert!(
+            base.index >= self.commit,
+            "a log reset at {} drops batches that are committed",
+            base.index
+        );
         self.stats.installs += 1;
         self.stats.refetches += u64::from(self.snapshots.on_state_installed());
         let obsolete_indexes = self.older_snapshots(base.index);
@@ -341,7 +400,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Whether a snapshot installation is in progress, so that appends must wait. A stalled fetch does not count.
+    /// Whether a snapshot installation is in progress, so that appends must wait. A stalled fetch
+    /// does not count.
     pub(super) fn is_installing(&mut self, now: Nanos) -> bool {
         let election_timeout = self.options.timing.election_timeout;
         let Some(install) = &mut self.install else { return false };

@@ -1,17 +1,22 @@
-//! The leader's lease: linearizable reads without a round of messages, for as long as no other node can become leader.
+//! The leader's lease: linearizable reads without a round of messages, for as long as no other node
+//! can become leader.
 //!
-//! The lease is off by default, because it assumes that no clock runs more than a third faster than another.
+//! The lease is off by default, because it assumes that no clock runs more than a third faster than
+//! another.
 //!
-//! A follower that acknowledges a read round is *bound*: it neither campaigns nor votes for one election timeout after the
-//! leader's message, even if it learns that the leader has died. A restarted node does not know when it last heard from a leader,
-//! so it waits one election timeout after its start. Each response states how long its sender is bound (zero if the lease is off
-//! there), so settings may differ between nodes. Once a majority has acknowledged a round, the lease lasts for three quarters of
-//! their shortest election timeout, counted from when the leader sent the round.
+//! A follower that acknowledges a read round is *bound*: it neither campaigns nor votes for one
+//! election timeout after the leader's message, even if it learns that the leader has died. A
+//! restarted node does not know when it last heard from a leader, so it waits one election timeout
+//! after its start. Each response states how long its sender is bound (zero if the lease is off
+//! there), so settings may differ between nodes. Once a majority has acknowledged a round, the
+//! lease lasts for three quarters of their shortest election timeout, counted from when the leader
+//! sent the round.
 //!
-//! There are two hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore
-//! checks the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
-//! leader's message arrived. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up
-//! when it sends `TimeoutNow`.
+//! There are two hazards. First, a process may pause between reading the clock and reading its
+//! sockets. The leader therefore checks the lease with a timestamp taken after the read arrived,
+//! and a follower counts from a timestamp taken after the leader's message arrived. Second,
+//! followers ignore the lease during a leadership transfer, so the old leader must give it up when
+//! it sends `TimeoutNow`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -30,12 +35,13 @@ pub(super) struct Lease {
     is_revoked: bool,
 }
 
-/// The time of this node's last contact with a leader, from which that leader's lease binds this node.
+/// The time of this node's last contact with a leader, from which that leader's lease binds this
+/// node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
     time: Nanos,
-    /// Whether `time` is provisional. The clock was read at the start of the turn, possibly before the contact, so the
-    /// first later reading replaces `time`.
+    /// Whether `time` is provisional. The clock was read at the start of the turn, possibly before
+    /// the contact, so the first later reading replaces `time`.
     needs_timestamp: bool,
 }
 
@@ -51,16 +57,23 @@ impl Replica {
         self.options.timing.lease && self.config().majority() > 1
     }
 
-    /// How long this node refuses to campaign or vote after a message from the leader, in milliseconds. Zero if leases
-    /// are off.
+    /// How long this node refuses to campaign or vote after a message from the leader, in
+    /// milliseconds. Zero if leases are off.
     pub(super) fn lease_ms(&self) -> u32 {
-        if self.is_lease_enabled() { self.options.timing.election_timeout.as_millis() as u32 } else { 0 }
+        if self.is_lease_enabled() {
+            self.options.timing.election_timeout.as_millis() as u32
+        } else {
+            0
+        }
     }
 
-    /// Replaces the provisional time of the last contact with a leader by `now`. A message that was handled in an earlier turn
-    /// certainly arrived before `now`.
+    /// Replaces the provisional time of the last contact with a leader by `now`. A message that was
+    /// handled in an earlier turn certainly arrived before `now`.
     pub(super) fn timestamp_lease_contact(&mut self, now: Nanos) {
-        if self.options.timing.lease && self.lease_contact.needs_timestamp && now > self.lease_contact.time {
+        if self.options.timing.lease
+            && self.lease_contact.needs_timestamp
+            && now > self.lease_contact.time
+        {
             self.lease_contact = LeaseContact { time: now, needs_timestamp: false };
         }
     }
@@ -71,8 +84,8 @@ impl Replica {
         }
     }
 
-    /// The time until which this node must neither campaign nor vote, except in a leadership transfer. `None` if it is
-    /// not bound.
+    /// The time until which this node must neither campaign nor vote, except in a leadership
+    /// transfer. `None` if it is not bound.
     pub(super) fn lease_bound_until(&self, now: Nanos) -> Option<Nanos> {
         if !self.is_lease_enabled() {
             return None;
@@ -81,7 +94,8 @@ impl Replica {
         (self.lease_contact.needs_timestamp || now < expires_at).then_some(expires_at)
     }
 
-    /// Whether the lease is valid at `now`. The result applies only to reads that arrived before the clock was read.
+    /// Whether the lease is valid at `now`. The result applies only to reads that arrived before
+    /// the clock was read.
     pub fn has_lease(&self, now: Nanos) -> bool {
         let State::Leader(state) = &self.state else { return false };
         self.options.timing.lease && !state.lease.is_revoked && now < state.lease.expires_at
@@ -91,13 +105,18 @@ impl Replica {
     pub(super) fn record_read_round_sent(&mut self, now: Nanos) {
         if let State::Leader(state) = &mut self.state
             && self.options.timing.lease
-            && state.lease.read_rounds.back().is_none_or(|&(read_round, _)| read_round < state.read_round)
+            && state
+                .lease
+                .read_rounds
+                .back()
+                .is_none_or(|&(read_round, _)| read_round < state.read_round)
         {
             state.lease.read_rounds.push_back((state.read_round, now));
         }
     }
 
-    /// Extends the lease from the send time of the newest read round that a majority has acknowledged.
+    /// Extends the lease from the send time of the newest read round that a majority has
+    /// acknowledged.
     pub(super) fn renew_lease(&mut self, now: Nanos) {
         if !self.options.timing.lease {
             return;
@@ -122,18 +141,20 @@ impl Replica {
             state.lease.read_rounds.pop_front();
         }
         if state.lease.expires_at <= now {
-            state.lease.expires_at = Nanos(0); // The lease has expired, so pending reads need a read round instead.
+            // The lease has expired, so pending reads need a read round instead.
+            state.lease.expires_at = Nanos(0);
         }
     }
 
-    /// A deadline that forces an immediate turn if the time of the last contact with a leader is still provisional.
+    /// A deadline that forces an immediate turn if the time of the last contact with a leader is
+    /// still provisional.
     pub(super) fn lease_contact_deadline(&self) -> Nanos {
         let needs_timestamp = self.options.timing.lease && self.lease_contact.needs_timestamp;
         if needs_timestamp { self.lease_contact.time.plus(Nanos(1)) } else { Nanos::MAX }
     }
 
-    /// A deadline that forces an immediate turn if reads are waiting to be confirmed by the lease. They need a clock reading that
-    /// was taken after their arrival.
+    /// A deadline that forces an immediate turn if reads are waiting to be confirmed by the lease.
+    /// They need a clock reading that was taken after their arrival.
     pub(super) fn lease_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         match state.reads.back() {
@@ -142,13 +163,14 @@ impl Replica {
         }
     }
 
-    /// Ends the lease after a membership change or a leadership transfer. With `is_permanent`, the lease is never
-    /// renewed in this epoch.
+    /// Ends the lease after a membership change or a leadership transfer. With `is_permanent`, the
+    /// lease is never renewed in this epoch.
     pub(super) fn end_lease(&mut self, is_permanent: bool) {
         if let State::Leader(state) = &mut self.state {
             let is_revoked = state.lease.is_revoked || is_permanent;
             state.lease = Lease { is_revoked, ..Lease::default() };
-            state.next_read_round(); // Responses of former voters to the old round must not renew the lease.
+            // Responses of former voters to the old round must not renew the lease.
+            state.next_read_round();
         }
     }
 

@@ -1,21 +1,23 @@
-//! The consensus algorithm: elections, replication, commit, linearizable reads, membership, and repair of damaged logs.
-//! It resembles Raft: an epoch is a term, and a batch is an entry. This crate uses no clocks, sockets, disks or
-//! threads.
+//! The consensus algorithm: elections, replication, commit, linearizable reads, membership, and
+//! repair of damaged logs. It resembles Raft: an epoch is a term, and a batch is an entry. This
+//! crate uses no clocks, sockets, disks or threads.
 //!
-//! Start with [`Replica`]. The commented traces in the folder `stories` show it at work. In each turn, its caller:
+//! Start with [`Replica`]. The commented traces in the folder `stories` show it at work. In each
+//! turn, its caller:
 //!
 //! 1. passes in messages ([`Replica::on_message`]), completed writes ([`Replica::on_durable`],
-//!    [`Replica::on_hard_state_saved`]), changes of connections ([`Replica::on_link_up`]) and requests
-//!    ([`Replica::propose`], [`Replica::read`]);
+//!    [`Replica::on_hard_state_saved`]), changes of connections ([`Replica::on_link_up`]) and
+//!    requests ([`Replica::propose`], [`Replica::read`]);
 //! 2. calls [`Replica::on_tick`] if [`Replica::deadline`] has passed;
-//! 3. calls [`Replica::flush`], and carries out the [`Effect`]s from [`Replica::poll_effects`] in order.
+//! 3. calls [`Replica::flush`], and carries out the [`Effect`]s from [`Replica::poll_effects`] in
+//!    order.
 //!
-//! Safety rests on two durable numbers. The *promised epoch* is on disk before a node responds to a vote request. The
-//! *last epoch* is the epoch of the last batch in the log. Elections compare the last epoch first, and then the last
-//! index.
+//! Safety rests on two durable numbers. The *promised epoch* is on disk before a node responds to a
+//! vote request. The *last epoch* is the epoch of the last batch in the log. Elections compare the
+//! last epoch first, and then the last index.
 //!
-//! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The module `parts` holds the state
-//! that they share.
+//! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The module
+//! `parts` holds the state that they share.
 
 mod accessors;
 mod admission;

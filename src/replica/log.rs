@@ -16,8 +16,8 @@ struct Slot {
     header: Option<BatchHeader>,
     /// The batch, while it is cached in memory.
     batch: Option<Batch>,
-    /// The running total of the batches' memory sizes in bytes, including this slot's batch. The total starts at an
-    /// arbitrary value.
+    /// The running total of the batches' memory sizes in bytes, including this slot's batch. The
+    /// total starts at an arbitrary value.
     end_offset: u64,
 }
 
@@ -25,17 +25,18 @@ struct Slot {
 pub struct Log {
     base: Base,
     slots: VecDeque<Slot>,
-    /// Slots whose content this disk has lost. Elections treat them as present, and they are never reported as absent.
+    /// Slots whose content this disk has lost. Elections treat them as present, and they are never
+    /// reported as absent.
     unknown_slots: BTreeSet<Index>,
     /// The unknown slots that may be incomplete writes, torn by a power loss.
     torn_slots: BTreeSet<Index>,
     /// Slots whose batch has been recovered and is being rewritten to disk.
     repairing_slots: BTreeSet<Index>,
-    /// Each configuration with its log index, in ascending order of index. The first is the one in force at the base, or a later
-    /// committed one.
+    /// Each configuration with its log index, in ascending order of index. The first is the one in
+    /// force at the base, or a later committed one.
     configs: Vec<(Index, Membership)>,
-    /// After a restart, the configurations before `configs`, from the one in force at the base. Only snapshot offers use them.
-    /// The list is complete or empty.
+    /// After a restart, the configurations before `configs`, from the one in force at the base.
+    /// Only snapshot offers use them. The list is complete or empty.
     earlier_configs: Vec<(Index, Membership)>,
     /// The `Slot::end_offset` of the batch at the base.
     start_offset: u64,
@@ -45,8 +46,8 @@ pub struct Log {
     evicted_index: Index,
 }
 
-/// The memory size of a batch in bytes, rounded up to whole pages. If only the used bytes counted, small batches could take ten
-/// times the memory that the cache is allowed.
+/// The memory size of a batch in bytes, rounded up to whole pages. If only the used bytes counted,
+/// small batches could take ten times the memory that the cache is allowed.
 fn memory_size(batch: &Batch) -> usize {
     batch.block().padded().len()
 }
@@ -87,15 +88,19 @@ impl Log {
         self.slot(index.min(self.last_index())).map_or(self.start_offset, |slot| slot.end_offset)
     }
 
-    /// The memory size of the batches after `after` and up to `up_to`, whether or not they are cached.
+    /// The memory size of the batches after `after` and up to `up_to`, whether or not they are
+    /// cached.
     pub fn bytes_between(&self, after: Index, up_to: Index) -> usize {
         self.end_offset(up_to).saturating_sub(self.end_offset(after)) as usize
     }
 
-    /// The number of batches at the end of the log that together fit into `bytes` of memory, up to `max_count`.
+    /// The number of batches at the end of the log that together fit into `bytes` of memory, up to
+    /// `max_count`.
     pub fn tail_len_within(&self, max_count: u64, bytes: u64) -> u64 {
-        let fits =
-            |count: u64| self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64 <= bytes;
+        let fits = |count: u64| {
+            self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64
+                <= bytes
+        };
         let mut low = 0;
         let mut high = max_count.min(self.slots.len() as u64);
         if fits(high) {
@@ -139,34 +144,55 @@ impl Log {
     /// The disk space that the bodies and frames of the batches above `index` occupy.
     pub fn bytes_above(&self, index: Index) -> u64 {
         let batch_count = self.last_index().0.saturating_sub(index.0) as usize;
-        let body_size = |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
+        let body_size = |slot: &Slot| {
+            slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE)
+        };
         self.slots.iter().rev().take(batch_count).map(|slot| (body_size(slot) + PAGE) as u64).sum()
     }
 
-    /// The cluster time of the last batch whose header is readable, or of the base if there is none.
+    /// The cluster time of the last batch whose header is readable, or of the base if there is
+    /// none.
     pub fn ticks(&self) -> Nanos {
-        self.slots.iter().rev().find_map(|slot| slot.header).map_or(self.base.ticks, |header| header.ticks)
+        self.slots
+            .iter()
+            .rev()
+            .find_map(|slot| slot.header)
+            .map_or(self.base.ticks, |header| header.ticks)
     }
 
     /// Appends a batch. The caller has checked that it continues the chain.
     pub fn push(&mut self, batch: Batch) {
         assert_eq!(batch.index(), self.last_index().next(), "a batch would leave a gap in the log");
         if let Some(epoch) = self.epoch(self.last_index()) {
-            assert!(batch.header().epoch >= epoch, "batch {} has an older epoch than its predecessor", batch.index());
+            assert!(
+                batch.header().epoch >= epoch,
+                "batch {} has an older epoch than its predecessor",
+                batch.index()
+            );
         }
         if let Some(chain) = self.chain(self.last_index()) {
-            assert_eq!(batch.header().prev, chain, "batch {} does not continue the log", batch.index());
+            assert_eq!(
+                batch.header().prev,
+                chain,
+                "batch {} does not continue the log",
+                batch.index()
+            );
         }
         self.record_config(&batch);
         let bytes = memory_size(&batch);
         self.cached_bytes += bytes;
         let end_offset = self.end_offset(self.last_index()) + bytes as u64;
-        self.slots.push_back(Slot { header: Some(*batch.header()), batch: Some(batch), end_offset });
+        self.slots.push_back(Slot {
+            header: Some(*batch.header()),
+            batch: Some(batch),
+            end_offset,
+        });
     }
 
     /// Appends a slot in the state that recovery reported for it.
     pub fn restore(&mut self, header: Option<BatchHeader>, state: SlotState) {
-        let bytes = header.map_or(0, |header| u64::from(header.length).next_multiple_of(PAGE as u64));
+        let bytes =
+            header.map_or(0, |header| u64::from(header.length).next_multiple_of(PAGE as u64));
         let end_offset = self.end_offset(self.last_index()) + bytes;
         self.slots.push_back(Slot { header, batch: None, end_offset });
         if let SlotState::Unknown { torn } = state {
@@ -178,31 +204,38 @@ impl Log {
 
     /// Records the configuration in `batch`, if it has one.
     pub fn record_config(&mut self, batch: &Batch) {
-        // The superblock or a snapshot offer may already have supplied a later, committed configuration, which
-        // supersedes the configuration in `batch`.
+        // The superblock or a snapshot offer may already have supplied a later, committed
+        // configuration, which supersedes the configuration in `batch`.
         if batch.has_flag(quorate_journal::flag::CONFIG) && self.config_index() < batch.index() {
             let config = crate::member::decode_config(batch);
             self.configs.push((batch.index(), config));
         }
     }
 
-    /// Restores the configurations between the base and the superblock's configuration, unless a lost batch may hold one.
-    /// `batches` are the readable batches with a configuration.
+    /// Restores the configurations between the base and the superblock's configuration, unless a
+    /// lost batch may hold one. `batches` are the readable batches with a configuration.
     pub fn restore_earlier_configs(&mut self, base_config: (Index, Membership), batches: &[Batch]) {
         let first_index = self.configs[0].0;
-        let may_lack_config = self.unknown_slots.range(..first_index).any(|&index| self.may_be_config(index));
+        let may_lack_config =
+            self.unknown_slots.range(..first_index).any(|&index| self.may_be_config(index));
         if may_lack_config || self.last_index().next() < first_index {
             return;
         }
 
         let earlier_batches = batches.iter().filter(|batch| batch.index() < first_index);
         self.earlier_configs = vec![base_config];
-        self.earlier_configs.extend(earlier_batches.map(|batch| (batch.index(), crate::member::decode_config(batch))));
+        self.earlier_configs.extend(
+            earlier_batches.map(|batch| (batch.index(), crate::member::decode_config(batch))),
+        );
     }
 
     /// Drops all batches above `after`.
     pub fn truncate(&mut self, after: Index) {
-        assert!(after >= self.base.index, "the log is truncated after {after}, below its base {}", self.base.index);
+        assert!(
+            after >= self.base.index,
+            "the log is truncated after {after}, below its base {}",
+            self.base.index
+        );
         while self.last_index() > after {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
@@ -210,7 +243,8 @@ impl Log {
         self.unknown_slots.split_off(&after.next());
         self.torn_slots.split_off(&after.next());
         self.repairing_slots.split_off(&after.next());
-        // The first configuration is committed. If it came with a snapshot, its index may be above `after`.
+        // The first configuration is committed. If it came with a snapshot, its index may be above
+        // `after`.
         let kept_count = self.configs.partition_point(|&(config_index, _)| config_index <= after);
         self.configs.truncate(kept_count.max(1));
         self.evicted_index = self.evicted_index.min(after);
@@ -231,8 +265,11 @@ impl Log {
         self.unknown_slots = self.unknown_slots.split_off(&base.index.next());
         self.torn_slots = self.torn_slots.split_off(&base.index.next());
         self.repairing_slots = self.repairing_slots.split_off(&base.index.next());
-        let base_config_position =
-            self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
+        let base_config_position = self
+            .configs
+            .iter()
+            .rposition(|&(config_index, _)| config_index <= base.index)
+            .unwrap_or(0);
         self.configs.drain(..base_config_position);
         if self.configs[0].0 <= base.index {
             self.earlier_configs.clear();
@@ -251,11 +288,13 @@ impl Log {
 
     /// The configuration in force at an index, and the index of its entry.
     pub fn config_for(&self, index: Index) -> &(Index, Membership) {
-        let position = self.configs.iter().rposition(|&(config_index, _)| config_index <= index).unwrap_or(0);
+        let position =
+            self.configs.iter().rposition(|&(config_index, _)| config_index <= index).unwrap_or(0);
         &self.configs[position]
     }
 
-    /// The configuration that belongs to a snapshot at `index`. If that is unknown, returns a later committed one.
+    /// The configuration that belongs to a snapshot at `index`. If that is unknown, returns a later
+    /// committed one.
     pub fn config_of_snapshot(&self, index: Index) -> &(Index, Membership) {
         let mut configs = self.earlier_configs.iter().chain(&self.configs);
         configs.rfind(|(config_index, _)| *config_index <= index).unwrap_or(&self.configs[0])
@@ -268,7 +307,10 @@ impl Log {
     /// The configuration in force at `index` and all later ones, oldest first.
     pub fn configs_since(&self, index: Index) -> impl DoubleEndedIterator<Item = &Membership> {
         let first_index = self.config_for(index).0;
-        self.configs.iter().filter(move |(index, _)| *index >= first_index).map(|(_, config)| config)
+        self.configs
+            .iter()
+            .filter(move |(index, _)| *index >= first_index)
+            .map(|(_, config)| config)
     }
 
     pub fn first_unknown(&self) -> Option<Index> {
@@ -300,7 +342,8 @@ impl Log {
         self.torn_slots.remove(&index);
     }
 
-    /// Whether the first unknown slot may be a torn write, because it lies above the index that the disk had recorded as durable.
+    /// Whether the first unknown slot may be a torn write, because it lies above the index that the
+    /// disk had recorded as durable.
     pub fn is_first_torn(&self) -> bool {
         self.first_unknown().is_some_and(|index| self.torn_slots.contains(&index))
     }
@@ -324,15 +367,16 @@ impl Log {
         self.unknown_slots.contains(&index)
     }
 
-    /// Whether `batch` provably belongs in its slot, according to the slot's header or to the chain hashes of both
-    /// neighbours.
+    /// Whether `batch` provably belongs in its slot, according to the slot's header or to the chain
+    /// hashes of both neighbours.
     pub fn matches_slot(&self, batch: &Batch) -> bool {
         let index = batch.index();
         if let Some(chain) = self.chain(index) {
             return chain == batch.chain();
         }
         let matches_prev = self.chain(index.prev()) == Some(batch.header().prev);
-        let matches_next = self.header(index.next()).is_some_and(|header| header.prev == batch.chain());
+        let matches_next =
+            self.header(index.next()).is_some_and(|header| header.prev == batch.chain());
         matches_prev && matches_next
     }
 
@@ -355,7 +399,8 @@ impl Log {
             Some(chain) => chain == base.chain,
             None => match self.header(base.index.next()) {
                 Some(next) => next.prev == base.chain,
-                // Both headers are unreadable, so nothing contradicts `base`. Keep the later batches.
+                // Both headers are unreadable, so nothing contradicts `base`. Keep the later
+                // batches.
                 None => base.index <= self.last_index(),
             },
         }
@@ -367,7 +412,8 @@ impl Log {
         self.repairing_slots.insert(index);
     }
 
-    /// Fills an unknown slot with its recovered batch. The slot counts as durable only after `finish_repair`.
+    /// Fills an unknown slot with its recovered batch. The slot counts as durable only after
+    /// `finish_repair`.
     pub fn resolve_unknown(&mut self, batch: &Batch) {
         let index = batch.index();
         assert!(self.unknown_slots.remove(&index), "batch {index} replaces a slot that is intact");
@@ -381,13 +427,15 @@ impl Log {
         }
     }
 
-    /// Whether `configs` would need a new entry for a configuration at `index`. Configurations before the first known one are
-    /// superseded, and need no entry.
+    /// Whether `configs` would need a new entry for a configuration at `index`. Configurations
+    /// before the first known one are superseded, and need no entry.
     fn lacks_config(&self, index: Index) -> bool {
-        index > self.configs[0].0 && !self.configs.iter().any(|&(config_index, _)| config_index == index)
+        index > self.configs[0].0
+            && !self.configs.iter().any(|&(config_index, _)| config_index == index)
     }
 
-    /// Adopts the committed configuration from a snapshot offer, replacing all earlier configurations.
+    /// Adopts the committed configuration from a snapshot offer, replacing all earlier
+    /// configurations.
     pub fn adopt_config(&mut self, index: Index, config: Membership) {
         if self.lacks_config(index) {
             self.configs.retain(|&(config_index, _)| config_index > index);
@@ -396,27 +444,35 @@ impl Log {
         }
     }
 
-    /// Whether a lost batch at or below `up_to` may hold a configuration that `configs` lacks. A snapshot cannot supply it,
-    /// because snapshots do not contain the configuration.
+    /// Whether a lost batch at or below `up_to` may hold a configuration that `configs` lacks. A
+    /// snapshot cannot supply it, because snapshots do not contain the configuration.
     pub fn may_hide_config(&self, up_to: Index) -> bool {
-        self.unknown_slots.range(..=up_to).any(|&index| self.may_be_config(index) && self.lacks_config(index))
+        self.unknown_slots
+            .range(..=up_to)
+            .any(|&index| self.may_be_config(index) && self.lacks_config(index))
     }
 
     fn may_be_config(&self, index: Index) -> bool {
         self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0)
     }
 
-    /// The last entry that this node claims in elections, including unknown slots. If the entry's epoch is lost,
-    /// `promised` serves as a safe upper bound.
+    /// The last entry that this node claims in elections, including unknown slots. If the entry's
+    /// epoch is lost, `promised` serves as a safe upper bound.
     pub fn last_entry(&self, promised: Epoch) -> LastEntry {
-        // Epochs only grow along a log, so the last batch has the newest epoch even if earlier batches are lost.
-        LastEntry { epoch: self.epoch(self.last_index()).unwrap_or(promised), index: self.last_index() }
+        // Epochs only grow along a log, so the last batch has the newest epoch even if earlier
+        // batches are lost.
+        LastEntry {
+            epoch: self.epoch(self.last_index()).unwrap_or(promised),
+            index: self.last_index(),
+        }
     }
 
     /// The highest index at or below `from` whose epoch is at most `epoch`.
     pub fn find_conflict_by_epoch(&self, from: Index, epoch: Epoch) -> Index {
         let mut index = from.min(self.last_index());
-        while index > self.base.index && self.epoch(index).is_none_or(|slot_epoch| slot_epoch > epoch) {
+        while index > self.base.index
+            && self.epoch(index).is_none_or(|slot_epoch| slot_epoch > epoch)
+        {
             index = index.prev();
         }
         index
@@ -437,7 +493,8 @@ impl Log {
         }
     }
 
-    /// Evicts the oldest batches, none above the index `up_to`, until the cache holds at most `budget_bytes`.
+    /// Evicts the oldest batches, none above the index `up_to`, until the cache holds at most
+    /// `budget_bytes`.
     pub fn evict(&mut self, up_to: Index, budget_bytes: usize) {
         while self.cached_bytes > budget_bytes && self.evicted_index < up_to {
             self.evicted_index = self.evicted_index.next();
@@ -466,13 +523,14 @@ mod tests {
         assert_eq!(log.configs(), [(Index(7), Membership::with_voters(4))]);
     }
 
-    /// Checks that `tail_len_within` limits bytes as well as the count. Without that, the thousand batches that are retained for
-    /// lagging members would fill a 512 MB disk.
+    /// Checks that `tail_len_within` limits bytes as well as the count. Without that, the thousand
+    /// batches that are retained for lagging members would fill a 512 MB disk.
     #[test]
     fn the_retained_log_is_bounded_in_bytes() {
         let mut log = Log::new(Base::default(), Index(0), Membership::with_voters(3));
         batch_chain(8).into_iter().for_each(|batch| log.push(batch));
-        let tail_len = |max_count, pages: usize| log.tail_len_within(max_count, (pages * PAGE) as u64);
+        let tail_len =
+            |max_count, pages: usize| log.tail_len_within(max_count, (pages * PAGE) as u64);
         assert_eq!(
             [tail_len(100, 8), tail_len(2, 8), tail_len(100, 3), tail_len(4, 3), tail_len(100, 0)],
             [8, 2, 3, 3, 0]

@@ -12,17 +12,19 @@ pub fn config_batch(config: &Membership) -> BatchBuilder {
     let mut payload = Vec::new();
     config.encode(&mut payload);
     let mut command = Vec::new();
-    let envelope = Envelope { realm: RealmId::Core as u8, kind: CONFIG_KIND, ..Envelope::default() };
+    let envelope =
+        Envelope { realm: RealmId::Core as u8, kind: CONFIG_KIND, ..Envelope::default() };
     envelope.write(&payload, &mut command);
     let mut builder = BatchBuilder::default();
     builder.push(&command, 1);
     builder
 }
 
-/// Decodes the configuration in a batch with the configuration flag. Panics if the configuration is invalid, because
-/// only a leader writes such batches.
+/// Decodes the configuration in a batch with the configuration flag. Panics if the configuration is
+/// invalid, because only a leader writes such batches.
 pub fn decode_config(batch: &Batch) -> Membership {
-    let command = Command::decode_all(batch.body()).next().expect("a configuration batch holds a command");
+    let command =
+        Command::decode_all(batch.body()).next().expect("a configuration batch holds a command");
     assert_eq!((command.envelope.realm, command.envelope.kind), (RealmId::Core as u8, CONFIG_KIND));
     Membership::decode(&mut &command.payload[..]).expect("the leader wrote a valid configuration")
 }

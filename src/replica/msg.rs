@@ -1,15 +1,19 @@
 //! The messages between replicas, and their encoding.
 //!
-//! A frame on a peer link is `length u32 | crc of the length u32 | crc u32 | length of the fixed part u32 | fixed part
+//! A frame on a peer link is `length u32 | crc of the length u32 | crc u32 | length of the fixed
+//! part u32 | fixed part
 //! | batches`. The second checksum covers the fixed part and its length. Batches carry their own checksums. Numbers are
 //! little-endian.
 //!
-//! Builds of two releases exchange messages while a cluster is upgraded. Fields are therefore never changed or removed. Later
-//! releases may append fields and add new kinds of messages. Earlier releases skip the fields and kinds that they do not know.
+//! Builds of two releases exchange messages while a cluster is upgraded. Fields are therefore never
+//! changed or removed. Later releases may append fields and add new kinds of messages. Earlier
+//! releases skip the fields and kinds that they do not know.
 
 use std::sync::Arc;
 
-use quorate_base::{Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Nanos, Origin, checksum};
+use quorate_base::{
+    Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Nanos, Origin, checksum,
+};
 use quorate_journal::message::Base;
 use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 
@@ -18,8 +22,8 @@ use crate::report::{LogReport, SlotReport};
 
 /// The maximum size of a frame in bytes.
 pub const FRAME_MAX: usize = 8 << 20;
-/// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at least a page. A
-/// leader has at most 64 batches in flight per follower.
+/// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at
+/// least a page. A leader has at most 64 batches in flight per follower.
 const BATCHES_MAX: usize = 256;
 
 /// The last entry of a node's log. Elections compare `epoch` first, then `index`.
@@ -37,11 +41,13 @@ pub struct LogPosition {
     pub chain: Chain,
 }
 
-/// Replicates the batches after `prev`, like Raft's AppendEntries. Without batches it is a heartbeat.
+/// Replicates the batches after `prev`, like Raft's AppendEntries. Without batches it is a
+/// heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct Append {
     pub epoch: Epoch,
-    /// The leader's current read round. The response echoes it, which confirms that the sender was still the leader.
+    /// The leader's current read round. The response echoes it, which confirms that the sender was
+    /// still the leader.
     pub read_round: u64,
     pub commit: Index,
     pub prev: LogPosition,
@@ -49,8 +55,8 @@ pub struct Append {
     pub recyclable: Index,
     /// The match index of the slowest member, which still needs the log above this index.
     pub min_match: Index,
-    /// Whether the follower must respond immediately, without waiting for its disk. Set for heartbeats, probes and
-    /// reads, but not for a mere update of the commit index.
+    /// Whether the follower must respond immediately, without waiting for its disk. Set for
+    /// heartbeats, probes and reads, but not for a mere update of the commit index.
     pub needs_response: bool,
     pub batches: Vec<Batch>,
 }
@@ -59,7 +65,8 @@ pub struct Append {
 pub struct Vote {
     pub epoch: Epoch,
     pub last_entry: LastEntry,
-    /// Whether the sender has lost data, and therefore requests only the promise and a log report instead of a vote.
+    /// Whether the sender has lost data, and therefore requests only the promise and a log report
+    /// instead of a vote.
     pub is_resolve_only: bool,
     /// Whether the election is part of a leadership transfer.
     pub is_transfer: bool,
@@ -69,7 +76,8 @@ pub struct Vote {
 
 #[derive(Clone, Debug)]
 pub enum Msg {
-    /// Checks whether the receiver would vote for the sender in `epoch`. The response is not binding.
+    /// Checks whether the receiver would vote for the sender in `epoch`. The response is not
+    /// binding.
     PreVote {
         epoch: Epoch,
         last_entry: LastEntry,
@@ -87,10 +95,10 @@ pub enum Msg {
         report: LogReport,
     },
     Append(Append),
-    /// Acknowledges an `Append`. The sender's log matches the leader's up to `received` and is on disk up to `durable`.
-    /// `snapshot` is the index of its newest usable snapshot. The sender neither campaigns nor votes for `lease_ms` after it
-    /// received `read_round` (see the module `lease`). `capacity` is the size in bytes of the largest state that fits on its
-    /// disk.
+    /// Acknowledges an `Append`. The sender's log matches the leader's up to `received` and is on
+    /// disk up to `durable`. `snapshot` is the index of its newest usable snapshot. The sender
+    /// neither campaigns nor votes for `lease_ms` after it received `read_round` (see the module
+    /// `lease`). `capacity` is the size in bytes of the largest state that fits on its disk.
     AppendResponse {
         epoch: Epoch,
         read_round: u64,
@@ -100,8 +108,8 @@ pub enum Msg {
         lease_ms: u32,
         capacity: u64,
     },
-    /// The sender's log does not contain `Append::prev`. The leader should try again at or below the index `hint`, whose epoch in
-    /// the sender's log is `hint_epoch`.
+    /// The sender's log does not contain `Append::prev`. The leader should try again at or below
+    /// the index `hint`, whose epoch in the sender's log is `hint_epoch`.
     AppendRejected {
         epoch: Epoch,
         read_round: u64,
@@ -111,17 +119,18 @@ pub enum Msg {
     /// Offers a snapshot, because the batches that the receiver lacks are no longer in the log.
     SnapshotOffer {
         epoch: Epoch,
-        /// Whether the sender is the leader. While there is no leader, any node may offer a snapshot to a node that has lost
-        /// data.
+        /// Whether the sender is the leader. While there is no leader, any node may offer a
+        /// snapshot to a node that has lost data.
         is_leader: bool,
         base: Base,
-        /// Always `DELTA_LENGTH`, except that a node of release 0.3.0 or 0.3.1 may offer the snapshot file from which it was
-        /// restored.
+        /// Always `DELTA_LENGTH`, except that a node of release 0.3.0 or 0.3.1 may offer the
+        /// snapshot file from which it was restored.
         length: u64,
         config: Membership,
         config_index: Index,
     },
-    /// Reports that the sender is still verifying or loading the snapshot that it has fetched. `offset` is always `DELTA_LENGTH`.
+    /// Reports that the sender is still verifying or loading the snapshot that it has fetched.
+    /// `offset` is always `DELTA_LENGTH`.
     FetchSnapshot {
         epoch: Epoch,
         index: Index,
@@ -140,7 +149,8 @@ pub enum Msg {
     BatchResponse {
         batch: Batch,
     },
-    /// Requests the index that a follower must apply before it serves its pending linearizable reads.
+    /// Requests the index that a follower must apply before it serves its pending linearizable
+    /// reads.
     ReadIndex {
         epoch: Epoch,
         id: u64,
@@ -154,8 +164,8 @@ pub enum Msg {
     TimeoutNow {
         epoch: Epoch,
     },
-    /// Requests a snapshot newer than `newer_than`, even if the receiver could send batches instead. The sender has lost
-    /// data, or its log is full.
+    /// Requests a snapshot newer than `newer_than`, even if the receiver could send batches
+    /// instead. The sender has lost data, or its log is full.
     SnapshotRequest {
         epoch: Epoch,
         newer_than: Index,
@@ -166,8 +176,8 @@ pub enum Msg {
         read_round: u64,
         lease_ms: u32,
     },
-    /// Forwards the proposals of one edge to the leader of `epoch`. Within one epoch and connection, an origin's
-    /// commands arrive without gaps.
+    /// Forwards the proposals of one edge to the leader of `epoch`. Within one epoch and
+    /// connection, an origin's commands arrive without gaps.
     Forward {
         epoch: Epoch,
         origin: Origin,
@@ -175,7 +185,8 @@ pub enum Msg {
         count: u32,
         commands: Arc<Vec<u8>>,
     },
-    /// The sessions and leases for which the sender has received keep-alives, each as a pair of realm and id.
+    /// The sessions and leases for which the sender has received keep-alives, each as a pair of
+    /// realm and id.
     KeepAlives {
         ids: Vec<(u8, u64)>,
     },
@@ -183,15 +194,16 @@ pub enum Msg {
     Expired {
         ids: Vec<(u8, u64)>,
     },
-    /// The digest of the sender's state after it applied `index`. The receiver compares it with its own digest.
+    /// The digest of the sender's state after it applied `index`. The receiver compares it with its
+    /// own digest.
     Digest {
         index: Index,
         digest: u128,
     },
     /// The sender is shutting down cleanly, so the coming disconnect is not a crash.
     ShuttingDown,
-    /// Advertises the newest configuration in the sender's log, with its position. The message introduces the sender to
-    /// a receiver whose log does not list the sender yet.
+    /// Advertises the newest configuration in the sender's log, with its position. The message
+    /// introduces the sender to a receiver whose log does not list the sender yet.
     Membership {
         epoch: Epoch,
         index: Index,
@@ -209,15 +221,16 @@ pub enum Msg {
         id: u64,
         outcome: ChangeOutcome,
     },
-    /// Requests a part of the delta from the sender's checkpoint at `since` to the receiver's at `index`. Parts vary in
-    /// length, but `offset` advances by `PART_BYTES` per part.
+    /// Requests a part of the delta from the sender's checkpoint at `since` to the receiver's at
+    /// `index`. Parts vary in length, but `offset` advances by `PART_BYTES` per part.
     FetchDelta {
         epoch: Epoch,
         index: Index,
         since: Index,
         offset: u64,
     },
-    /// Requests the records of a leaf (a page of a table) that is damaged on the sender's disk. The response echoes `id`.
+    /// Requests the records of a leaf (a page of a table) that is damaged on the sender's disk. The
+    /// response echoes `id`.
     LeafRequest {
         id: u64,
         request: Vec<u8>,
@@ -227,7 +240,8 @@ pub enum Msg {
         id: u64,
         bytes: Vec<u8>,
     },
-    /// Asks the leader to renew leases, or for their remaining time. It is sent from feature level 5 on.
+    /// Asks the leader to renew leases, or for their remaining time. It is sent from feature level
+    /// 5 on.
     LeaseRequest {
         epoch: Epoch,
         id: u64,
@@ -239,20 +253,22 @@ pub enum Msg {
     },
 }
 
-/// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which they were added.
+/// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which
+/// they were added.
 const KIND_MAX: u8 = 31;
 
 /// The size of the four `u32` fields at the start of a frame.
 const HEADER_BYTES: usize = 16;
 
 impl Msg {
-    /// Whether the message only updates the commit index, so that the receiver has nothing to store or acknowledge.
+    /// Whether the message only updates the commit index, so that the receiver has nothing to store
+    /// or acknowledge.
     pub fn is_commit_notice(&self) -> bool {
         matches!(self, Msg::Append(append) if !append.needs_response && append.batches.is_empty())
     }
 
-    /// Whether the message concerns clients or the state machine instead of consensus. The order stage handles these
-    /// messages.
+    /// Whether the message concerns clients or the state machine instead of consensus. The order
+    /// stage handles these messages.
     pub(crate) fn is_for_clients(&self) -> bool {
         matches!(
             self,
@@ -316,7 +332,12 @@ impl Msg {
             Msg::PreVote { epoch, last_entry } => writer.u8(1).u64(epoch.0).last_entry(*last_entry),
             Msg::PreVoteResponse { epoch, granted } => writer.u8(2).u64(epoch.0).u8(*granted as u8),
             Msg::Vote(Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index }) => {
-                writer.u8(3).u64(epoch.0).last_entry(*last_entry).u8(*is_resolve_only as u8).u8(*is_transfer as u8);
+                writer
+                    .u8(3)
+                    .u64(epoch.0)
+                    .last_entry(*last_entry)
+                    .u8(*is_resolve_only as u8)
+                    .u8(*is_transfer as u8);
                 writer.u64(lost_index.map_or(0, |index| index.0))
             }
             Msg::VoteResponse { epoch, granted, report } => {
@@ -331,25 +352,66 @@ impl Msg {
                 }
             }
             Msg::Append(append) => {
-                let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, .. } = append;
+                let Append {
+                    epoch,
+                    read_round,
+                    commit,
+                    prev,
+                    recyclable,
+                    min_match,
+                    needs_response,
+                    ..
+                } = append;
                 batches = &append.batches;
-                writer.u8(5).u64(epoch.0).u64(*read_round).u64(commit.0).u64(prev.index.0).u64(prev.epoch.0);
-                writer.u128(prev.chain.0).u64(recyclable.0).u64(min_match.0).u8(*needs_response as u8)
+                writer
+                    .u8(5)
+                    .u64(epoch.0)
+                    .u64(*read_round)
+                    .u64(commit.0)
+                    .u64(prev.index.0)
+                    .u64(prev.epoch.0);
+                writer
+                    .u128(prev.chain.0)
+                    .u64(recyclable.0)
+                    .u64(min_match.0)
+                    .u8(*needs_response as u8)
             }
-            Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity } => {
-                writer.u8(6).u64(epoch.0).u64(*read_round).u64(received.0).u64(durable.0).u64(snapshot.0);
+            Msg::AppendResponse {
+                epoch,
+                read_round,
+                received,
+                durable,
+                snapshot,
+                lease_ms,
+                capacity,
+            } => {
+                writer
+                    .u8(6)
+                    .u64(epoch.0)
+                    .u64(*read_round)
+                    .u64(received.0)
+                    .u64(durable.0)
+                    .u64(snapshot.0);
                 writer.u32(*lease_ms).u64(*capacity)
             }
             Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
                 writer.u8(7).u64(epoch.0).u64(*read_round).u64(hint.0).u64(hint_epoch.0)
             }
             Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
-                writer.u8(8).u64(epoch.0).u8(*is_leader as u8).u64(base.index.0).u64(base.epoch.0).u128(base.chain.0);
+                writer
+                    .u8(8)
+                    .u64(epoch.0)
+                    .u8(*is_leader as u8)
+                    .u64(base.index.0)
+                    .u64(base.epoch.0)
+                    .u128(base.chain.0);
                 writer.u64(base.ticks.0).u64(*length).u64(config_index.0);
                 config.encode(writer.0);
                 writer
             }
-            Msg::FetchSnapshot { epoch, index, offset } => writer.u8(9).u64(epoch.0).u64(index.0).u64(*offset),
+            Msg::FetchSnapshot { epoch, index, offset } => {
+                writer.u8(9).u64(epoch.0).u64(index.0).u64(*offset)
+            }
             Msg::SnapshotPart { epoch, index, offset, bytes } => {
                 writer.u8(10).u64(epoch.0).u64(index.0).u64(*offset).bytes(bytes)
             }
@@ -359,16 +421,24 @@ impl Msg {
                 writer.u8(12)
             }
             Msg::ReadIndex { epoch, id } => writer.u8(13).u64(epoch.0).u64(*id),
-            Msg::ReadIndexResponse { epoch, id, index } => writer.u8(14).u64(epoch.0).u64(*id).u64(index.0),
-            Msg::TimeoutNow { epoch } => writer.u8(15).u64(epoch.0),
-            Msg::Forward { epoch, origin, first_sequence, count, commands } => {
-                writer.u8(16).u64(epoch.0).u64(origin.0).u64(*first_sequence).u32(*count).bytes(commands)
+            Msg::ReadIndexResponse { epoch, id, index } => {
+                writer.u8(14).u64(epoch.0).u64(*id).u64(index.0)
             }
+            Msg::TimeoutNow { epoch } => writer.u8(15).u64(epoch.0),
+            Msg::Forward { epoch, origin, first_sequence, count, commands } => writer
+                .u8(16)
+                .u64(epoch.0)
+                .u64(origin.0)
+                .u64(*first_sequence)
+                .u32(*count)
+                .bytes(commands),
             Msg::KeepAlives { ids } => writer.u8(17).ids(ids),
             Msg::Expired { ids } => writer.u8(18).ids(ids),
             Msg::Digest { index, digest } => writer.u8(19).u64(index.0).u128(*digest),
             Msg::ShuttingDown => writer.u8(20),
-            Msg::SnapshotRequest { epoch, newer_than } => writer.u8(22).u64(epoch.0).u64(newer_than.0),
+            Msg::SnapshotRequest { epoch, newer_than } => {
+                writer.u8(22).u64(epoch.0).u64(newer_than.0)
+            }
             Msg::HeartbeatResponse { epoch, read_round, lease_ms } => {
                 writer.u8(21).u64(epoch.0).u64(*read_round).u32(*lease_ms)
             }
@@ -385,7 +455,9 @@ impl Msg {
             Msg::LeafRequest { id, request } => writer.u8(27).u64(*id).bytes(request),
             Msg::LeafResponse { id, bytes } => writer.u8(28).u64(*id).bytes(bytes),
             Msg::MembershipRequest => writer.u8(29),
-            Msg::LeaseRequest { epoch, id, request } => writer.u8(30).u64(epoch.0).u64(*id).bytes(request),
+            Msg::LeaseRequest { epoch, id, request } => {
+                writer.u8(30).u64(epoch.0).u64(*id).bytes(request)
+            }
             Msg::LeaseReply { id, reply } => writer.u8(31).u64(*id).bytes(reply),
         };
         let fixed_len = (out.len() - start - HEADER_BYTES) as u32;
@@ -400,8 +472,8 @@ impl Msg {
         out[start + 8..start + 12].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Decodes the next message, skipping kinds from later releases. Returns `Ok(None)` if more bytes are needed. After
-    /// an error, the caller must close the connection.
+    /// Decodes the next message, skipping kinds from later releases. Returns `Ok(None)` if more
+    /// bytes are needed. After an error, the caller must close the connection.
     pub fn decode(input: &mut &[u8]) -> Result<Option<Msg>, &'static str> {
         loop {
             match Msg::decode_frame(input)? {
@@ -417,9 +489,10 @@ impl Msg {
     fn decode_frame(input: &mut &[u8]) -> Result<Option<(u8, Option<Msg>)>, &'static str> {
         let Some((prefix, rest)) = input.split_first_chunk::<8>() else { return Ok(None) };
         let length = u32::from_le_bytes(prefix[..4].try_into().unwrap()) as usize;
-        // The length has its own checksum. Otherwise a corrupt length would stall the link, because the receiver would wait for
-        // megabytes that never come.
-        let is_length_valid = checksum::crc32c(&prefix[..4]) == u32::from_le_bytes(prefix[4..].try_into().unwrap());
+        // The length has its own checksum. Otherwise a corrupt length would stall the link, because
+        // the receiver would wait for megabytes that never come.
+        let is_length_valid =
+            checksum::crc32c(&prefix[..4]) == u32::from_le_bytes(prefix[4..].try_into().unwrap());
         if !is_length_valid || !(9..=FRAME_MAX).contains(&length) {
             return Err("a peer frame has an invalid length");
         }
@@ -465,7 +538,11 @@ impl Msg {
                 epoch: reader.epoch()?,
                 read_round: reader.u64()?,
                 commit: reader.index()?,
-                prev: LogPosition { index: reader.index()?, epoch: reader.epoch()?, chain: Chain(reader.u128()?) },
+                prev: LogPosition {
+                    index: reader.index()?,
+                    epoch: reader.epoch()?,
+                    chain: Chain(reader.u128()?),
+                },
                 recyclable: reader.index()?,
                 min_match: reader.index()?,
                 needs_response: reader.bool()?,
@@ -500,7 +577,11 @@ impl Msg {
                 let config = Membership::decode(&mut reader.0)?;
                 Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }
             }
-            9 => Msg::FetchSnapshot { epoch: reader.epoch()?, index: reader.index()?, offset: reader.u64()? },
+            9 => Msg::FetchSnapshot {
+                epoch: reader.epoch()?,
+                index: reader.index()?,
+                offset: reader.u64()?,
+            },
             10 => Msg::SnapshotPart {
                 epoch: reader.epoch()?,
                 index: reader.index()?,
@@ -510,7 +591,11 @@ impl Msg {
             11 => Msg::BatchRequest { index: reader.index()? },
             12 => Msg::BatchResponse { batch: batches.pop()? },
             13 => Msg::ReadIndex { epoch: reader.epoch()?, id: reader.u64()? },
-            14 => Msg::ReadIndexResponse { epoch: reader.epoch()?, id: reader.u64()?, index: reader.index()? },
+            14 => Msg::ReadIndexResponse {
+                epoch: reader.epoch()?,
+                id: reader.u64()?,
+                index: reader.index()?,
+            },
             15 => Msg::TimeoutNow { epoch: reader.epoch()? },
             16 => Msg::Forward {
                 epoch: reader.epoch()?,
@@ -524,14 +609,24 @@ impl Msg {
             19 => Msg::Digest { index: reader.index()?, digest: reader.u128()? },
             20 => Msg::ShuttingDown,
             22 => Msg::SnapshotRequest { epoch: reader.epoch()?, newer_than: reader.index()? },
-            21 => Msg::HeartbeatResponse { epoch: reader.epoch()?, read_round: reader.u64()?, lease_ms: reader.u32()? },
+            21 => Msg::HeartbeatResponse {
+                epoch: reader.epoch()?,
+                read_round: reader.u64()?,
+                lease_ms: reader.u32()?,
+            },
             23 => Msg::Membership {
                 epoch: reader.epoch()?,
                 index: reader.index()?,
                 config: Membership::decode(&mut reader.0)?,
             },
-            24 => Msg::MemberChange { id: reader.u64()?, change: MemberChange::decode(&reader.bytes()?)? },
-            25 => Msg::MemberChangeResult { id: reader.u64()?, outcome: ChangeOutcome::from_byte(reader.u8()?)? },
+            24 => Msg::MemberChange {
+                id: reader.u64()?,
+                change: MemberChange::decode(&reader.bytes()?)?,
+            },
+            25 => Msg::MemberChangeResult {
+                id: reader.u64()?,
+                outcome: ChangeOutcome::from_byte(reader.u8()?)?,
+            },
             26 => Msg::FetchDelta {
                 epoch: reader.epoch()?,
                 index: reader.index()?,
@@ -541,7 +636,11 @@ impl Msg {
             27 => Msg::LeafRequest { id: reader.u64()?, request: reader.bytes()? },
             28 => Msg::LeafResponse { id: reader.u64()?, bytes: reader.bytes()? },
             29 => Msg::MembershipRequest,
-            30 => Msg::LeaseRequest { epoch: reader.epoch()?, id: reader.u64()?, request: reader.bytes()? },
+            30 => Msg::LeaseRequest {
+                epoch: reader.epoch()?,
+                id: reader.u64()?,
+                request: reader.bytes()?,
+            },
             31 => Msg::LeaseReply { id: reader.u64()?, reply: reader.bytes()? },
             _ => return None,
         };
@@ -555,12 +654,17 @@ fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
         if batches.len() == BATCHES_MAX {
             return Err("a peer frame has too many batches");
         }
-        let header = BatchHeader::decode(bytes).map_err(|_| "a batch from a peer has an invalid header")?;
-        let Some((batch, rest)) = bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES)) else {
+        let header =
+            BatchHeader::decode(bytes).map_err(|_| "a batch from a peer has an invalid header")?;
+        let Some((batch, rest)) =
+            bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES))
+        else {
             return Err("a batch from a peer is truncated");
         };
-        // Copy the batch from the socket buffer into aligned pages. This is the only time that a follower copies it.
-        let batch = Batch::from_block(Block::from_slice(batch)).map_err(|_| "a batch from a peer is damaged")?;
+        // Copy the batch from the socket buffer into aligned pages. This is the only time that a
+        // follower copies it.
+        let batch = Batch::from_block(Block::from_slice(batch))
+            .map_err(|_| "a batch from a peer is damaged")?;
         batches.push(batch);
         bytes = rest;
     }

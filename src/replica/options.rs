@@ -4,7 +4,8 @@ use quorate_base::{ClusterId, Index, Nanos, NodeId};
 use quorate_journal::message::HardState;
 use quorate_journal::{Batch, BatchHeader, SlotState};
 
-/// The replica's timers. The actual election timeout is randomised between one and two times `election_timeout`.
+/// The replica's timers. The actual election timeout is randomised between one and two times
+/// `election_timeout`.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     pub heartbeat: Nanos,
@@ -15,7 +16,11 @@ pub struct Timing {
 
 impl Default for Timing {
     fn default() -> Timing {
-        Timing { heartbeat: Nanos::from_millis(100), election_timeout: Nanos::from_millis(900), lease: false }
+        Timing {
+            heartbeat: Nanos::from_millis(100),
+            election_timeout: Nanos::from_millis(900),
+            lease: false,
+        }
     }
 }
 
@@ -24,11 +29,12 @@ pub struct Options {
     pub node_id: NodeId,
     pub cluster: ClusterId,
     pub timing: Timing,
-    /// The limits on the batches that were sent to one follower but whose receipt it has not acknowledged: their size, and their
-    /// number.
+    /// The limits on the batches that were sent to one follower but whose receipt it has not
+    /// acknowledged: their size, and their number.
     pub window_bytes: usize,
     pub window_count: usize,
-    /// The maximum total size of the batches that wait in a node's memory to be written to its disk.
+    /// The maximum total size of the batches that wait in a node's memory to be written to its
+    /// disk.
     pub unwritten_bytes_max: usize,
     /// The maximum total size of the batches that are cached in memory for lagging followers.
     pub cache_bytes: usize,
@@ -43,10 +49,11 @@ pub struct RecoveredState {
     pub hard_state: HardState,
     /// The header, if known, and the state of each slot from `hard_state.base.index + 1` on.
     pub headers: Vec<(Option<BatchHeader>, SlotState)>,
-    /// Whether the snapshot at the log's base is damaged on this disk. The log is then usable, but the state must come from a
-    /// peer.
+    /// Whether the snapshot at the log's base is damaged on this disk. The log is then usable, but
+    /// the state must come from a peer.
     pub stateless: bool,
-    /// The snapshots on this disk other than the base. They are kept until the state machine has been loaded.
+    /// The snapshots on this disk other than the base. They are kept until the state machine has
+    /// been loaded.
     pub leftover_snapshots: Vec<Index>,
     /// The batches in the log that hold a configuration.
     pub configs: Vec<Batch>,

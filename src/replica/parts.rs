@@ -1,5 +1,6 @@
-//! The parts of a replica's state. Each part keeps its fields private and maintains its own invariant. Parts neither
-//! know each other nor produce effects: the handlers of `Replica` combine them.
+//! The parts of a replica's state. Each part keeps its fields private and maintains its own
+//! invariant. Parts neither know each other nor produce effects: the handlers of `Replica` combine
+//! them.
 
 mod disk;
 mod follower;

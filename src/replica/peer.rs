@@ -14,16 +14,17 @@ pub(super) enum ReplicationMode {
     /// The leader searches for the last matching index, with one empty append at a time.
     #[default]
     Probing,
-    /// The logs match, so the leader sends batches without waiting for each response, up to `Options::window_bytes` and
-    /// `Options::window_count`.
+    /// The logs match, so the leader sends batches without waiting for each response, up to
+    /// `Options::window_bytes` and `Options::window_count`.
     Streaming,
-    /// The follower lacks batches that are no longer in the log, and fetches the snapshot at this index.
+    /// The follower lacks batches that are no longer in the log, and fetches the snapshot at this
+    /// index.
     Snapshot(Index),
 }
 
-/// A value that changes whenever the set of peers may change. The fields are the index of the committed configuration,
-/// the index of the newest one in the log, the number of snapshot installs, and the index of the newest advertised
-/// configuration.
+/// A value that changes whenever the set of peers may change. The fields are the index of the
+/// committed configuration, the index of the newest one in the log, the number of snapshot
+/// installs, and the index of the newest advertised configuration.
 pub type ConfigVersion = (Index, Index, u64, Index);
 
 #[derive(Clone, Debug, Default)]
@@ -37,7 +38,8 @@ pub(super) struct Peer {
     pub mode: ReplicationMode,
     /// The index of the next batch to send.
     pub next_index: Index,
-    /// The peer has received the log up to this index. The later batches before `next_index` are in flight.
+    /// The peer has received the log up to this index. The later batches before `next_index` are in
+    /// flight.
     pub received: Index,
     /// The peer has the log on disk up to this index.
     pub match_index: Index,
@@ -49,15 +51,15 @@ pub(super) struct Peer {
     rtt: Nanos,
     /// The largest state that fits on the peer's disk, in bytes, as last reported.
     pub capacity_bytes: u64,
-    /// How long the peer refuses to campaign or vote after a message from the leader, in milliseconds. Zero if it
-    /// grants no lease.
+    /// How long the peer refuses to campaign or vote after a message from the leader, in
+    /// milliseconds. Zero if it grants no lease.
     pub lease_ms: u32,
     /// The last commit index sent to the peer.
     pub commit_sent: Index,
     /// The index of the peer's newest verified snapshot, as last reported.
     pub snapshot_index: Index,
-    /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each append response
-    /// decrements it.
+    /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each
+    /// append response decrements it.
     pub needs_snapshot_countdown: u8,
     /// When the last append or heartbeat was sent.
     pub sent_at: Nanos,
@@ -65,8 +67,8 @@ pub(super) struct Peer {
     pub progress_at: Nanos,
     /// Whether batches for this peer are being read from disk.
     pub is_fetching: bool,
-    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the log's cache evicts
-    /// the oldest batches first.
+    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the
+    /// log's cache evicts the oldest batches first.
     pub prefetched_batches: VecDeque<Batch>,
 }
 
@@ -86,8 +88,15 @@ impl Peer {
     pub fn reset(&mut self, next_index: Index, now: Nanos) {
         let Peer { is_connected, incarnation, capacity_bytes, rtt, .. } = *self;
         let received = next_index.prev();
-        *self =
-            Peer { is_connected, incarnation, capacity_bytes, rtt, next_index, received, ..Peer::new(self.id, now) };
+        *self = Peer {
+            is_connected,
+            incarnation,
+            capacity_bytes,
+            rtt,
+            next_index,
+            received,
+            ..Peer::new(self.id, now)
+        };
     }
 
     /// Returns to probing at `next_index`, to find where the logs match.
@@ -144,13 +153,16 @@ impl Peer {
     }
 
     pub fn prefetched_batch(&self, index: Index) -> Option<&Batch> {
-        self.prefetched_batches.get(index.0.checked_sub(self.prefetched_batches.front()?.index().0)? as usize)
+        self.prefetched_batches
+            .get(index.0.checked_sub(self.prefetched_batches.front()?.index().0)? as usize)
     }
 
-    /// Whether leadership may be transferred to this peer. A transfer to a node that first needs a snapshot would only delay
-    /// writes.
+    /// Whether leadership may be transferred to this peer. A transfer to a node that first needs a
+    /// snapshot would only delay writes.
     pub fn can_lead(&self) -> bool {
-        self.is_connected && self.needs_snapshot_countdown == 0 && !matches!(self.mode, ReplicationMode::Snapshot(_))
+        self.is_connected
+            && self.needs_snapshot_countdown == 0
+            && !matches!(self.mode, ReplicationMode::Snapshot(_))
     }
 
     /// Switches to streaming, because the peer's log matches up to `received`.
@@ -166,8 +178,8 @@ impl Peer {
     }
 }
 
-/// One `Peer` for each other member of the configurations in force, sorted by id. Handlers access them as a slice, so
-/// they can update a peer's progress, but cannot add or remove one.
+/// One `Peer` for each other member of the configurations in force, sorted by id. Handlers access
+/// them as a slice, so they can update a peer's progress, but cannot add or remove one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peers {
     list: Vec<Peer>,
@@ -183,8 +195,8 @@ impl Peers {
         self.connected_nodes.clone()
     }
 
-    /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at `last_index`, the end of this
-    /// node's log.
+    /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at
+    /// `last_index`, the end of this node's log.
     fn set_members(&mut self, now: Nanos, ids: &[NodeId], last_index: Index) {
         self.list.retain(|peer| ids.contains(&peer.id));
         for &id in ids {
@@ -213,7 +225,11 @@ impl Peers {
     fn on_link_up(&mut self, id: NodeId) {
         let Some(peer) = self.set_link(id, true) else { return };
         peer.read_round_sent = 0;
-        peer.probe_from(if peer.match_index.0 == 0 { peer.next_index } else { peer.match_index.next() });
+        peer.probe_from(if peer.match_index.0 == 0 {
+            peer.next_index
+        } else {
+            peer.match_index.next()
+        });
     }
 
     fn on_link_down(&mut self, id: NodeId) {
@@ -240,12 +256,14 @@ impl DerefMut for Peers {
 }
 
 impl Replica {
-    /// The other members, including those whose removal is not committed yet. Such members must learn of their removal,
-    /// and their responses still count.
+    /// The other members, including those whose removal is not committed yet. Such members must
+    /// learn of their removal, and their responses still count.
     pub fn other_members(&self) -> Vec<&Member> {
         let mut other_members: Vec<&Member> = Vec::new();
         for member in self.active_configs().flat_map(Membership::members) {
-            if member.id != self.options.node_id && !other_members.iter().any(|other| other.id == member.id) {
+            if member.id != self.options.node_id
+                && !other_members.iter().any(|other| other.id == member.id)
+            {
                 other_members.push(member);
             }
         }
@@ -262,8 +280,12 @@ impl Replica {
     pub(super) fn update_peers(&mut self, now: Nanos) {
         let committed_index = self.log.config_for(self.commit).0;
         let newest_index = self.log.config_index();
-        let version =
-            Some((committed_index, newest_index, self.stats.installs, self.admission.newest_advertised_index()));
+        let version = Some((
+            committed_index,
+            newest_index,
+            self.stats.installs,
+            self.admission.newest_advertised_index(),
+        ));
         if self.peers.config_version == version {
             return;
         }
@@ -271,9 +293,12 @@ impl Replica {
         self.update_claims();
         self.detect_removal();
         let member_ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
-        // If this node leads, send a final append to each removed node, so that it learns that its removal is committed.
+        // If this node leads, send a final append to each removed node, so that it learns that its
+        // removal is committed.
         for peer_index in 0..self.peers.len() {
-            if self.peers[peer_index].is_connected && !member_ids.contains(&self.peers[peer_index].id) {
+            if self.peers[peer_index].is_connected
+                && !member_ids.contains(&self.peers[peer_index].id)
+            {
                 self.send_append(now, peer_index, Vec::new(), false);
             }
         }
@@ -288,7 +313,8 @@ impl Replica {
         self.peers.iter_mut().find(|peer| peer.id == id)
     }
 
-    /// Handles a new connection to a peer. Messages sent on an earlier connection may have been lost.
+    /// Handles a new connection to a peer. Messages sent on an earlier connection may have been
+    /// lost.
     pub fn on_link_up(&mut self, now: Nanos, id: NodeId) {
         self.peers.on_link_up(id);
         self.follower.on_link_up(id);
@@ -297,7 +323,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Handles a lost connection. `conn_refused` means that the host is up but the process has exited.
+    /// Handles a lost connection. `conn_refused` means that the host is up but the process has
+    /// exited.
     pub fn on_link_down(&mut self, now: Nanos, id: NodeId, conn_refused: bool) {
         self.timestamp_lease_contact(now);
         self.peers.on_link_down(id);
@@ -307,7 +334,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Handles the exit of a peer's process. If the peer was the leader, starts an election without waiting for the timeout.
+    /// Handles the exit of a peer's process. If the peer was the leader, starts an election without
+    /// waiting for the timeout.
     pub(super) fn on_peer_exited(&mut self, now: Nanos, id: NodeId) {
         let was_leader = matches!(self.state, State::Follower { leader } if leader == Some(id));
         if was_leader && self.follower.mark_leader_dead(id) {

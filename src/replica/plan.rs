@@ -1,12 +1,15 @@
-//! Multi-step membership changes. A *plan* is stored in the configuration. Each configuration entry applies one step
-//! and carries the remaining steps, so any later leader can continue the plan.
+//! Multi-step membership changes. A *plan* is stored in the configuration. Each configuration entry
+//! applies one step and carries the remaining steps, so any later leader can continue the plan.
 
-use quorate_base::{Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step};
+use quorate_base::{
+    Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step,
+};
 
 use crate::ProposeError;
 use crate::core::Replica;
 
-/// Returns the configuration after `step`. `incarnation_of` returns the current incarnation of a node.
+/// Returns the configuration after `step`. `incarnation_of` returns the current incarnation of a
+/// node.
 fn apply_step(
     config: &Membership,
     step: &Step,
@@ -17,15 +20,20 @@ fn apply_step(
             if config.member(*id).is_none() && config.members().len() == MEMBERS_MAX {
                 return Err(ProposeError::TooManyMembers);
             }
-            let is_same_incarnation =
-                |old: &&Member| *incarnation != Incarnation::UNKNOWN && old.incarnation == *incarnation;
+            let is_same_incarnation = |old: &&Member| {
+                *incarnation != Incarnation::UNKNOWN && old.incarnation == *incarnation
+            };
             let key = config.member(*id).filter(is_same_incarnation).and_then(|old| old.key);
-            config.with_member(Member { key, ..Member::new(*id, *incarnation, Role::Learner, address.clone()) })
+            config.with_member(Member {
+                key,
+                ..Member::new(*id, *incarnation, Role::Learner, address.clone())
+            })
         }
         Step::Promote { id } => {
             let member = config.member(*id).ok_or(ProposeError::MemberNotReady)?;
             let incarnation = incarnation_of(*id).ok_or(ProposeError::MemberNotReady)?;
-            let incarnation = if member.has_incarnation(incarnation) { incarnation } else { member.incarnation };
+            let incarnation =
+                if member.has_incarnation(incarnation) { incarnation } else { member.incarnation };
             config.with_member(Member { incarnation, role: Role::Voter, ..member.clone() })
         }
         Step::Remove { id } => config.without_member(*id),
@@ -49,26 +57,36 @@ pub enum PlanProgress {
 }
 
 impl Replica {
-    /// Begins a plan by proposing its first step. Returns the index of that entry, which identifies the plan.
-    pub fn begin_plan(&mut self, now: Nanos, wall_ms: u64, steps: Vec<Step>) -> Result<Index, ProposeError> {
+    /// Begins a plan by proposing its first step. Returns the index of that entry, which identifies
+    /// the plan.
+    pub fn begin_plan(
+        &mut self,
+        now: Nanos,
+        wall_ms: u64,
+        steps: Vec<Step>,
+    ) -> Result<Index, ProposeError> {
         let pending_steps = &self.config().plan.steps;
-        // A pending plan can be cancelled by a new plan that removes the nodes that it adds, for example if they never start. The
-        // removals that the pending plan still contains are then dropped.
+        // A pending plan can be cancelled by a new plan that removes the nodes that it adds, for
+        // example if they never start. The removals that the pending plan still contains are then
+        // dropped.
         let is_removed = |id| steps.contains(&Step::Remove { id });
         let cancels_plan = pending_steps.first().is_some_and(|first| is_removed(first.id()))
-            && pending_steps.iter().all(|step| is_removed(step.id()) || matches!(step, Step::Remove { .. }));
+            && pending_steps
+                .iter()
+                .all(|step| is_removed(step.id()) || matches!(step, Step::Remove { .. }));
         if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan {
             return Err(ProposeError::ChangePending);
         }
-        // The id 0 marks local requests. A member with that id would receive the batches that are read from disk for the apply
-        // stage.
+        // The id 0 marks local requests. A member with that id would receive the batches that are
+        // read from disk for the apply stage.
         if steps.iter().any(|step| matches!(step, Step::AddLearner { id: NodeId(0), .. })) {
             return Err(ProposeError::InvalidVoterChange);
         }
         if steps.len() > STEPS_MAX {
             return Err(ProposeError::TooManySteps);
         }
-        // Check that all steps are possible, except whether a learner will catch up, which cannot be known yet.
+        // Check that all steps are possible, except whether a learner will catch up, which cannot
+        // be known yet.
         let mut config = self.config().clone();
         let mut can_check_quorum = true;
         for step in &steps {
@@ -76,9 +94,13 @@ impl Replica {
             if !next_config.can_follow(&config) {
                 return Err(ProposeError::InvalidVoterChange);
             }
-            // A removal must leave a quorum of responsive voters. That cannot be checked in advance if a promotion comes first.
+            // A removal must leave a quorum of responsive voters. That cannot be checked in advance
+            // if a promotion comes first.
             can_check_quorum &= !matches!(step, Step::Promote { .. });
-            if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next_config) {
+            if can_check_quorum
+                && matches!(step, Step::Remove { .. })
+                && !self.has_active_quorum(now, &next_config)
+            {
                 return Err(ProposeError::WouldLoseQuorum);
             }
             config = next_config;
@@ -89,11 +111,14 @@ impl Replica {
         self.propose_config(now, wall_ms, &config)
     }
 
-    /// Continues the leader's plan. First it records the incarnations of the founding members, as soon as all of them are known.
-    /// Then it proposes each step once the previous one is committed and the step is possible. When no step is left, it records
-    /// the members' keys.
+    /// Continues the leader's plan. First it records the incarnations of the founding members, as
+    /// soon as all of them are known. Then it proposes each step once the previous one is committed
+    /// and the step is possible. When no step is left, it records the members' keys.
     pub fn advance_plan(&mut self, now: Nanos, wall_ms: u64) {
-        if self.leader_epoch().is_none() || self.log().config_index() > self.commit() || !self.can_propose() {
+        if self.leader_epoch().is_none()
+            || self.log().config_index() > self.commit()
+            || !self.can_propose()
+        {
             return;
         }
         if self.config().has_unknown_incarnations() {
@@ -105,7 +130,9 @@ impl Replica {
             && let Ok(config) = self.next_config(self.config().plan.clone())
         {
             let _ = self.propose_config(now, wall_ms, &config);
-        } else if self.config().plan.steps.is_empty() && self.has_unrecorded_keys() || self.is_own_key_unrecorded() {
+        } else if self.config().plan.steps.is_empty() && self.has_unrecorded_keys()
+            || self.is_own_key_unrecorded()
+        {
             let config = self.with_keys(self.config().clone(), true);
             let _ = self.propose_config(now, wall_ms, &config);
         }
@@ -114,7 +141,9 @@ impl Replica {
     /// Returns the configuration with all known incarnations of the founders filled in.
     fn config_with_incarnations(&self) -> Membership {
         let mut config = self.config().clone();
-        for member in self.config().voters().filter(|member| member.incarnation == Incarnation::UNKNOWN) {
+        for member in
+            self.config().voters().filter(|member| member.incarnation == Incarnation::UNKNOWN)
+        {
             if let Some(incarnation) = self.incarnation_of(member.id) {
                 config = config.with_member(Member { incarnation, ..member.clone() });
             }
@@ -139,14 +168,20 @@ impl Replica {
     /// The progress of the plan that started at `start_index`, according to the local commit index.
     pub fn plan_progress(&self, start_index: Index) -> PlanProgress {
         let commit = self.commit();
-        let committed_plans =
-            || self.log().configs().iter().filter(|(index, _)| *index <= commit).map(|(_, config)| &config.plan);
+        let committed_plans = || {
+            self.log()
+                .configs()
+                .iter()
+                .filter(|(index, _)| *index <= commit)
+                .map(|(_, config)| &config.plan)
+        };
         if committed_plans().any(|plan| plan.start_index == start_index && plan.steps.is_empty()) {
             return PlanProgress::Done;
         }
-        let is_in_log = self.log().configs().iter().any(|(_, config)| config.plan.start_index == start_index);
-        let is_replaced =
-            committed_plans().any(|plan| plan.start_index > start_index) || (commit >= start_index && !is_in_log);
+        let is_in_log =
+            self.log().configs().iter().any(|(_, config)| config.plan.start_index == start_index);
+        let is_replaced = committed_plans().any(|plan| plan.start_index > start_index)
+            || (commit >= start_index && !is_in_log);
         if is_replaced {
             PlanProgress::Replaced
         } else if commit >= start_index {

@@ -1,5 +1,6 @@
-//! Linearizable reads, as in Raft's ReadIndex. A read's index is the commit index at its arrival. The read is released
-//! once a quorum or the lease confirms that this node was still the leader at that time.
+//! Linearizable reads, as in Raft's ReadIndex. A read's index is the commit index at its arrival.
+//! The read is released once a quorum or the lease confirms that this node was still the leader at
+//! that time.
 
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
 
@@ -27,7 +28,9 @@ impl Replica {
             self.trace.record(|| TraceEvent::ReadBegan(id));
         }
         match self.leader() {
-            Some(leader) if leader == self.options.node_id => self.enqueue_read(now, self.member_id(), id),
+            Some(leader) if leader == self.options.node_id => {
+                self.enqueue_read(now, self.member_id(), id)
+            }
             Some(leader) => {
                 self.forwarded_reads.push(now, id);
                 let epoch = self.promised();
@@ -38,8 +41,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Handles a follower's read. A request from another epoch gets no response, and fails when the follower changes
-    /// leaders.
+    /// Handles a follower's read. A request from another epoch gets no response, and fails when the
+    /// follower changes leaders.
     pub(super) fn on_read_index(&mut self, now: Nanos, from: MemberId, epoch: Epoch, id: u64) {
         if epoch == self.promised() && self.is_leader() {
             self.enqueue_read(now, from, id);
@@ -50,15 +53,22 @@ impl Replica {
         let commit = self.commit;
         let State::Leader(state) = &mut self.state else { return };
         if commit < state.start_index {
-            return state.deferred_reads.push((from, id)); // The commit index may still miss commits of earlier epochs.
+            // The commit index may still miss commits of earlier epochs.
+            return state.deferred_reads.push((from, id));
         }
         // One read round serves all reads that arrive before it is sent.
         state.next_read_round();
-        state.reads.push_back(PendingRead { from, id, read_round: state.read_round, index: commit, received_at: now });
+        state.reads.push_back(PendingRead {
+            from,
+            id,
+            read_round: state.read_round,
+            index: commit,
+            received_at: now,
+        });
     }
 
-    /// Whether pending reads need a response from `peer`. The leader first contacts only the fastest majority, because
-    /// every message costs work on both sides.
+    /// Whether pending reads need a response from `peer`. The leader first contacts only the
+    /// fastest majority, because every message costs work on both sides.
     pub(super) fn is_in_read_quorum(&self, now: Nanos, peer: &Peer) -> bool {
         let State::Leader(state) = &self.state else { return false };
         if state.reads.front().is_some_and(|read| now.since(read.received_at) >= BROADCAST_DELAY) {
@@ -66,16 +76,21 @@ impl Replica {
         }
         let is_voter = |peer: &Peer| self.config().voters().any(|voter| voter.id == peer.id);
         let rank = |peer: &Peer| (peer.latency(now), peer.id);
-        let is_faster = |other: &&Peer| other.is_connected && rank(other) < rank(peer) && is_voter(other);
+        let is_faster =
+            |other: &&Peer| other.is_connected && rank(other) < rank(peer) && is_voter(other);
         is_voter(peer) && self.peers.iter().filter(is_faster).count() + 1 < self.config().majority()
     }
 
     /// The time at which pending reads fall back to contacting all peers.
     pub(super) fn reads_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
-        let (Some(first), Some(last)) = (state.reads.front(), state.reads.back()) else { return Nanos::MAX };
-        let is_sent_to_all =
-            self.peers.iter().all(|peer| !peer.is_connected || peer.read_round_sent >= last.read_round);
+        let (Some(first), Some(last)) = (state.reads.front(), state.reads.back()) else {
+            return Nanos::MAX;
+        };
+        let is_sent_to_all = self
+            .peers
+            .iter()
+            .all(|peer| !peer.is_connected || peer.read_round_sent >= last.read_round);
         if is_sent_to_all || self.has_lease(last.received_at) {
             Nanos::MAX
         } else {
@@ -83,10 +98,15 @@ impl Replica {
         }
     }
 
-    /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader counts as
-    /// having acknowledged every round. So does `requester`, the member that asked for the reads, because its request proves that
-    /// it still followed this leader after those reads had arrived.
-    pub(super) fn quorum_read_round(&self, requester: MemberId, acked_round: impl Fn(&Peer) -> u64) -> u64 {
+    /// The newest read round that a majority of voters has acknowledged, given each peer's
+    /// `acked_round`. The leader counts as having acknowledged every round. So does `requester`,
+    /// the member that asked for the reads, because its request proves that it still followed this
+    /// leader after those reads had arrived.
+    pub(super) fn quorum_read_round(
+        &self,
+        requester: MemberId,
+        acked_round: impl Fn(&Peer) -> u64,
+    ) -> u64 {
         let member_round = |member: &Member| {
             let is_implicit = member.matches(self.member_id()) || member.matches(requester);
             Index(if is_implicit { u64::MAX } else { self.peer_of(member).map_or(0, &acked_round) })
@@ -103,7 +123,8 @@ impl Replica {
         }
         let mut reads = std::mem::take(&mut state.reads);
         let node_id = self.options.node_id;
-        let confirmed_round = |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
+        let confirmed_round =
+            |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
         let mut confirmed_reads = Vec::new();
         let mut lease_read_count = 0;
         let mut last_requester_round = (self.member_id(), confirmed_round(self.member_id()));
@@ -132,7 +153,11 @@ impl Replica {
                 self.trace.record(|| TraceEvent::ReadServed { id: read.id, index: read.index });
                 Effect::ReadReady { id: read.id, index: read.index }
             } else {
-                let msg = Msg::ReadIndexResponse { epoch: self.promised(), id: read.id, index: read.index };
+                let msg = Msg::ReadIndexResponse {
+                    epoch: self.promised(),
+                    id: read.id,
+                    index: read.index,
+                };
                 Effect::Send { to: read.from.id, msg }
             });
         }
@@ -142,7 +167,8 @@ impl Replica {
     }
 
     pub(super) fn on_read_index_response(&mut self, epoch: Epoch, id: u64, index: Index) {
-        // Ignore a response from an earlier epoch, because a newer leader may have committed more since.
+        // Ignore a response from an earlier epoch, because a newer leader may have committed more
+        // since.
         if epoch == self.promised()
             && let Some(lost_reads) = self.forwarded_reads.confirm(id)
         {

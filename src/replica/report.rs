@@ -10,7 +10,8 @@ pub struct LogReport {
     pub last_entry: LastEntry,
     /// The voter's first unknown slot.
     pub first_unknown: Option<Index>,
-    /// Whether `first_unknown` may be a torn write, because it lies above the index that the disk had recorded as durable.
+    /// Whether `first_unknown` may be a torn write, because it lies above the index that the disk
+    /// had recorded as durable.
     pub is_torn: bool,
     /// Whether the voter's base snapshot is damaged.
     pub is_stateless: bool,
@@ -24,15 +25,17 @@ impl LogReport {
         self.first_unknown.is_none() && !self.is_stateless
     }
 
-    /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine it. The voter rejects
-    /// leaders of earlier epochs, so an absent batch stays absent. The voter knows the end of its log even if it has
-    /// lost earlier batches.
+    /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine
+    /// it. The voter rejects leaders of earlier epochs, so an absent batch stays absent. The voter
+    /// knows the end of its log even if it has lost earlier batches.
     pub fn slot_report(&self, lost_index: Index) -> Option<SlotReport> {
         Some(match (self.first_unknown, self.slot) {
             _ if self.last_entry.index < lost_index => SlotReport::Absent,
             (_, Some((index, slot_report))) if index == lost_index => slot_report,
             (Some(first_unknown), _) if first_unknown < lost_index => return None,
-            (Some(first_unknown), _) if first_unknown == lost_index && self.is_torn => SlotReport::Torn,
+            (Some(first_unknown), _) if first_unknown == lost_index && self.is_torn => {
+                SlotReport::Torn
+            }
             (Some(first_unknown), _) if first_unknown == lost_index => SlotReport::Damaged,
             _ => SlotReport::Present,
         })

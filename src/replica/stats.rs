@@ -10,7 +10,8 @@ pub struct ReplicaStats {
     pub truncations: u64,
     pub repairs: u64,
     pub lost_slots_truncated: u64,
-    /// The number of lost batches with unknown content that were replaced by the copy of the voter with the most up-to-date log.
+    /// The number of lost batches with unknown content that were replaced by the copy of the voter
+    /// with the most up-to-date log.
     pub lost_slots_replaced: u64,
     /// Local snapshots that were written and verified.
     pub snapshots: u64,
@@ -19,7 +20,8 @@ pub struct ReplicaStats {
     pub refetches: u64,
     pub config_changes: u64,
     pub reads_rejected: u64,
-    /// How often this node learnt from a shutdown message or a refused connection that its leader had exited.
+    /// How often this node learnt from a shutdown message or a refused connection that its leader
+    /// had exited.
     pub leader_down_hints: u64,
     pub resends: u64,
     /// Reads served under the leader lease.

@@ -1,5 +1,5 @@
-//! The test harness: a cluster whose messages arrive and whose writes complete instantly. Random faults are left to the
-//! simulator.
+//! The test harness: a cluster whose messages arrive and whose writes complete instantly. Random
+//! faults are left to the simulator.
 
 mod admission;
 mod basics;
@@ -14,7 +14,9 @@ mod reads;
 mod stories;
 mod unknown_slots;
 
-use quorate_base::{ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role, Step};
+use quorate_base::{
+    ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role, Step,
+};
 use quorate_journal::message::{Base, HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder, BatchHeader, SlotState};
 
@@ -62,17 +64,27 @@ impl Cluster {
 
     /// Creates nodes 1 to `count` with empty disks, each with its id as its incarnation.
     fn bootstrap(&mut self, count: u8, config: &Membership) {
-        let new_node = |id| self.new_replica(NodeId(id), member_id(id).incarnation, config.clone(), count);
+        let new_node =
+            |id| self.new_replica(NodeId(id), member_id(id).incarnation, config.clone(), count);
         self.nodes = (1..=count).map(new_node).collect();
     }
 
-    fn new_replica(&self, node_id: NodeId, incarnation: Incarnation, config: Membership, count: u8) -> Replica {
+    fn new_replica(
+        &self,
+        node_id: NodeId,
+        incarnation: Incarnation,
+        config: Membership,
+        count: u8,
+    ) -> Replica {
         let hard_state = HardState { config, incarnation, ..HardState::default() };
         let recovered = RecoveredState { hard_state, ..RecoveredState::default() };
         let mut node = Replica::new(options(node_id), recovered, self.now);
         if self.trusted_peer.is_none() {
             let members = Membership::with_voters(count); // The cluster records no keys yet.
-            node.on_key_report(self.now, KeyReport::Trusted { address: String::new(), key: None, members });
+            node.on_key_report(
+                self.now,
+                KeyReport::Trusted { address: String::new(), key: None, members },
+            );
         }
         other_nodes(count, node_id).for_each(|peer| node.on_link_up(self.now, peer));
         node
@@ -99,7 +111,8 @@ impl Cluster {
                 let node = &mut self.nodes[index];
                 match effect {
                     Effect::Send { to, msg }
-                        if !self.isolated_nodes.contains(&node_id) && !self.isolated_nodes.contains(&to) =>
+                        if !self.isolated_nodes.contains(&node_id)
+                            && !self.isolated_nodes.contains(&to) =>
                     {
                         let mut bytes = Vec::new();
                         msg.encode(&mut bytes);
@@ -108,20 +121,33 @@ impl Cluster {
                         self.nodes[to.0 as usize - 1].on_message(self.now, sender, msg);
                     }
                     Effect::Log(message) | Effect::Alarm(message) => self.log_lines.push(message),
-                    Effect::Store(StoreIn::Append { .. }) if self.stalled_disk == Some(node_id) => {}
-                    Effect::Store(StoreIn::Append { batch, .. }) => node.on_durable(self.now, batch.index()),
-                    Effect::Store(StoreIn::SaveHardState(hard_state)) if self.superblock_delay > Nanos(0) => {
-                        self.pending_hard_states.push((self.now.plus(self.superblock_delay), node_id, hard_state));
+                    Effect::Store(StoreIn::Append { .. }) if self.stalled_disk == Some(node_id) => {
+                    }
+                    Effect::Store(StoreIn::Append { batch, .. }) => {
+                        node.on_durable(self.now, batch.index())
+                    }
+                    Effect::Store(StoreIn::SaveHardState(hard_state))
+                        if self.superblock_delay > Nanos(0) =>
+                    {
+                        self.pending_hard_states.push((
+                            self.now.plus(self.superblock_delay),
+                            node_id,
+                            hard_state,
+                        ));
                     }
                     Effect::Store(StoreIn::SaveHardState(hard_state)) => {
                         node.on_hard_state_saved(self.now, &hard_state)
                     }
-                    Effect::Store(StoreIn::Truncate { after, .. }) => node.on_truncated(self.now, after),
+                    Effect::Store(StoreIn::Truncate { after, .. }) => {
+                        node.on_truncated(self.now, after)
+                    }
                     Effect::Store(StoreIn::Repair { batch }) => {
                         node.on_repaired(self.now, batch.index());
                         node.on_durable(self.now, node.last_index());
                     }
-                    Effect::Store(StoreIn::Fetch { request_id, from, .. }) if !self.disk.is_empty() => {
+                    Effect::Store(StoreIn::Fetch { request_id, from, .. })
+                        if !self.disk.is_empty() =>
+                    {
                         self.fetch_count += 1;
                         node.on_fetched(self.now, request_id, &self.disk[from.0 as usize - 1..]);
                         node.flush(self.now);
@@ -137,7 +163,9 @@ impl Cluster {
                 }
             }
         }
-        self.nodes.iter().for_each(|node| assert_eq!(node.check_invariants(), Ok(()), "node {}", node.node_id()));
+        self.nodes.iter().for_each(|node| {
+            assert_eq!(node.check_invariants(), Ok(()), "node {}", node.node_id())
+        });
         has_effects
     }
 
@@ -147,7 +175,9 @@ impl Cluster {
         while self.now < deadline {
             self.now = self.now.plus(Nanos::from_millis(10));
             let now = self.now;
-            for (_, id, hard_state) in self.pending_hard_states.extract_if(.., |(done_at, ..)| *done_at <= now) {
+            for (_, id, hard_state) in
+                self.pending_hard_states.extract_if(.., |(done_at, ..)| *done_at <= now)
+            {
                 self.nodes[id.0 as usize - 1].on_hard_state_saved(now, &hard_state);
             }
             for node in &mut self.nodes {
@@ -160,8 +190,9 @@ impl Cluster {
     }
 
     fn leader(&self) -> NodeId {
-        let is_leader =
-            |node: &&Replica| node.leader_epoch().is_some() && !self.isolated_nodes.contains(&node.node_id());
+        let is_leader = |node: &&Replica| {
+            node.leader_epoch().is_some() && !self.isolated_nodes.contains(&node.node_id())
+        };
         let leaders: Vec<_> = self.nodes.iter().filter(is_leader).map(Replica::node_id).collect();
         assert_eq!(leaders.len(), 1, "exactly one connected node leads");
         leaders[0]
@@ -195,7 +226,8 @@ impl Cluster {
         node.on_link_down(now, dead_node, true);
     }
 
-    /// Simulates the exit of node `id` in a cluster of three: isolates the node, and reports its exit to the other two.
+    /// Simulates the exit of node `id` in a cluster of three: isolates the node, and reports its
+    /// exit to the other two.
     fn kill(&mut self, id: NodeId) {
         self.isolated_nodes = vec![id];
         other_nodes(3, id).for_each(|other| self.report_exit(other, id));
@@ -206,12 +238,20 @@ impl Cluster {
         node.begin_plan(now, 0, steps.to_vec())
     }
 
-    fn propose_config(&mut self, leader: NodeId, config: &Membership) -> Result<Index, ProposeError> {
+    fn propose_config(
+        &mut self,
+        leader: NodeId,
+        config: &Membership,
+    ) -> Result<Index, ProposeError> {
         let (node, now) = self.node_and_time(leader);
         node.propose_config(now, 0, config)
     }
 
-    fn transfer_leadership(&mut self, leader: NodeId, transferee: NodeId) -> Result<(), ProposeError> {
+    fn transfer_leadership(
+        &mut self,
+        leader: NodeId,
+        transferee: NodeId,
+    ) -> Result<(), ProposeError> {
         let (node, now) = self.node_and_time(leader);
         node.transfer_leadership(now, transferee)
     }
@@ -237,8 +277,11 @@ impl Cluster {
     /// Asserts that all nodes have the same log and the same commit index.
     #[track_caller]
     fn assert_converged(&self) {
-        let log_ends: Vec<_> =
-            self.nodes.iter().map(|node| (node.commit(), node.log().chain(node.last_index()))).collect();
+        let log_ends: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|node| (node.commit(), node.log().chain(node.last_index())))
+            .collect();
         assert!(log_ends.iter().all(|end| *end == log_ends[0]), "{log_ends:?}");
     }
 
@@ -295,7 +338,8 @@ fn batch_body(byte: u8) -> BatchBuilder {
 pub(super) fn batch_chain(count: u64) -> Vec<Batch> {
     let mut prev = Base::default().chain;
     let seal_next = |index| {
-        let batch = batch_body(index as u8).seal(CLUSTER, Epoch(1), Index(index), prev, 0, 0, Nanos(index));
+        let batch =
+            batch_body(index as u8).seal(CLUSTER, Epoch(1), Index(index), prev, 0, 0, Nanos(index));
         prev = batch.chain();
         batch
     };
@@ -315,9 +359,13 @@ fn intact_slots(batches: &[Batch]) -> Vec<(Option<BatchHeader>, SlotState)> {
     batches.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect()
 }
 
-/// The recovered state of node `id` in a cluster of `voter_count` voters. The node has promised epoch 1, and its log has the
-/// slots in `headers`.
-fn recovered_state(id: u8, voter_count: u8, headers: Vec<(Option<BatchHeader>, SlotState)>) -> RecoveredState {
+/// The recovered state of node `id` in a cluster of `voter_count` voters. The node has promised
+/// epoch 1, and its log has the slots in `headers`.
+fn recovered_state(
+    id: u8,
+    voter_count: u8,
+    headers: Vec<(Option<BatchHeader>, SlotState)>,
+) -> RecoveredState {
     let config = Membership::with_voters(voter_count);
     let incarnation = member_id(id).incarnation;
     let hard_state = HardState { promised: Epoch(1), config, incarnation, ..HardState::default() };
@@ -331,13 +379,18 @@ fn restart(id: u8, count: u8, recovered: RecoveredState) -> Replica {
     node
 }
 
-/// Creates node 2 of 3 with eight batches of epoch 1. The batches at the indexes in `lost_headers` are lost entirely, and those
-/// in `lost_bodies` keep only their header. Also returns the intact batches.
+/// Creates node 2 of 3 with eight batches of epoch 1. The batches at the indexes in `lost_headers`
+/// are lost entirely, and those in `lost_bodies` keep only their header. Also returns the intact
+/// batches.
 fn damaged_replica(lost_headers: &[u64], lost_bodies: &[u64]) -> (Replica, Vec<Batch>) {
     damaged_replica_with_config(Membership::with_voters(3), lost_headers, lost_bodies)
 }
 
-fn damaged_replica_with_config(config: Membership, lost_headers: &[u64], lost_bodies: &[u64]) -> (Replica, Vec<Batch>) {
+fn damaged_replica_with_config(
+    config: Membership,
+    lost_headers: &[u64],
+    lost_bodies: &[u64],
+) -> (Replica, Vec<Batch>) {
     let batches = batch_chain(8);
     let mut recovered = recovered_state(2, 3, intact_slots(&batches));
     recovered.hard_state.config = config;
@@ -358,10 +411,18 @@ fn damaged_replica_with_config(config: Membership, lost_headers: &[u64], lost_bo
 fn append_after(prev: &Batch, batches: &[Batch]) -> Msg {
     let prev = LogPosition { index: prev.index(), epoch: Epoch(1), chain: prev.chain() };
     let batches = batches.to_vec();
-    Msg::Append(Append { epoch: Epoch(1), read_round: 1, prev, needs_response: true, batches, ..Append::default() })
+    Msg::Append(Append {
+        epoch: Epoch(1),
+        read_round: 1,
+        prev,
+        needs_response: true,
+        batches,
+        ..Append::default()
+    })
 }
 
-/// Delivers `batches` from node 1, and returns the effects. They must be a slice of `batch_chain(8)` without its first batch.
+/// Delivers `batches` from node 1, and returns the effects. They must be a slice of
+/// `batch_chain(8)` without its first batch.
 fn append_from_leader(node: &mut Replica, batches: &[Batch]) -> Vec<Effect> {
     let prev = batch_chain(batches[0].index().0 - 1).pop().expect("the batch has a predecessor");
     node.on_message(Nanos(1), NODE_1, append_after(&prev, batches));
@@ -371,18 +432,34 @@ fn append_from_leader(node: &mut Replica, batches: &[Batch]) -> Vec<Effect> {
 /// Builds a response that acknowledges the log up to `index` as received and durable.
 fn append_response(epoch: Epoch, read_round: u64, index: Index) -> Msg {
     let snapshot = Index(0);
-    Msg::AppendResponse { epoch, read_round, received: index, durable: index, snapshot, lease_ms: 0, capacity: 0 }
+    Msg::AppendResponse {
+        epoch,
+        read_round,
+        received: index,
+        durable: index,
+        snapshot,
+        lease_ms: 0,
+        capacity: 0,
+    }
 }
 
 fn vote_request(epoch: Epoch, last_entry: LastEntry, is_transfer: bool) -> Msg {
     Msg::Vote(Vote { epoch, last_entry, is_resolve_only: false, is_transfer, lost_index: None })
 }
 
-/// Builds a snapshot offer from the leader of epoch 1, with the initial configuration of three voters.
+/// Builds a snapshot offer from the leader of epoch 1, with the initial configuration of three
+/// voters.
 fn snapshot_offer(base: Base) -> Msg {
     let epoch = Epoch(1);
     let config = Membership::with_voters(3);
-    Msg::SnapshotOffer { epoch, is_leader: true, base, length: DELTA_LENGTH, config, config_index: Index(0) }
+    Msg::SnapshotOffer {
+        epoch,
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index: Index(0),
+    }
 }
 
 /// Completes the fetch, the verification and the loading of an offered snapshot.

@@ -1,4 +1,5 @@
-//! Records the steps of a replica, so that the simulator can check them against the specification in `quorate-spec`.
+//! Records the steps of a replica, so that the simulator can check them against the specification
+//! in `quorate-spec`.
 
 use quorate_base::{Epoch, Index, MemberId, Membership, NodeId};
 use quorate_journal::BatchHeader;
@@ -58,7 +59,8 @@ impl Trace {
 impl Replica {
     /// Returns the steps since the previous call. The first call starts the recording.
     pub fn take_trace(&mut self) -> Vec<TraceEvent> {
-        let initial_events = || Vec::from_iter(self.promise.is_durable().then_some(TraceEvent::PromiseSaved));
+        let initial_events =
+            || Vec::from_iter(self.promise.is_durable().then_some(TraceEvent::PromiseSaved));
         self.trace.0.replace(Vec::new()).unwrap_or_else(initial_events)
     }
 }

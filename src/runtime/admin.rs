@@ -1,5 +1,5 @@
-//! The admin port: HTTP/1.1 for probes, Prometheus and operators. The port has its own thread, so that its slow readers do not
-//! delay clients.
+//! The admin port: HTTP/1.1 for probes, Prometheus and operators. The port has its own thread, so
+//! that its slow readers do not delay clients.
 
 mod admission;
 mod commands;
@@ -72,16 +72,18 @@ pub struct Backend {
     /// The wakers of the event loops that generate the doors' admin pages.
     pub wakers: Vec<Arc<LoopWaker>>,
     pub metrics_sources: Vec<MetricsSource>,
-    /// Each snapshot download holds a clone, so the reference count tracks the downloads in progress.
+    /// Each snapshot download holds a clone, so the reference count tracks the downloads in
+    /// progress.
     pub downloads: Arc<()>,
-    /// The TLS keys, or `None` for plain HTTP. Client certificates are optional, and a client without one gets the permissions of
-    /// `ANYBODY`.
+    /// The TLS keys, or `None` for plain HTTP. Client certificates are optional, and a client
+    /// without one gets the permissions of `ANYBODY`.
     pub tls: Option<Arc<KeyRing>>,
     pub permissions: SharedPermissions,
     pub token: token::Token,
     /// The errors of the files that have changed but could not be reloaded.
     pub reload_errors: ReloadErrors,
-    /// Whether the dashboard may make changes, or `None` for the default. See `Permissions::allows_dashboard_writes`.
+    /// Whether the dashboard may make changes, or `None` for the default. See
+    /// `Permissions::allows_dashboard_writes`.
     pub dashboard_writes: Option<bool>,
     pub admin_address: Option<SocketAddr>,
     pub trackers: RefCell<LatencyTrackers>,
@@ -105,8 +107,8 @@ impl Backend {
     }
 }
 
-/// Starts the admin thread, which runs until the process exits. Without a listener, the thread runs only background tasks such as
-/// the readiness notification.
+/// Starts the admin thread, which runs until the process exits. Without a listener, the thread runs
+/// only background tasks such as the readiness notification.
 pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> {
     listener.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -114,7 +116,8 @@ pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> 
         let _context = runtime.enter();
         listener.map(net::TcpListener::from_std).transpose()?
     };
-    let thread_main = move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
+    let thread_main =
+        move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
     crate::threads::spawn("admin", thread_main).map(drop)
 }
 
@@ -179,17 +182,26 @@ mod tests {
         let (mut response_tx, response_rx) = channel(4);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let source: MetricsSource = Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
+        let source: MetricsSource =
+            Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
         let downloads = Arc::new(());
         let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
         let config = Args::default().check(crate::detect_topology()).unwrap();
         let doors = Arc::new(
-            Servers::open(&config.doors, &config.listen, &start::host(vec![crate::LoopWaker::new().unwrap()])).unwrap(),
+            Servers::open(
+                &config.doors,
+                &config.listen,
+                &start::host(vec![crate::LoopWaker::new().unwrap()]),
+            )
+            .unwrap(),
         );
         let (mailbox, mut peers) = Mailbox::open(LoopWaker::new().unwrap());
         let data_dir = tempfile::tempdir().unwrap();
         let token = token::Token::create(data_dir.path(), Some(address));
-        let request_tail = format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
+        let request_tail = format!(
+            "HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n",
+            token.secret
+        );
         let backend = Backend {
             token,
             node_client,
@@ -213,9 +225,13 @@ mod tests {
         };
         start(Some(listener), backend).unwrap();
 
-        assert!(send_raw(address, &format!("GET /healthz {request_tail}")).ends_with("\r\n\r\nok\n"));
+        assert!(
+            send_raw(address, &format!("GET /healthz {request_tail}")).ends_with("\r\n\r\nok\n")
+        );
         // A probe must not hang while the node is unresponsive.
-        assert!(send_raw(address, &format!("GET /readyz {request_tail}")).starts_with("HTTP/1.1 503 "));
+        assert!(
+            send_raw(address, &format!("GET /readyz {request_tail}")).starts_with("HTTP/1.1 503 ")
+        );
 
         let member = Member::new(NodeId(3), Incarnation(7), Role::Voter, "127.0.0.1:7400");
         let stop_requested = Arc::new(AtomicBool::new(false));
@@ -227,25 +243,44 @@ mod tests {
                     continue;
                 };
                 let config = Membership::new(vec![member.clone()]);
-                let status = Status { leader: Some(NodeId(2)), commit: Index(5), config, ..Status::default() };
+                let status = Status {
+                    leader: Some(NodeId(2)),
+                    commit: Index(5),
+                    config,
+                    ..Status::default()
+                };
                 let reply = match request {
                     AdminRequest::Status => AdminResponse::Status(Box::new(status)),
                     _ => AdminResponse::Rejected("not the leader".into()),
                 };
-                response_tx.send((request_id, reply)); // The first request has timed out, so its response is dropped.
+                // The first request has timed out, so its response is dropped.
+                response_tx.send((request_id, reply));
             }
         });
         let pipelined_requests = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
         let responses = send_raw(address, &pipelined_requests);
-        assert!(responses.contains("\"leader\":2") && responses.contains("\"commit\":5"), "{responses}");
-        assert!(responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"), "{responses}");
+        assert!(
+            responses.contains("\"leader\":2") && responses.contains("\"commit\":5"),
+            "{responses}"
+        );
+        assert!(
+            responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"),
+            "{responses}"
+        );
         let rejection = send_raw(address, &format!("POST /transfer?to=3 {request_tail}"));
-        assert!(rejection.starts_with("HTTP/1.1 409 ") && rejection.contains("not the leader"), "{rejection}");
+        assert!(
+            rejection.starts_with("HTTP/1.1 409 ") && rejection.contains("not the leader"),
+            "{rejection}"
+        );
         let active_downloads = vec![downloads; download::CONCURRENT_MAX];
         let response = send_raw(address, &format!("GET /snapshot {request_tail}"));
-        assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("downloads are running"), "{response}");
+        assert!(
+            response.starts_with("HTTP/1.1 503 ") && response.contains("downloads are running"),
+            "{response}"
+        );
         drop(active_downloads);
-        // These members do not authenticate each other, so a request on the peer port may come from any local process.
+        // These members do not authenticate each other, so a request on the peer port may come from
+        // any local process.
         let mut peer_request = |page: &str| {
             let query = AdminQuery { signer: None, remote_ip: None, page: page.into() };
             peers.requests.send((ConnId { slot: 1, generation: 1 }, query));
@@ -258,13 +293,18 @@ mod tests {
         stop_requested.store(true, Ordering::Relaxed);
         node.join().unwrap();
         assert!(send_raw(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
-        let post_with_header =
-            |header: &str| send_raw(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"));
+        let post_with_header = |header: &str| {
+            send_raw(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"))
+        };
         assert!(post_with_header("Content-Length: 9999").starts_with("HTTP/1.1 413 "));
         assert!(post_with_header("Transfer-Encoding: chunked").starts_with("HTTP/1.1 400 "));
-        assert!(send_raw(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: ")).starts_with("HTTP/1.1 431 "));
-        let requests_with_body =
-            format!("GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}");
+        assert!(
+            send_raw(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: "))
+                .starts_with("HTTP/1.1 431 ")
+        );
+        let requests_with_body = format!(
+            "GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}"
+        );
         assert_eq!(send_raw(address, &requests_with_body).matches("HTTP/1.1 200 ").count(), 2);
     }
 }

@@ -1,7 +1,8 @@
 //! Spreads client connections over the edges.
 //!
-//! One edge accepts all connections, and passes each socket to the edge with the most free slots. Each edge has an equal share of
-//! the node's connection limit. An edge therefore exceeds its share, and evicts a client, only when the whole node is full.
+//! One edge accepts all connections, and passes each socket to the edge with the most free slots.
+//! Each edge has an equal share of the node's connection limit. An edge therefore exceeds its
+//! share, and evicts a client, only when the whole node is full.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -48,15 +49,24 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Returns one balancer for each edge, in the order of their `wakers`. `connections_max` is the limit of the whole node.
+    /// Returns one balancer for each edge, in the order of their `wakers`. `connections_max` is the
+    /// limit of the whole node.
     pub fn for_edges(wakers: &[Arc<LoopWaker>], connections_max: usize) -> Vec<Balancer> {
         let new_inbox = |(index, waker): (usize, &Arc<LoopWaker>)| {
-            let share = connections_max / wakers.len() + usize::from(index < connections_max % wakers.len());
+            let share = connections_max / wakers.len()
+                + usize::from(index < connections_max % wakers.len());
             let free_slots = Arc::new(AtomicIsize::new(share as isize));
-            EdgeInbox { connections_max: share, free_slots, queue: SegQueue::new(), waker: waker.clone() }
+            EdgeInbox {
+                connections_max: share,
+                free_slots,
+                queue: SegQueue::new(),
+                waker: waker.clone(),
+            }
         };
         let inboxes: Arc<[EdgeInbox]> = wakers.iter().enumerate().map(new_inbox).collect();
-        (0..wakers.len()).map(|own_index| Balancer { inboxes: inboxes.clone(), own_index, last_index: 0 }).collect()
+        (0..wakers.len())
+            .map(|own_index| Balancer { inboxes: inboxes.clone(), own_index, last_index: 0 })
+            .collect()
     }
 
     /// Returns a balancer for a loop that keeps all the connections that it accepts.
@@ -69,12 +79,19 @@ impl Balancer {
         self.inboxes[self.own_index].connections_max
     }
 
-    /// Assigns an accepted connection to an edge. Returns the connection if this edge must serve it.
-    pub fn assign(&mut self, listener: Listener, fd: OwnedFd, from: SocketAddr) -> Option<NewClient> {
+    /// Assigns an accepted connection to an edge. Returns the connection if this edge must serve
+    /// it.
+    pub fn assign(
+        &mut self,
+        listener: Listener,
+        fd: OwnedFd,
+        from: SocketAddr,
+    ) -> Option<NewClient> {
         self.last_index = self.choose_edge();
         let inbox = &self.inboxes[self.last_index];
         inbox.free_slots.fetch_sub(1, Ordering::Relaxed);
-        let client = NewClient { listener, fd, from, reservation: Reservation(inbox.free_slots.clone()) };
+        let client =
+            NewClient { listener, fd, from, reservation: Reservation(inbox.free_slots.clone()) };
         if self.last_index == self.own_index {
             return Some(client);
         }
@@ -83,11 +100,13 @@ impl Balancer {
         None
     }
 
-    /// Returns the edge with the most free slots. This edge evicts or rejects at once, so its own count is never negative here. At
-    /// most one socket therefore waits for another edge that is full.
+    /// Returns the edge with the most free slots. This edge evicts or rejects at once, so its own
+    /// count is never negative here. At most one socket therefore waits for another edge that is
+    /// full.
     fn choose_edge(&self) -> usize {
         let free_slots = |&index: &usize| self.inboxes[index].free_slots.load(Ordering::Relaxed);
-        // Among equal elements, `max_by_key` returns the last one, which is the edge before the previous choice.
+        // Among equal elements, `max_by_key` returns the last one, which is the edge before the
+        // previous choice.
         let indexes = (self.last_index..self.inboxes.len()).chain(0..self.last_index);
         indexes.max_by_key(free_slots).expect("a node has an edge")
     }

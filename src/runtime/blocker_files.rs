@@ -1,6 +1,7 @@
-//! Files that keep other servers out of a node's data directory. etcd, ZooKeeper and Consul each keep their data in a
-//! subdirectory with a fixed name. If started on this directory by mistake, they would create that subdirectory and bootstrap an
-//! empty cluster. A regular file of the same name makes their startup fail.
+//! Files that keep other servers out of a node's data directory. etcd, ZooKeeper and Consul each
+//! keep their data in a subdirectory with a fixed name. If started on this directory by mistake,
+//! they would create that subdirectory and bootstrap an empty cluster. A regular file of the same
+//! name makes their startup fail.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -11,8 +12,8 @@ use std::path::Path;
 const FILE_NAMES: [&str; 3] = ["member", "version-2", "raft"];
 
 const FILE_CONTENT: &[u8] =
-    b"This is the data directory of a quorate node. This file keeps other servers from starting here \
-with an empty cluster. To start one, name another directory.\n";
+    b"This is the data directory of a quorate node. This file keeps other servers from starting \
+      here with an empty cluster. To start one, name another directory.\n";
 
 /// Creates the missing blocker files. The node works without them, so a failure is only logged.
 pub fn create(dir: &Path) {
@@ -20,7 +21,10 @@ pub fn create(dir: &Path) {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o400).open(dir.join(name));
         match file.and_then(|mut file| file.write_all(FILE_CONTENT)) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                tracing::warn!("cannot write {name} in {}, which keeps other servers out: {error}", dir.display());
+                tracing::warn!(
+                    "cannot write {name} in {}, which keeps other servers out: {error}",
+                    dir.display()
+                );
             }
             _ => {}
         }

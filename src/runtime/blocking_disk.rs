@@ -1,4 +1,5 @@
-//! Implements `BlockingDisk` on real files. It is used by the tools, and by recovery before the event loops start.
+//! Implements `BlockingDisk` on real files. It is used by the tools, and by recovery before the
+//! event loops start.
 
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -14,7 +15,8 @@ use crate::dir::{DataDir, disk_fault};
 /// The files of one open data directory. All writes fail in a directory that is opened read-only.
 pub struct FileDisk {
     dir: Arc<DataDir>,
-    /// The most recently used file. One entry suffices because recovery reads each file sequentially.
+    /// The most recently used file. One entry suffices because recovery reads each file
+    /// sequentially.
     cached_file: Option<(File, std::fs::File)>,
 }
 
@@ -41,12 +43,14 @@ impl BlockingDisk for FileDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        // Direct reads need page-aligned buffers. If `buf` is unaligned, read into an aligned buffer and copy the bytes.
+        // Direct reads need page-aligned buffers. If `buf` is unaligned, read into an aligned
+        // buffer and copy the bytes.
         if buf.as_ptr().addr().is_multiple_of(PAGE) && buf.len().is_multiple_of(PAGE) {
             let result = self.handle(file).and_then(|f| f.read_exact_at(buf, offset));
             return result.map_err(|e| disk_fault("read", file, offset, e));
         }
-        let mut pages = quorate_base::BlockMut::zeroed(buf.len().next_multiple_of(PAGE).min(1 << 20));
+        let mut pages =
+            quorate_base::BlockMut::zeroed(buf.len().next_multiple_of(PAGE).min(1 << 20));
         let mut position = offset;
         for chunk in buf.chunks_mut(1 << 20) {
             let len = chunk.len().next_multiple_of(PAGE);
@@ -61,7 +65,9 @@ impl BlockingDisk for FileDisk {
 
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
         let handle = self.handle(file).map_err(|e| disk_fault("open", file, offset, e))?;
-        handle.write_all_at(block.padded(), offset).map_err(|e| disk_fault("write", file, offset, e))
+        handle
+            .write_all_at(block.padded(), offset)
+            .map_err(|e| disk_fault("write", file, offset, e))
     }
 
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
@@ -78,7 +84,8 @@ impl BlockingDisk for FileDisk {
     }
 }
 
-/// If this environment variable is set, a node reads and verifies its whole checkpoint before it serves clients.
+/// If this environment variable is set, a node reads and verifies its whole checkpoint before it
+/// serves clients.
 const LOAD_ALL_ENV: &str = "QUORATE_LOAD_ALL";
 
 impl PageReader for DataDir {
@@ -91,15 +98,21 @@ impl PageReader for DataDir {
         std::env::var_os(LOAD_ALL_ENV).is_some()
     }
 
-    /// Re-executes the binary. The process keeps its pid, so a supervisor does not notice. For peers and for recovery, the
-    /// restart is equivalent to a crash. If the restart fails, the process exits with the status for damaged data.
+    /// Re-executes the binary. The process keeps its pid, so a supervisor does not notice. For
+    /// peers and for recovery, the restart is equivalent to a crash. If the restart fails, the
+    /// process exits with the status for damaged data.
     fn restart(&self, reason: &str, command: Option<CommandPosition>) {
-        tracing::error!("{reason}; starting again, to load an older checkpoint or to fetch the state from a peer");
+        tracing::error!(
+            "{reason}; starting again, to load an older checkpoint or to fetch the state from a \
+             peer"
+        );
         crate::threads::unpin();
-        let value = command.map_or("1".into(), |command| format!("{}:{}", command.index, command.offset));
+        let value =
+            command.map_or("1".into(), |command| format!("{}:{}", command.index, command.offset));
         let failure = crate::memory::reexec_command().env(LOAD_ALL_ENV, value).exec();
         tracing::error!(
-            "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in its environment"
+            "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in \
+             its environment"
         );
         std::process::exit(crate::ExitStatus::DamagedData as i32);
     }
@@ -107,7 +120,10 @@ impl PageReader for DataDir {
     fn interrupted_command(&self) -> Option<CommandPosition> {
         let value = std::env::var(LOAD_ALL_ENV).ok()?;
         let (index, offset) = value.split_once(':')?;
-        Some(CommandPosition { index: quorate_base::Index(index.parse().ok()?), offset: offset.parse().ok()? })
+        Some(CommandPosition {
+            index: quorate_base::Index(index.parse().ok()?),
+            offset: offset.parse().ok()?,
+        })
     }
 
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
@@ -127,9 +143,9 @@ impl TempFile for UnnamedFile {
         let file = self.0.as_ref()?;
         let offset = file.metadata().ok()?.len().next_multiple_of(PAGE as u64);
         file.write_all_at(bytes, offset).inspect_err(|_| _ = file.set_len(offset)).ok()?;
-        [&self.1, &TEMP_FILE_BYTES]
-            .iter()
-            .for_each(|total| _ = total.fetch_add(bytes.len().next_multiple_of(PAGE) as u64, Ordering::Relaxed));
+        [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| {
+            _ = total.fetch_add(bytes.len().next_multiple_of(PAGE) as u64, Ordering::Relaxed)
+        });
         Some(offset)
     }
 
@@ -141,9 +157,14 @@ impl TempFile for UnnamedFile {
     fn discard(&self, offset: u64, len: usize) -> bool {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let len = len.next_multiple_of(PAGE) as u64;
-        let is_freed = self.0.as_ref().is_some_and(|file| rustix::fs::fallocate(file, flags, offset, len).is_ok());
+        let is_freed = self
+            .0
+            .as_ref()
+            .is_some_and(|file| rustix::fs::fallocate(file, flags, offset, len).is_ok());
         if is_freed {
-            [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| _ = total.fetch_sub(len, Ordering::Relaxed));
+            [&self.1, &TEMP_FILE_BYTES]
+                .iter()
+                .for_each(|total| _ = total.fetch_sub(len, Ordering::Relaxed));
         }
         is_freed
     }
@@ -188,7 +209,11 @@ mod tests {
         let mut contents = vec![1; 3 << 20];
         disk.read(File::Segment(3), 0, &mut contents).unwrap();
         let (prefix, rest) = contents.split_at((1 << 20) - 4096);
-        assert!(prefix.iter().all(|&b| b == 0) && rest[..5000] == [9; 5000] && rest[5000..].iter().all(|&b| b == 0));
+        assert!(
+            prefix.iter().all(|&b| b == 0)
+                && rest[..5000] == [9; 5000]
+                && rest[5000..].iter().all(|&b| b == 0)
+        );
         assert!(!path.join("segment-00004.new").exists());
     }
 
@@ -199,18 +224,28 @@ mod tests {
         let mut disk = FileDisk::new(dir.clone());
         disk.create(File::Segment(0), 8192).unwrap();
         assert!(disk.create(File::Segment(0), 8192).unwrap_err().reason.contains("exists"));
-        assert_eq!(disk.read(File::Segment(0), 4096, &mut [0; 8192]).unwrap_err().operation, "read");
-        assert_eq!(disk.read(File::Superblock, 0, &mut [0; 4096]).unwrap_err().file, File::Superblock);
+        assert_eq!(
+            disk.read(File::Segment(0), 4096, &mut [0; 8192]).unwrap_err().operation,
+            "read"
+        );
+        assert_eq!(
+            disk.read(File::Superblock, 0, &mut [0; 4096]).unwrap_err().file,
+            File::Superblock
+        );
 
-        let Err(DirError::InUse { pid, .. }) = DataDir::open(temp_dir.path()) else { panic!("opened twice") };
+        let Err(DirError::InUse { pid, .. }) = DataDir::open(temp_dir.path()) else {
+            panic!("opened twice")
+        };
         assert_eq!(pid, std::process::id().to_string());
         assert!(matches!(DataDir::open_read_only(temp_dir.path()), Err(DirError::InUse { .. })));
         drop((disk, dir));
-        let mut read_only_disk = FileDisk::new(Arc::new(DataDir::open_read_only(temp_dir.path()).unwrap()));
+        let mut read_only_disk =
+            FileDisk::new(Arc::new(DataDir::open_read_only(temp_dir.path()).unwrap()));
         assert_eq!(read_only_disk.files().unwrap(), [(File::Segment(0), 8192)]);
         assert!(read_only_disk.write(File::Segment(0), 0, &Block::from_slice(&[1])).is_err());
         assert!(
-            read_only_disk.remove(File::Segment(0)).is_err() && read_only_disk.create(File::Superblock, 4096).is_err()
+            read_only_disk.remove(File::Segment(0)).is_err()
+                && read_only_disk.create(File::Superblock, 4096).is_err()
         );
     }
 }

@@ -1,8 +1,10 @@
-//! Decides which client connection to evict when an event loop's connection table is full. All I/O runtimes use this module.
+//! Decides which client connection to evict when an event loop's connection table is full. All I/O
+//! runtimes use this module.
 //!
-//! Seven eighths of the table's slots are *protected*: their connections are never evicted, so a flood cannot disconnect earlier
-//! clients. Among the remaining slots, the source address with the most connections loses its oldest connection. Connections
-//! without credentials are evicted first, because on loopback or behind a proxy all clients have the same source address.
+//! Seven eighths of the table's slots are *protected*: their connections are never evicted, so a
+//! flood cannot disconnect earlier clients. Among the remaining slots, the source address with the
+//! most connections loses its oldest connection. Connections without credentials are evicted first,
+//! because on loopback or behind a proxy all clients have the same source address.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +12,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use quorate_base::ConnId;
 
-/// The maximum number of evicted connections whose I/O requests are still pending. Each still holds a file descriptor.
+/// The maximum number of evicted connections whose I/O requests are still pending. Each still holds
+/// a file descriptor.
 pub const EVICTED_MAX: usize = 64;
 
-/// Maps an address to the source under which its connections are counted. All loopback addresses count as one source, and so do
-/// all addresses of an IPv6 /64 network, because a single host can use any of them.
+/// Maps an address to the source under which its connections are counted. All loopback addresses
+/// count as one source, and so do all addresses of an IPv6 /64 network, because a single host can
+/// use any of them.
 fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
@@ -29,7 +33,8 @@ struct Pool {
     /// The source address and the arrival number of each connection.
     entries: BTreeMap<ConnId, (IpAddr, u64)>,
     by_source: BTreeMap<IpAddr, BTreeMap<u64, ConnId>>,
-    /// One entry per source address: its number of connections, and its oldest connection. The last entry is evicted next.
+    /// One entry per source address: its number of connections, and its oldest connection. The last
+    /// entry is evicted next.
     ranking: BTreeSet<(usize, Reverse<u64>, ConnId)>,
 }
 
@@ -47,7 +52,9 @@ impl Pool {
 
     fn update(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, ConnId>)) {
         let rank = |connections: &BTreeMap<u64, ConnId>| {
-            connections.first_key_value().map(|(arrival, conn)| (connections.len(), Reverse(*arrival), *conn))
+            connections
+                .first_key_value()
+                .map(|(arrival, conn)| (connections.len(), Reverse(*arrival), *conn))
         };
         let connections = self.by_source.entry(source).or_default();
         if let Some(old_rank) = rank(connections) {
@@ -63,7 +70,8 @@ impl Pool {
 
 #[derive(Default)]
 pub struct ClientTable {
-    /// The number of protected slots that are free. A connection in a protected slot is never evicted.
+    /// The number of protected slots that are free. A connection in a protected slot is never
+    /// evicted.
     free_protected_slots: usize,
     anonymous_pool: Pool,
     authenticated_pool: Pool,
@@ -85,7 +93,12 @@ impl ClientTable {
 
     /// Removes a connection that has ended and was not evicted.
     pub fn remove(&mut self, conn: ConnId) {
-        if self.anonymous_pool.remove(conn).or_else(|| self.authenticated_pool.remove(conn)).is_none() {
+        if self
+            .anonymous_pool
+            .remove(conn)
+            .or_else(|| self.authenticated_pool.remove(conn))
+            .is_none()
+        {
             self.free_protected_slots += 1;
         }
     }
@@ -98,11 +111,13 @@ impl ClientTable {
 
     /// Removes and returns the connection that must make room for a new connection.
     pub fn evict(&mut self) -> Option<ConnId> {
-        // Anonymous connections may keep a quarter of the unprotected slots, because new clients need time to log in.
-        let pool = match self.authenticated_pool.entries.len() > 3 * self.anonymous_pool.entries.len() {
-            true => &mut self.authenticated_pool,
-            false => &mut self.anonymous_pool,
-        };
+        // Anonymous connections may keep a quarter of the unprotected slots, because new clients
+        // need time to log in.
+        let pool =
+            match self.authenticated_pool.entries.len() > 3 * self.anonymous_pool.entries.len() {
+                true => &mut self.authenticated_pool,
+                false => &mut self.anonymous_pool,
+            };
         let &(.., conn) = pool.ranking.last()?;
         pool.remove(conn).map(|_| conn)
     }
@@ -112,15 +127,18 @@ impl ClientTable {
 mod tests {
     use super::*;
 
-    /// Opens 1,000 connections to a table with 64 slots. Returns whether the first 56 connections and connection 100 stay open.
-    /// Connection 100 comes from 10.0.0.1. `from` gives the address of every other connection, and `logs_in` selects those that
-    /// log in.
+    /// Opens 1,000 connections to a table with 64 slots. Returns whether the first 56 connections
+    /// and connection 100 stay open. Connection 100 comes from 10.0.0.1. `from` gives the address
+    /// of every other connection, and `logs_in` selects those that log in.
     fn survives(from: impl Fn(u32) -> String, logs_in: impl Fn(u32) -> bool) -> bool {
         let mut table = ClientTable::new(64);
         (0..1000).all(|slot| {
             let conn = ConnId { slot, generation: 0 };
             let evicted = (slot >= 64).then(|| table.evict().unwrap());
-            table.insert(conn, if slot == 100 { "10.0.0.1".parse() } else { from(slot).parse() }.unwrap());
+            table.insert(
+                conn,
+                if slot == 100 { "10.0.0.1".parse() } else { from(slot).parse() }.unwrap(),
+            );
             if logs_in(slot) {
                 table.mark_authenticated(conn);
             }

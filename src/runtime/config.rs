@@ -1,5 +1,5 @@
-//! The node's configuration. `Args` holds the raw values from the file or the flags, and `Config` holds the validated result.
-//! This module reads no files.
+//! The node's configuration. `Args` holds the raw values from the file or the flags, and `Config`
+//! holds the validated result. This module reads no files.
 
 mod certificates;
 mod permissions;
@@ -34,122 +34,141 @@ pub enum Runtime {
     Glommio,
 }
 
-pub(crate) const NO_GLOMMIO: &str = "this build has no glommio; choose `io_uring`, or build with `--features glommio`";
+pub(crate) const NO_GLOMMIO: &str =
+    "this build has no glommio; choose `io_uring`, or build with `--features glommio`";
 
 keys! {
-    /// Every key of the configuration file is also a flag, which takes precedence. If neither is given, the default in the key's
-    /// help applies.
+    /// Every key of the configuration file is also a flag, which takes precedence. If neither is
+    /// given, the default in the key's help applies.
     pub struct Args {
         /// This node's id, 1 to 255, unique in the cluster.
         pub node: u8,
         /// Directory of the log and the checkpoints [default: ./quorate-data]
         pub data: PathBuf,
-        /// Size limit of the data directory, including log and checkpoints, such as 20G; writes that add data are rejected before
-        /// a majority would exceed it. Temporary files do not count [default: the space of its file system]
+        /// Size limit of the data directory, including log and checkpoints, such as 20G; writes
+        /// that add data are rejected before a majority would exceed it. Temporary files do not
+        /// count [default: the space of its file system]
         pub disk: Size,
-        /// Memory limit of the process, such as 8G; above it, keys and znodes that were not used recently are kept on disk only
-        /// [default: four fifths of the machine's memory, or of the container's limit]
+        /// Memory limit of the process, such as 8G; above it, keys and znodes that were not used
+        /// recently are kept on disk only [default: four fifths of the machine's memory, or of the
+        /// container's limit]
         pub memory: Size,
-        /// The cluster id: 32 random hexadecimal digits, the same on every node. A single-node cluster generates its own.
+        /// The cluster id: 32 random hexadecimal digits, the same on every node. A single-node
+        /// cluster generates its own.
         pub cluster: String,
-        /// The founding members with their peer addresses, this node among them, as ID=ADDR:PORT or ID=HOST:PORT. A node that
-        /// joins lists the current members [default: this node alone]
+        /// The founding members with their peer addresses, this node among them, as ID=ADDR:PORT or
+        /// ID=HOST:PORT. A node that joins lists the current members [default: this node alone]
         #[arg(value_delimiter = ',')]
         pub members: Vec<String>,
-        /// Peer addresses of current members, as ADDR:PORT or HOST:PORT. This node asks them for the keys of members that it does
-        /// not know, and trusts their responses [default: the addresses in `members` while this node joins, and none afterwards]
+        /// Peer addresses of current members, as ADDR:PORT or HOST:PORT. This node asks them for
+        /// the keys of members that it does not know, and trusts their responses [default: the
+        /// addresses in `members` while this node joins, and none afterwards]
         #[arg(value_delimiter = ',')]
         pub trusted_peers: Vec<String>,
         /// Where this node listens for peers [default: this node's address in `members`]
         pub peer: SocketAddr,
-        /// File with the shared secret that authenticates members if peer connections do not use TLS: at least 16 bytes, the same
-        /// on every node (`openssl rand -hex 32`). The secret is never transmitted.
+        /// File with the shared secret that authenticates members if peer connections do not use
+        /// TLS: at least 16 bytes, the same on every node (`openssl rand -hex 32`). The secret is
+        /// never transmitted.
         pub peer_secret: PathBuf,
         /// Also accept members without the secret, while you introduce it one node at a time.
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub peer_secret_optional: bool,
         /// Address of the admin port [default: 127.0.0.1:7470]
         pub admin: SocketAddr,
-        /// A client that may view status, metrics and connections at the admin port: a certificate's subject, in the RFC 2253
-        /// form that the admin port prints in a denial, or `anybody`. Repeat the flag for more subjects [default without any
-        /// of the three lists: on loopback all clients are viewers, and other permissions need the file admin-token of the data
-        /// directory; elsewhere clients have only /healthz and /readyz]
+        /// A client that may view status, metrics and connections at the admin port: a
+        /// certificate's subject, in the RFC 2253 form that the admin port prints in a denial, or
+        /// `anybody`. Repeat the flag for more subjects [default without any of the three lists: on
+        /// loopback all clients are viewers, and other permissions need the file admin-token of the
+        /// data directory; elsewhere clients have only /healthz and /readyz]
         #[arg(value_name = "SUBJECT")]
         pub admin_viewers: Vec<String>,
         /// A client that may change members and transfer leadership. This includes --admin-viewers.
         #[arg(value_name = "SUBJECT")]
         pub admin_operators: Vec<String>,
-        /// A client that may read all data in snapshots and on the dashboard, regardless of ACLs. This includes --admin-viewers.
+        /// A client that may read all data in snapshots and on the dashboard, regardless of ACLs.
+        /// This includes --admin-viewers.
         #[arg(value_name = "SUBJECT")]
         pub admin_readers: Vec<String>,
-        /// Whether authorised users can change the cluster from the dashboard [default: only if permissions are configured, or
-        /// clients must present a certificate]
+        /// Whether authorised users can change the cluster from the dashboard [default: only if
+        /// permissions are configured, or clients must present a certificate]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub admin_write: bool,
-        /// PEM file of this node's certificate, followed by intermediates. Enables TLS for native clients, the admin port and
-        /// peer connections. Peers expect the name node-ID.quorate in the certificate.
+        /// PEM file of this node's certificate, followed by intermediates. Enables TLS for native
+        /// clients, the admin port and peer connections. Peers expect the name node-ID.quorate in
+        /// the certificate.
         pub tls_cert: PathBuf,
         /// PEM file of the private key for --tls-cert.
         pub tls_key: PathBuf,
         /// PEM file of the authorities that are trusted to issue certificates of clients and peers.
         pub tls_ca: PathBuf,
-        /// File of revocation lists, in PEM or DER. Clients and peers with a revoked certificate are rejected. This file and
-        /// those of --tls-cert, --tls-key and --tls-ca are reloaded when they change, and on HUP.
+        /// File of revocation lists, in PEM or DER. Clients and peers with a revoked certificate
+        /// are rejected. This file and those of --tls-cert, --tls-key and --tls-ca are reloaded
+        /// when they change, and on HUP.
         pub tls_crl: PathBuf,
         /// Whether a client must present a certificate [default: required]
         pub tls_client_auth: ClientAuth,
-        /// Allow the client and peer ports to listen on non-loopback addresses without TLS. Any client that can reach a port may
-        /// then read and write.
+        /// Allow the client and peer ports to listen on non-loopback addresses without TLS. Any
+        /// client that can reach a port may then read and write.
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub plaintext: bool,
-        /// Number of CPUs to use [default: those of one NUMA node, within the affinity mask and the CPU quota]
+        /// Number of CPUs to use [default: those of one NUMA node, within the affinity mask and the
+        /// CPU quota]
         pub cores: usize,
         /// Whether event loops are pinned to CPUs of the affinity mask [default: auto]
         pub pin: PinPolicy,
         /// The I/O runtime [default: io_uring, or epoll where io_uring is forbidden]
         pub runtime: Runtime,
-        /// Microseconds for which an event loop spins after its last work, before it sleeps. This saves wake-ups, and needs a CPU
-        /// for each loop [default: 0]
+        /// Microseconds for which an event loop spins after its last work, before it sleeps. This
+        /// saves wake-ups, and needs a CPU for each loop [default: 0]
         pub busy_poll_us: u32,
-        /// Whether checkpoints, transfers and other background work slow down while the log is being written [default: true]
+        /// Whether checkpoints, transfers and other background work slow down while the log is
+        /// being written [default: true]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub pace_background_io: bool,
-        /// A checkpoint begins after this much log at the latest, which keeps the replay after a crash short. The log may always
-        /// grow by the size of the last checkpoint [default: 512M]
+        /// A checkpoint begins after this much log at the latest, which keeps the replay after a
+        /// crash short. The log may always grow by the size of the last checkpoint [default: 512M]
         pub max_replay: Size,
-        /// Maximum number of keys of a lease, ephemeral znodes of a session, and records that one request deletes one by one, or 0
-        /// for no limit. Other writes wait for such deletions. The leader's value applies to the whole cluster [default: the
-        /// cluster's current value, at first 0]
+        /// Maximum number of keys of a lease, ephemeral znodes of a session, and records that one
+        /// request deletes one by one, or 0 for no limit. Other writes wait for such deletions. The
+        /// leader's value applies to the whole cluster [default: the cluster's current value, at
+        /// first 0]
         pub max_atomic_records: u32,
-        /// Whether the leader compacts the history of the native and etcd keys when it nears its budget [default: true]
+        /// Whether the leader compacts the history of the native and etcd keys when it nears its
+        /// budget [default: true]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub kv_auto_compact: bool,
-        /// Maximum client connections of the node [default: as many as the open file limit allows, up to 50000]
+        /// Maximum client connections of the node [default: as many as the open file limit allows,
+        /// up to 50000]
         pub max_connections: usize,
         /// Milliseconds between a leader's heartbeats [default: 100]
         pub heartbeat_ms: u64,
-        /// Milliseconds that a follower waits for a heartbeat before it starts an election [default: 900]
+        /// Milliseconds that a follower waits for a heartbeat before it starts an election
+        /// [default: 900]
         pub election_timeout_ms: u64,
-        /// Serve linearizable reads under a leader lease, without contacting the other members. This requires that no node's
-        /// clock runs a third faster than another's, or stops. After a leader fails, the others wait until its lease expires.
-        /// Before you switch this off, keep the node stopped for --election-timeout-ms [default: no]
+        /// Serve linearizable reads under a leader lease, without contacting the other members.
+        /// This requires that no node's clock runs a third faster than another's, or stops. After a
+        /// leader fails, the others wait until its lease expires. Before you switch this off, keep
+        /// the node stopped for --election-timeout-ms [default: no]
         pub lease_reads: bool,
-        /// Keep the cluster from rising above this feature level, so that all members can return to an older release: 3 for
-        /// 0.3.0. It never lowers the level [default: the level rises once all members support it]
+        /// Keep the cluster from rising above this feature level, so that all members can return to
+        /// an older release: 3 for 0.3.0. It never lowers the level [default: the level rises once
+        /// all members support it]
         #[arg(value_name = "LEVEL")]
         pub hold_feature_level: u16,
-        /// Exit with status 4 when this node has been removed from the cluster [default: keep running, and report the removal in
-        /// the status]
+        /// Exit with status 4 when this node has been removed from the cluster [default: keep
+        /// running, and report the removal in the status]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub exit_on_removal: bool,
-        /// The source system for `quorate move`: etcd. Give every node the same --move-* flags, because each node connects to the
-        /// source.
+        /// The source system for `quorate move`: etcd. Give every node the same --move-* flags,
+        /// because each node connects to the source.
         #[arg(value_name = "SYSTEM")]
         pub move_from: String,
         /// The client URLs of all members of the source cluster.
         #[arg(value_delimiter = ',', value_name = "URL")]
         pub move_servers: Vec<String>,
-        /// File with NAME:PASSWORD of a user with the root role, if the source cluster has authentication enabled.
+        /// File with NAME:PASSWORD of a user with the root role, if the source cluster has
+        /// authentication enabled.
         pub move_user: PathBuf,
         /// PEM file of the CA certificates for the source cluster.
         pub move_tls_ca: PathBuf,
@@ -168,7 +187,8 @@ keys! {
 pub struct Config {
     pub node: NodeId,
     pub data_dir: PathBuf,
-    /// The size limit of the data directory in bytes, or `None` to use the space of its file system.
+    /// The size limit of the data directory in bytes, or `None` to use the space of its file
+    /// system.
     pub disk_limit: Option<u64>,
     /// The memory limit of the process in bytes, or `None` to use `budget::default`.
     pub memory_limit: Option<u64>,
@@ -177,22 +197,24 @@ pub struct Config {
     pub members: Vec<(NodeId, String)>,
     /// The non-voting members among `members`.
     pub learners: Vec<NodeId>,
-    /// The peer addresses of the nodes that this node trusts to tell it the public keys of other members.
+    /// The peer addresses of the nodes that this node trusts to tell it the public keys of other
+    /// members.
     pub trusted_peers: Vec<String>,
     pub listen: Vec<(Listener, SocketAddr)>,
-    /// The addresses in `listen` that the operator has not requested explicitly. If such a port is in use, the node starts
-    /// without that listener.
+    /// The addresses in `listen` that the operator has not requested explicitly. If such a port is
+    /// in use, the node starts without that listener.
     pub optional_listeners: Vec<SocketAddr>,
     /// The Unix socket paths on which doors also listen.
     pub listen_unix: Vec<(Listener, PathBuf)>,
-    /// The file with the members' shared secret, and whether members without the secret are also accepted. `None` if no secret is
-    /// used.
+    /// The file with the members' shared secret, and whether members without the secret are also
+    /// accepted. `None` if no secret is used.
     pub peer_secret: Option<(PathBuf, bool)>,
     pub doors: doors::Configs,
     /// The address of the admin port, or `None` if it is disabled.
     pub admin: Option<SocketAddr>,
     pub permissions: SharedPermissions,
-    /// Whether the dashboard may make changes. If `None`, the setting is derived from `permissions`.
+    /// Whether the dashboard may make changes. If `None`, the setting is derived from
+    /// `permissions`.
     pub admin_write: Option<bool>,
     /// The TLS settings, or `None` if TLS is disabled.
     pub tls: Option<(tls::TlsOptions, ClientAuth)>,
@@ -201,13 +223,15 @@ pub struct Config {
     pub loops: Vec<LoopSpec>,
     /// The CPUs for which `loops` was computed.
     pub topology: Topology,
-    /// The I/O runtime. If `None`, the node uses io_uring where the kernel allows it, and epoll otherwise.
+    /// The I/O runtime. If `None`, the node uses io_uring where the kernel allows it, and epoll
+    /// otherwise.
     pub runtime: Option<Runtime>,
     pub busy_poll: Nanos,
     pub paces_background_io: bool,
     pub replay_bytes: Option<u64>,
     pub atomic_records_max: Option<u32>,
-    /// The maximum number of client connections. If `None`, the number is derived from the open file limit.
+    /// The maximum number of client connections. If `None`, the number is derived from the open
+    /// file limit.
     pub connections_max: Option<usize>,
     pub kv_auto_compact: bool,
     pub heartbeat: Nanos,
@@ -239,10 +263,17 @@ impl Args {
         let to_config_error = |error: toml::de::Error| config_error("file", error.to_string());
         let args: Args = toml::from_str(text).map_err(to_config_error)?;
         let doors = doors::Args::from_toml(text)?;
-        // The node and the doors each parse only their own keys, so detect unknown keys by comparing with the flags.
+        // The node and the doors each parse only their own keys, so detect unknown keys by
+        // comparing with the flags.
         let flags = Args::augment_args(clap::Command::new("serve"));
-        let is_known = |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
-        match text.parse::<toml::Table>().map_err(to_config_error)?.keys().find(|key| !is_known(key)) {
+        let is_known =
+            |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
+        match text
+            .parse::<toml::Table>()
+            .map_err(to_config_error)?
+            .keys()
+            .find(|key| !is_known(key))
+        {
             Some(key) => Err(config_error(
                 "file",
                 format!("unknown field `{key}`; see `quorate serve --help` and docs/upgrading.md"),
@@ -251,9 +282,10 @@ impl Args {
         }
     }
 
-    /// Returns the file with the members' shared secret, and whether the secret is optional. Fails if `address`, the node's peer
-    /// address, is reachable from other hosts but protected by neither a secret nor TLS. An attacker could then impersonate a
-    /// member and destroy the cluster.
+    /// Returns the file with the members' shared secret, and whether the secret is optional. Fails
+    /// if `address`, the node's peer address, is reachable from other hosts but protected by
+    /// neither a secret nor TLS. An attacker could then impersonate a member and destroy the
+    /// cluster.
     fn check_peer_secret(
         &self,
         address: Option<SocketAddr>,
@@ -262,11 +294,13 @@ impl Args {
         if has_tls {
             return Ok(None); // Certificates already authenticate the peers.
         }
-        if let Some(address) = address.filter(|address| !address.ip().is_loopback() && self.peer_secret.is_none()) {
+        if let Some(address) =
+            address.filter(|address| !address.ip().is_loopback() && self.peer_secret.is_none())
+        {
             let reason = format!(
-                "{address} can be reached from other hosts, and an attacker who poses as a member there can destroy this \
-                 cluster; give all members the same secret (`openssl rand -hex 32 >FILE`, --peer-secret FILE) or \
-                 certificates (--tls-cert)"
+                "{address} can be reached from other hosts, and an attacker who poses as a member \
+                 there can destroy this cluster; give all members the same secret (`openssl rand \
+                 -hex 32 >FILE`, --peer-secret FILE) or certificates (--tls-cert)"
             );
             return Err(config_error("peer-secret", reason));
         }
@@ -275,11 +309,17 @@ impl Args {
 
     /// Validates the `move-*` configuration keys. Returns `None` if no move is configured.
     pub fn move_config(&self) -> Result<Option<MoveConfig>, ConfigError> {
-        let client_cert = match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
-            (None, None, _) => None,
-            (Some(cert), Some(key), Some(_)) => Some((cert, key)),
-            _ => return Err(config_error("move-tls-cert", "give it together with move-tls-key and move-tls-ca")),
-        };
+        let client_cert =
+            match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
+                (None, None, _) => None,
+                (Some(cert), Some(key), Some(_)) => Some((cert, key)),
+                _ => {
+                    return Err(config_error(
+                        "move-tls-cert",
+                        "give it together with move-tls-key and move-tls-ca",
+                    ));
+                }
+            };
         let servers = self.move_servers.as_deref().unwrap_or_default();
         let user_file = self.move_user.clone();
         let tls = self.move_tls_ca.clone().map(|ca| (ca, client_cert));
@@ -293,21 +333,31 @@ impl Args {
     }
 
     /// Derives the permissions for an admin port that listens on `admin`.
-    fn permissions(&self, admin: SocketAddr, tls: Option<ClientAuth>) -> Result<Permissions, ConfigError> {
+    fn permissions(
+        &self,
+        admin: SocketAddr,
+        tls: Option<ClientAuth>,
+    ) -> Result<Permissions, ConfigError> {
         let subjects = [&self.admin_viewers, &self.admin_operators, &self.admin_readers];
         if admin.ip().is_loopback() && subjects.iter().all(|names| names.is_none()) {
             return Ok(Permissions::ByToken { requires_cert: tls == Some(ClientAuth::Required) });
         }
-        for (permission, names) in [Permission::View, Permission::Operate, Permission::ReadAll].iter().zip(subjects) {
+        for (permission, names) in
+            [Permission::View, Permission::Operate, Permission::ReadAll].iter().zip(subjects)
+        {
             for name in names.iter().flatten().filter(|name| *name != ANYBODY) {
                 if !name.contains('=') {
-                    let reason =
-                        format!("{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor {ANYBODY}");
+                    let reason = format!(
+                        "{name:?} is neither a certificate's subject, such as CN=ann,O=acme, nor \
+                         {ANYBODY}"
+                    );
                     return Err(config_error(permission.config_key(), reason));
                 }
                 if tls.is_none() {
-                    let reason =
-                        format!("without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can be named");
+                    let reason = format!(
+                        "without TLS a client cannot authenticate as {name:?}; only {ANYBODY} can \
+                         be named"
+                    );
                     return Err(config_error(permission.config_key(), reason));
                 }
             }
@@ -316,16 +366,21 @@ impl Args {
         Ok(Permissions::Granted { view, operate, read_all })
     }
 
-    /// Validates `busy-poll-us`. A loop that spins on a shared CPU delays the loop that it waits for.
+    /// Validates `busy-poll-us`. A loop that spins on a shared CPU delays the loop that it waits
+    /// for.
     fn busy_poll(&self, loops: &[LoopSpec], topology: &Topology) -> Result<Nanos, ConfigError> {
         let time = Nanos(1000 * u64::from(self.busy_poll_us.unwrap_or(0)));
-        let loop_count = loops.iter().filter(|spec| spec.stages != [layout::Stage::Storage]).count();
+        let loop_count =
+            loops.iter().filter(|spec| spec.stages != [layout::Stage::Storage]).count();
         let reason = match self.runtime {
             _ if time == Nanos(0) => return Ok(time),
-            Some(Runtime::Glommio) => "the runtime glommio cannot spin; choose io_uring or epoll".into(),
+            Some(Runtime::Glommio) => {
+                "the runtime glommio cannot spin; choose io_uring or epoll".into()
+            }
             _ if loop_count <= topology.quota.unwrap_or(topology.cpus.len()) => return Ok(time),
             _ => format!(
-                "each of the {loop_count} event loops needs its own CPU, but the process may use {topology}; lower --cores"
+                "each of the {loop_count} event loops needs its own CPU, but the process may use \
+                 {topology}; lower --cores"
             ),
         };
         Err(config_error("busy-poll-us", reason))
@@ -340,76 +395,109 @@ impl Args {
         let members = parse_members(self.members.as_deref().unwrap_or_default())?;
         let own_address = members.iter().find(|(id, _)| id.0 == node).map(|(_, address)| address);
         if !members.is_empty() && own_address.is_none() {
-            return Err(config_error("members", format!("node {node} is not among them; add {node}=ADDRESS:PORT")));
+            return Err(config_error(
+                "members",
+                format!("node {node} is not among them; add {node}=ADDRESS:PORT"),
+            ));
         }
         let trusted_peers = self.trusted_peers.clone().unwrap_or_default();
-        if let Some(text) = trusted_peers.iter().find(|address| !quorate_base::Member::is_valid_address(address)) {
-            return Err(config_error("trusted-peers", format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400")));
+        if let Some(text) =
+            trusted_peers.iter().find(|address| !quorate_base::Member::is_valid_address(address))
+        {
+            return Err(config_error(
+                "trusted-peers",
+                format!("{text:?} is not ADDRESS:PORT, such as 10.0.0.2:7400"),
+            ));
         }
         let peer = self.peer.or(own_address.and_then(|address| address.parse().ok()));
         if let (Some(name), None) = (own_address, peer) {
-            return Err(config_error("peer", format!("{name} is not an address to listen on; pass ADDRESS:PORT")));
+            return Err(config_error(
+                "peer",
+                format!("{name} is not an address to listen on; pass ADDRESS:PORT"),
+            ));
         }
         let cluster = self.cluster.as_deref().map(parse_cluster_id).transpose()?;
         if members.len() > 1 && cluster.is_none() {
-            let reason = "several members need a cluster id of 32 hexadecimal digits, the same on every node; generate one with \
-                 `openssl rand -hex 16`";
+            let reason = "several members need a cluster id of 32 hexadecimal digits, the same on \
+                every node; generate one with `openssl rand -hex 16`";
             return Err(config_error("cluster", reason));
         }
         let admin = self.admin.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7470)));
         let tls = self.tls()?;
         let permissions = self.permissions(admin, tls.as_ref().map(|(_, clients)| *clients))?;
         let data_dir = self.data.clone().unwrap_or_else(|| "./quorate-data".into());
-        let data_dir = quorate_base::local_path(data_dir).map_err(|error| config_error("data", error.to_string()))?;
+        let data_dir = quorate_base::local_path(data_dir)
+            .map_err(|error| config_error("data", error.to_string()))?;
         let has_tls = tls.is_some();
         let door_args = self.doors.per_door();
-        let node_settings = NodeSettings { id: NodeId(node), data_dir: &data_dir, peer, has_tls, doors: &door_args };
+        let node_settings = NodeSettings {
+            id: NodeId(node),
+            data_dir: &data_dir,
+            peer,
+            has_tls,
+            doors: &door_args,
+        };
         let (mut listen, doors) = self.doors.validate(&node_settings)?;
         listen.extend(peer.map(|address| (Listener::PEERS, address)));
         let peer_secret = self.check_peer_secret(peer, tls.is_some())?;
         if !self.plaintext.unwrap_or(false) {
-            // A door with TLS may listen on a public address if it requires client certificates. For the admin port, TLS alone is
-            // enough, because by default a client without a certificate has no permissions there.
+            // A door with TLS may listen on a public address if it requires client certificates.
+            // For the admin port, TLS alone is enough, because by default a client without a
+            // certificate has no permissions there.
             let requires_cert = matches!(tls, Some((_, ClientAuth::Required)));
             let is_protected = |id: &Listener| match listener(*id).map(|spec| spec.tls) {
                 Some(TlsMode::Off) => false,
                 None | Some(TlsMode::EncryptOnly) => tls.is_some(),
                 Some(TlsMode::ClientAuth) => requires_cert,
             };
-            let unprotected_addrs =
-                listen.iter().filter(|(listener, _)| !is_protected(listener)).map(|(_, address)| address);
+            let unprotected_addrs = listen
+                .iter()
+                .filter(|(listener, _)| !is_protected(listener))
+                .map(|(_, address)| address);
             let mut unprotected_addrs = unprotected_addrs.chain(tls.is_none().then_some(&admin));
             if let Some(address) = unprotected_addrs.find(|address| !address.ip().is_loopback()) {
                 let reason = format!(
-                    "{address} can be reached from other hosts, without TLS or by clients without certificates; give \
-                     --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, or pass --plaintext"
+                    "{address} can be reached from other hosts, without TLS or by clients without \
+                     certificates; give --tls-cert, --tls-key and --tls-ca, listen on 127.0.0.1, \
+                     or pass --plaintext"
                 );
                 return Err(config_error("plaintext", reason));
             }
         }
         let cores = self.cores.unwrap_or_else(|| topology.default_cores());
         if cores == 0 {
-            return Err(config_error("cores", "at least 1; leave it out to use those of the machine"));
+            return Err(config_error(
+                "cores",
+                "at least 1; leave it out to use those of the machine",
+            ));
         }
         if self.max_connections.is_some_and(|count| !(1..=CONNECTIONS_MAX).contains(&count)) {
             return Err(config_error("max-connections", format!("from 1 to {CONNECTIONS_MAX}")));
         }
         if self.memory.is_some_and(|Size(bytes)| bytes < crate::budget::BUDGET_MIN) {
-            return Err(config_error("memory", format!("at least {}M", crate::budget::BUDGET_MIN >> 20)));
+            return Err(config_error(
+                "memory",
+                format!("at least {}M", crate::budget::BUDGET_MIN >> 20),
+            ));
         }
         if self.hold_feature_level.is_some_and(|level| level < OLDEST_LEVEL) {
-            return Err(config_error("hold-feature-level", format!("at least {OLDEST_LEVEL}, the level of 0.3.0")));
+            return Err(config_error(
+                "hold-feature-level",
+                format!("at least {OLDEST_LEVEL}, the level of 0.3.0"),
+            ));
         }
         let heartbeat = self.heartbeat_ms.unwrap_or(100);
         let election_timeout = self.election_timeout_ms.unwrap_or(900);
-        for (key, value) in [("heartbeat-ms", heartbeat), ("election-timeout-ms", election_timeout)] {
+        for (key, value) in [("heartbeat-ms", heartbeat), ("election-timeout-ms", election_timeout)]
+        {
             if !(1..=TIMEOUT_MS_MAX).contains(&value) {
                 return Err(config_error(key, format!("from 1 to {TIMEOUT_MS_MAX}")));
             }
         }
         if election_timeout < 3 * heartbeat {
             let reason = format!(
-                "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late packet would depose the leader"
+                "{election_timeout} is less than three heartbeats of {heartbeat} ms: one late \
+                 packet would depose the leader"
             );
             return Err(config_error("election-timeout-ms", reason));
         }
@@ -417,7 +505,10 @@ impl Args {
             return Err(config_error("runtime", NO_GLOMMIO));
         }
         if self.max_replay.is_some_and(|Size(bytes)| bytes < REPLAY_BYTES_MIN) {
-            return Err(config_error("max-replay", format!("at least {}M", REPLAY_BYTES_MIN >> 20)));
+            return Err(config_error(
+                "max-replay",
+                format!("at least {}M", REPLAY_BYTES_MIN >> 20),
+            ));
         }
         let loops = layout::layout(cores, &topology, self.pin.unwrap_or_default());
         let log = self.log.as_deref().unwrap_or("info");
@@ -456,7 +547,10 @@ impl Args {
             exit_on_removal: self.exit_on_removal.unwrap_or(false),
             move_config: self.move_config()?,
             log: log.parse().map_err(|_| {
-                config_error("log", format!("no level {log:?}; one of error, warn, info, debug, trace"))
+                config_error(
+                    "log",
+                    format!("no level {log:?}; one of error, warn, info, debug, trace"),
+                )
             })?,
         })
     }
@@ -468,7 +562,10 @@ fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError>
         let member = text.split_once('=').filter(|(_, address)| Member::is_valid_address(address));
         let member = member.and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
         let Some((id @ 1.., address)) = member else {
-            return Err(config_error("members", format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400")));
+            return Err(config_error(
+                "members",
+                format!("{text:?} is not ID=ADDRESS:PORT, such as 2=10.0.0.2:7400"),
+            ));
         };
         if members.iter().any(|(other, _)| *other == NodeId(id)) {
             return Err(config_error("members", format!("node {id} is listed twice")));
@@ -484,7 +581,9 @@ fn parse_members(specs: &[String]) -> Result<Vec<(NodeId, String)>, ConfigError>
 fn parse_cluster_id(text: &str) -> Result<ClusterId, ConfigError> {
     let id = (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok()).flatten();
     let id = id.filter(|id| *id != 0);
-    id.map(ClusterId).ok_or_else(|| config_error("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero")))
+    id.map(ClusterId).ok_or_else(|| {
+        config_error("cluster", format!("{text:?} is not 32 hexadecimal digits, or zero"))
+    })
 }
 
 /// The validated configuration of a move.

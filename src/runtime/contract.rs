@@ -44,18 +44,20 @@ impl EventLog {
 
     /// Waits until `count` lines begin with `prefix`.
     fn wait_for(&self, count: usize, prefix: &str) {
-        let is_logged = || self.lines().iter().filter(|line| line.starts_with(prefix)).count() >= count;
+        let is_logged =
+            || self.lines().iter().filter(|line| line.starts_with(prefix)).count() >= count;
         let result = testkit::poll_until(TIMEOUT, || is_logged().then_some(()));
         assert!(result.is_some(), "not {count} times {prefix:?}: {:?}", self.lines());
     }
 }
 
-/// The listener whose connections `TestStage` simply echoes. The constants below name listeners with other behaviours.
+/// The listener whose connections `TestStage` simply echoes. The constants below name listeners
+/// with other behaviours.
 const ECHO: Listener = Listener { door: 0, index: 0 };
 /// The listener whose connections are echoed, but paused for 50 ms after every 100,000 bytes.
 const PAUSING: Listener = Listener { door: 0, index: 1 };
-/// The listener whose connections get one response and are then closed. The response has 100 bytes if the first byte of the input
-/// is 1, and a megabyte otherwise.
+/// The listener whose connections get one response and are then closed. The response has 100 bytes
+/// if the first byte of the input is 1, and a megabyte otherwise.
 const CLOSING: Listener = Listener { door: 0, index: 2 };
 /// The listener whose connections never get a response, and are paused for 100 ms after each input.
 const SILENT: Listener = Listener { door: 0, index: 3 };
@@ -112,7 +114,9 @@ impl TestStage {
         // Large input is echoed as a mix of copied and shared slices.
         let page = SharedBytes::from(std::mem::take(&mut state.received));
         let mut buffer = SendBuffer::from(spare_buffer);
-        page.chunks(16_500).flat_map(|chunk| chunk.chunks(16_400)).for_each(|bytes| buffer.append(bytes, Some(&page)));
+        page.chunks(16_500)
+            .flat_map(|chunk| chunk.chunks(16_400))
+            .for_each(|bytes| buffer.append(bytes, Some(&page)));
         ports.send_vectored(conn, buffer);
     }
 
@@ -127,7 +131,9 @@ impl TestStage {
             DiskOp::Write(file, offset, block) => ports.write(1, file, offset, block),
             DiskOp::Writes(writes) => {
                 self.pending_ops = writes.len();
-                (1..).zip(writes).for_each(|(token, (file, offset, block))| ports.write(token, file, offset, block));
+                (1..).zip(writes).for_each(|(token, (file, offset, block))| {
+                    ports.write(token, file, offset, block)
+                });
             }
             DiskOp::Read(file, offset, len) => ports.read(1, file, offset, len),
             DiskOp::Truncate(file, len) => ports.truncate(1, file, len),
@@ -141,7 +147,8 @@ impl StageGroup for TestStage {
         match event {
             NetEvent::Accepted { conn, listener, from, .. } => {
                 assert!(from.ip().is_loopback() && from.port() != 0);
-                self.conns.insert(conn, Connection { listener: Some(listener), ..Connection::default() });
+                self.conns
+                    .insert(conn, Connection { listener: Some(listener), ..Connection::default() });
                 self.log.push(format!("accepted by {}", listener.index));
             }
             NetEvent::Dialled { token, conn, .. } => {
@@ -150,7 +157,9 @@ impl StageGroup for TestStage {
                 ports.send(conn, b"hello".to_vec());
                 self.conns.get_mut(&conn).unwrap().is_sending = true;
             }
-            NetEvent::DialFailed { token, reason } => self.log.push(format!("dial {token} {reason:?}")),
+            NetEvent::DialFailed { token, reason } => {
+                self.log.push(format!("dial {token} {reason:?}"))
+            }
             NetEvent::Bytes { conn, bytes } => {
                 let state = self.conns.get_mut(&conn).expect("bytes only while open");
                 assert!(state.resume_at.is_none(), "bytes during a pause");
@@ -181,10 +190,13 @@ impl StageGroup for TestStage {
                 assert!(buffer.is_empty() && std::mem::take(&mut state.is_sending));
                 state.spare_buffer = Some(buffer);
             }
-            NetEvent::Datagrams { listener, datagrams } => self.on_datagrams(listener, datagrams, ports),
+            NetEvent::Datagrams { listener, datagrams } => {
+                self.on_datagrams(listener, datagrams, ports)
+            }
             NetEvent::Closed { conn, reason } => {
                 let state = self.conns.remove(&conn).expect("a connection closes only once");
-                let received_bytes = if state.listener == Some(SILENT) { state.received.len() } else { 0 };
+                let received_bytes =
+                    if state.listener == Some(SILENT) { state.received.len() } else { 0 };
                 self.log.push(format!("ended {reason:?} {received_bytes}"));
             }
         }
@@ -195,9 +207,10 @@ impl StageGroup for TestStage {
             DiskEvent::Written { token, result } => (format!("written {token}"), result),
             DiskEvent::Created { result, .. } => ("created".into(), result),
             DiskEvent::Removed { result, .. } => ("removed".into(), result),
-            DiskEvent::Read { result: Ok(block), .. } => {
-                (format!("read {} {:x}", block.len(), quorate_base::checksum::crc32c(&block)), Ok(()))
-            }
+            DiskEvent::Read { result: Ok(block), .. } => (
+                format!("read {} {:x}", block.len(), quorate_base::checksum::crc32c(&block)),
+                Ok(()),
+            ),
             DiskEvent::Read { result: Err(e), .. } => ("read".into(), Err(e)),
         };
         self.log.push(result.map_or_else(|e| e.to_string(), |()| line));
@@ -208,7 +221,9 @@ impl StageGroup for TestStage {
     }
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
-        (0..).zip(std::mem::take(&mut self.dials)).for_each(|(token, address)| ports.dial(token, address));
+        (0..)
+            .zip(std::mem::take(&mut self.dials))
+            .for_each(|(token, address)| ports.dial(token, address));
         if !self.script.is_empty() && self.log.0.lock().unwrap().is_empty() {
             self.log.push("script");
             self.run_next_op(ports);
@@ -253,7 +268,8 @@ impl StageGroup for TestStage {
     }
 
     fn is_done(&self) -> bool {
-        self.is_stopping || self.log.0.lock().unwrap().last().is_some_and(|line| line == "script done")
+        self.is_stopping
+            || self.log.0.lock().unwrap().last().is_some_and(|line| line == "script done")
     }
 }
 
@@ -268,7 +284,11 @@ struct Harness {
     thread: JoinHandle<TestStage>,
 }
 
-fn start_harness(runtime: Runtime, stage: TestStage, configure: impl FnOnce(&mut LoopSetup)) -> Harness {
+fn start_harness(
+    runtime: Runtime,
+    stage: TestStage,
+    configure: impl FnOnce(&mut LoopSetup),
+) -> Harness {
     let waker = LoopWaker::new().unwrap();
     let mut setup = LoopSetup::new(waker.clone());
     let [echo, pausing, closing, silent] = [ECHO, PAUSING, CLOSING, SILENT].map(|listener_id| {
@@ -301,7 +321,8 @@ fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
     (0..len).map(|_| rng.next_u64() as u8).collect()
 }
 
-/// Writes on a separate thread while reading the echo, so that the buffers in both directions fill up.
+/// Writes on a separate thread while reading the echo, so that the buffers in both directions fill
+/// up.
 fn round_trip(address: SocketAddr, bytes: &[u8]) {
     let mut stream = connect(address);
     std::thread::scope(|s| {
@@ -313,7 +334,8 @@ fn round_trip(address: SocketAddr, bytes: &[u8]) {
     });
 }
 
-/// Returns a connection that the stage serves. Retries because the slots of earlier connections may not be free yet.
+/// Returns a connection that the stage serves. Retries because the slots of earlier connections may
+/// not be free yet.
 fn connect_until_served(address: SocketAddr) -> TcpStream {
     wait_for("a connection that is not rejected", || {
         let mut stream = connect(address);
@@ -388,7 +410,10 @@ fn a_close_flushes_pending_output() {
             assert_eq!(input.len(), 1 << 20);
         }
         let log = harness.stop();
-        assert!(log.iter().all(|line| line == "accepted by 2"), "an event followed the close: {log:?}");
+        assert!(
+            log.iter().all(|line| line == "accepted by 2"),
+            "an event followed the close: {log:?}"
+        );
     }
 }
 
@@ -405,21 +430,26 @@ fn a_connection_closes_right_after_a_short_final_message() {
             assert_eq!(received.len(), 100);
             started_at.elapsed()
         };
-        // If the close waited for another event, every attempt would be slow. Several attempts allow for a busy machine.
-        wait_until("a close does not wait for another event", || time_close() < Duration::from_millis(4));
+        // If the close waited for another event, every attempt would be slow. Several attempts
+        // allow for a busy machine.
+        wait_until("a close does not wait for another event", || {
+            time_close() < Duration::from_millis(4)
+        });
         harness.stop();
     }
 }
 
-/// Echoing a message takes about one system call. The kernel posts a completion for each send, usually before the loop sleeps,
-/// and that completion alone must not cause another loop iteration.
+/// Echoing a message takes about one system call. The kernel posts a completion for each send,
+/// usually before the loop sleeps, and that completion alone must not cause another loop iteration.
 #[test]
 fn a_round_trip_costs_one_io_uring_enter() {
     if !io_uring::IoUring::new(1).is_ok_and(|ring| ring.params().is_feature_min_timeout()) {
         return; // Requires Linux 6.12 or later.
     }
     let counters = Arc::new(LoopCounters::default());
-    let harness = start_harness(Runtime::IoUring, TestStage::default(), |setup| setup.counters = counters.clone());
+    let harness = start_harness(Runtime::IoUring, TestStage::default(), |setup| {
+        setup.counters = counters.clone()
+    });
     let mut stream = connect(harness.echo);
     stream.set_nodelay(true).unwrap();
     for n in 0..200u8 {
@@ -435,7 +465,8 @@ fn a_round_trip_costs_one_io_uring_enter() {
 #[test]
 fn reused_slots_get_new_ids() {
     for runtime in RUNTIMES {
-        let harness = start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(3));
+        let harness =
+            start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(3));
         (0..50).for_each(|_| drop(connect_until_served(harness.echo)));
         let log = harness.stop();
         assert_eq!(log.iter().filter(|line| *line == "accepted by 0").count(), 50);
@@ -445,11 +476,16 @@ fn reused_slots_get_new_ids() {
 #[test]
 fn a_full_table_rejects_connections_and_recovers() {
     for runtime in RUNTIMES {
-        let harness = start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(2));
-        let first_clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
+        let harness =
+            start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(2));
+        let first_clients =
+            [connect_until_served(harness.echo), connect_until_served(harness.echo)];
         let mut third_client = connect(harness.echo);
         let result = third_client.read(&mut [0]).map_err(|error| error.kind());
-        assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "a third client was accepted: {result:?}");
+        assert!(
+            matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)),
+            "a third client was accepted: {result:?}"
+        );
         drop(first_clients);
         connect_until_served(harness.echo);
         harness.stop();
@@ -465,7 +501,8 @@ fn dials_distinguish_refused_from_lost() {
         let (unreachable_address, _listener, _backlog) = full_listener();
         let dials = vec![listener.local_addr().unwrap(), closed_port, unreachable_address];
         let stage = TestStage { dials, ..TestStage::default() };
-        let harness = start_harness(runtime, stage, |setup| setup.dial_timeout = Nanos::from_millis(300));
+        let harness =
+            start_harness(runtime, stage, |setup| setup.dial_timeout = Nanos::from_millis(300));
         let (mut stream, _) = listener.accept().unwrap();
         let mut hello = [0; 5];
         stream.read_exact(&mut hello).unwrap();
@@ -495,7 +532,10 @@ fn a_reset_counts_as_a_close_by_the_peer() {
         assert_eq!(stream.peek(&mut [0]).unwrap(), 1);
         drop(stream); // Closing with unread bytes sends a reset, as when a process is killed.
         harness.log.wait_for(1, "ended");
-        assert_eq!(harness.stop(), ["accepted by 0", format!("ended {:?} 0", CloseReason::Closed).as_str()]);
+        assert_eq!(
+            harness.stop(),
+            ["accepted by 0", format!("ended {:?} 0", CloseReason::Closed).as_str()]
+        );
     }
 }
 

@@ -12,13 +12,15 @@ use crate::socket::{LocalAddr, RawAddr};
 
 /// The maximum number of datagrams per system call.
 const BATCH_MAX: usize = 32;
-/// The maximum size of a received datagram. Longer datagrams are dropped, because no supported protocol uses them.
+/// The maximum size of a received datagram. Longer datagrams are dropped, because no supported
+/// protocol uses them.
 const DATAGRAM_BYTES_MAX: usize = 4 << 10;
 
 /// The loop's UDP sockets, addressed by index.
 pub struct DatagramSockets {
     sockets: Vec<(Listener, UdpSocket)>,
-    /// The receive buffers of one batch. They are allocated on first use, because most loops receive no datagrams.
+    /// The receive buffers of one batch. They are allocated on first use, because most loops
+    /// receive no datagrams.
     receive_buffer: Vec<u8>,
 }
 
@@ -45,28 +47,43 @@ impl DatagramSockets {
         self.receive_buffer.resize(BATCH_MAX * DATAGRAM_BYTES_MAX, 0);
         let mut batch = MessageBatch::new();
         for buf in self.receive_buffer.chunks_exact_mut(DATAGRAM_BYTES_MAX) {
-            batch.add(RawAddr::EMPTY, LocalAddr::for_receive(), buf.as_mut_ptr(), DATAGRAM_BYTES_MAX);
+            batch.add(
+                RawAddr::EMPTY,
+                LocalAddr::for_receive(),
+                buf.as_mut_ptr(),
+                DATAGRAM_BYTES_MAX,
+            );
         }
         let fd = self.fd(index);
         let headers = batch.headers();
         let length = headers.len() as u32;
-        // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all outlive the call.
-        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
-        // Treat an error as an empty batch. An error occurs, for example, if another loop has received the datagram first.
-        for (batch_index, buf) in
-            self.receive_buffer.chunks_exact(DATAGRAM_BYTES_MAX).take(count.max(0) as usize).enumerate()
+        // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all
+        // outlive the call.
+        let count = unsafe {
+            libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut())
+        };
+        // Treat an error as an empty batch. An error occurs, for example, if another loop has
+        // received the datagram first.
+        for (batch_index, buf) in self
+            .receive_buffer
+            .chunks_exact(DATAGRAM_BYTES_MAX)
+            .take(count.max(0) as usize)
+            .enumerate()
         {
             let header = &batch.headers[batch_index];
             let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-            if let Some(remote) = batch.remote[batch_index].to_socket_addr().filter(|_| is_complete) {
-                let endpoints = Endpoints { remote, local: batch.local[batch_index].ip(&header.msg_hdr) };
-                received.push(endpoints, |out| out.extend_from_slice(&buf[..header.msg_len as usize]));
+            if let Some(remote) = batch.remote[batch_index].to_socket_addr().filter(|_| is_complete)
+            {
+                let endpoints =
+                    Endpoints { remote, local: batch.local[batch_index].ip(&header.msg_hdr) };
+                received
+                    .push(endpoints, |out| out.extend_from_slice(&buf[..header.msg_len as usize]));
             }
         }
     }
 
-    /// Sends the datagrams, and drops any that the kernel cannot buffer or route. Returns the socket's index if this call had to
-    /// create the socket.
+    /// Sends the datagrams, and drops any that the kernel cannot buffer or route. Returns the
+    /// socket's index if this call had to create the socket.
     pub fn send(&mut self, listener: Listener, datagrams: &Datagrams) -> io::Result<Option<usize>> {
         let Some((first_endpoints, _)) = datagrams.iter().next() else { return Ok(None) };
         let existing_index = self.sockets.iter().position(|(id, _)| *id == listener);
@@ -89,9 +106,11 @@ impl DatagramSockets {
                 let headers = unsent_headers.as_mut_ptr();
                 let length = unsent_headers.len() as u32;
                 let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-                // SAFETY: each header points to an address and to bytes that outlive the call, which only reads them.
+                // SAFETY: each header points to an address and to bytes that outlive the call,
+                // which only reads them.
                 let sent_count = unsafe { libc::sendmmsg(self.fd(index), headers, length, flags) };
-                unsent_headers = &mut unsent_headers[sent_count.max(1) as usize..]; // On an error, skip the datagram that failed.
+                // On an error, skip the datagram that failed.
+                unsent_headers = &mut unsent_headers[sent_count.max(1) as usize..];
             }
         }
         Ok(existing_index.is_none().then_some(index))
@@ -123,7 +142,8 @@ impl MessageBatch {
         self.count += 1;
     }
 
-    /// Returns the message headers. They point into the batch, which must not move while they are in use.
+    /// Returns the message headers. They point into the batch, which must not move while they are
+    /// in use.
     fn headers(&mut self) -> &mut [libc::mmsghdr] {
         for batch_index in 0..self.count {
             let header = &mut self.headers[batch_index].msg_hdr;

@@ -1,7 +1,9 @@
-//! Keeps file descriptors available for the log and the checkpoints, however many sockets other parties make the node open.
+//! Keeps file descriptors available for the log and the checkpoints, however many sockets other
+//! parties make the node open.
 //!
-//! The kernel always assigns the lowest free descriptor. A new socket's number therefore shows that all lower numbers are in use.
-//! The node closes a socket whose number is above the limit for its purpose, which leaves the highest numbers to files.
+//! The kernel always assigns the lowest free descriptor. A new socket's number therefore shows that
+//! all lower numbers are in use. The node closes a socket whose number is above the limit for its
+//! purpose, which leaves the highest numbers to files.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,13 +13,15 @@ use quorate_base::ports::Listener;
 /// The lowest limit of open files with which a node starts.
 pub const FILE_LIMIT_MIN: u64 = 1024;
 
-/// The number of descriptors that only files may use. Half as many again are left to files, peers and the admin port.
+/// The number of descriptors that only files may use. Half as many again are left to files, peers
+/// and the admin port.
 const RESERVE_MAX: u64 = 1024;
 
 /// The number of low descriptors that the node expects to use for other purposes than clients.
 const OWN_USE_MAX: u64 = 512;
 
-/// The number of connections without credentials that the peer port and the admin port keep together.
+/// The number of connections without credentials that the peer port and the admin port keep
+/// together.
 const UNAUTHENTICATED_MAX: u64 = 192;
 
 static FILE_LIMIT: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -63,16 +67,21 @@ fn outgoing_requests_within(file_limit: u64) -> u64 {
     (file_limit / 64).min(1024)
 }
 
-/// The number of client connections that fit into a limit of open files, even if all other sockets are in use.
+/// The number of client connections that fit into a limit of open files, even if all other sockets
+/// are in use.
 pub fn clients_within(file_limit: u64) -> usize {
-    // A health check and a forwarded request take two descriptors each, and a query to a member takes one.
-    let other_count = OWN_USE_MAX.min(file_limit / 8) + UNAUTHENTICATED_MAX + 5 * outgoing_requests_within(file_limit);
-    usize::try_from(limit_for(Purpose::Client, file_limit).saturating_sub(other_count)).unwrap_or(usize::MAX)
+    // A health check and a forwarded request take two descriptors each, and a query to a member
+    // takes one.
+    let other_count = OWN_USE_MAX.min(file_limit / 8)
+        + UNAUTHENTICATED_MAX
+        + 5 * outgoing_requests_within(file_limit);
+    usize::try_from(limit_for(Purpose::Client, file_limit).saturating_sub(other_count))
+        .unwrap_or(usize::MAX)
 }
 
 /// A limit of open files that suffices for this many client connections.
 pub fn file_limit_for(clients: usize) -> u64 {
-    let mut limits =
-        ((clients as u64 / FILE_LIMIT_MIN).max(1)..).map_while(|factor| factor.checked_mul(FILE_LIMIT_MIN));
+    let mut limits = ((clients as u64 / FILE_LIMIT_MIN).max(1)..)
+        .map_while(|factor| factor.checked_mul(FILE_LIMIT_MIN));
     limits.find(|limit| clients_within(*limit) >= clients).unwrap_or(u64::MAX)
 }

@@ -1,7 +1,8 @@
-//! The data directory: its lock, and the naming, creation and removal of its files. All calls block on disk I/O.
+//! The data directory: its lock, and the naming, creation and removal of its files. All calls block
+//! on disk I/O.
 //!
-//! A new file is zero-filled and synced under a temporary name, and then renamed. A crash therefore never leaves a partial file
-//! that recovery could mistake for a log.
+//! A new file is zero-filled and synced under a temporary name, and then renamed. A crash therefore
+//! never leaves a partial file that recovery could mistake for a log.
 
 mod key;
 
@@ -26,14 +27,16 @@ const PROBE_FILE: &str = "probe";
 /// If this environment variable is set, a node acts as if the file system lacked `O_DIRECT`.
 const BUFFERED_IO_ENV: &str = "QUORATE_BUFFERED_IO";
 
-/// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. It
-/// reserves disk space for that root, in case other programs fill the file system.
+/// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file
+/// can overwrite it. It reserves disk space for that root, in case other programs fill the file
+/// system.
 const SPARE_FILE: &str = "spare";
 /// An empty file with reserved space, which becomes the next page file.
 const SPARE_PAGES_FILE: &str = "spare-pages";
 
-/// A removed file is truncated in steps of this size, with a pause after each. On a file system that trims freed blocks (ext4 with
-/// `discard`), freeing a gigabyte at once delays every log write on the disk by 20 to 60 ms.
+/// A removed file is truncated in steps of this size, with a pause after each. On a file system
+/// that trims freed blocks (ext4 with `discard`), freeing a gigabyte at once delays every log write
+/// on the disk by 20 to 60 ms.
 const SHRINK_STEP_BYTES: u64 = 16 << 20;
 const SHRINK_PAUSE: Duration = Duration::from_millis(50);
 
@@ -43,15 +46,16 @@ pub enum DirError {
     #[error("{dir} is in use by process {pid}; stop it or pass another --data", dir = .dir.display())]
     InUse { dir: PathBuf, pid: String },
     #[error(
-        "the file `key` of {dir} has {length} bytes, and must have 32; put it back from a copy of this directory, or format a new one \
-         and replace the member", dir = .dir.display()
+        "the file `key` of {dir} has {length} bytes, and must have 32; put it back from a copy of \
+         this directory, or format a new one and replace the member", dir = .dir.display()
     )]
     InvalidKey { dir: PathBuf, length: usize },
     #[error("cannot open data directory {dir}: {error}; check --data and its owner", dir = .dir.display())]
     Open { dir: PathBuf, error: io::Error },
 }
 
-/// An open and locked data directory. The lock is held until this value is dropped or the process ends.
+/// An open and locked data directory. The lock is held until this value is dropped or the process
+/// ends.
 pub struct DataDir {
     path: PathBuf,
     handle: File,
@@ -78,17 +82,19 @@ impl DataDir {
         }
     }
 
-    /// Opens the directory for the server. Creates it if necessary, restricts it to its owner, locks it and removes temporary
-    /// files. Call `wait_for_prior_writes` before reading, because a dead process may still have writes in flight.
+    /// Opens the directory for the server. Creates it if necessary, restricts it to its owner,
+    /// locks it and removes temporary files. Call `wait_for_prior_writes` before reading, because a
+    /// dead process may still have writes in flight.
     pub fn open(path: &Path) -> Result<DataDir, DirError> {
         let open_error = |error| DirError::Open { dir: path.to_owned(), error };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(open_error)?;
         fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(open_error)?;
-        let mut lock = private_options().read(true).open(path.join(LOCK_FILE)).map_err(open_error)?;
+        let mut lock =
+            private_options().read(true).open(path.join(LOCK_FILE)).map_err(open_error)?;
         take_lock(&mut lock, true, path)?;
         lock.set_len(0).map_err(open_error)?;
-        // The process id serves only the error message of another process that finds the directory locked. Ignore a full file
-        // system here, because it must not prevent the start.
+        // The process id serves only the error message of another process that finds the directory
+        // locked. Ignore a full file system here, because it must not prevent the start.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
         let mut dir = DataDir::new(path, handle, false, Some(lock));
@@ -99,21 +105,23 @@ impl DataDir {
             }
         }
         dir.sync().map_err(open_error)?;
-        dir.direct_flag = probe_direct_flag(&path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}"))).map_err(open_error)?;
+        dir.direct_flag = probe_direct_flag(&path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}")))
+            .map_err(open_error)?;
         Ok(dir)
     }
 
     /// Whether `path` is missing, or is a directory without any of a node's data. Changes nothing.
     pub fn is_unformatted(path: &Path) -> bool {
         match fs::read_dir(path) {
-            Ok(entries) => {
-                entries.flatten().all(|entry| entry.file_name().to_str().and_then(parse_file_name).is_none())
-            }
+            Ok(entries) => entries
+                .flatten()
+                .all(|entry| entry.file_name().to_str().and_then(parse_file_name).is_none()),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
 
-    /// Opens the directory read-only, for the tools. A shared lock prevents a server from opening it at the same time.
+    /// Opens the directory read-only, for the tools. A shared lock prevents a server from opening
+    /// it at the same time.
     pub fn open_read_only(path: &Path) -> Result<DataDir, DirError> {
         let open_error = |error| DirError::Open { dir: path.to_owned(), error };
         let lock = match File::open(path.join(LOCK_FILE)) {
@@ -126,8 +134,9 @@ impl DataDir {
         };
         let handle = File::open(path).map_err(open_error)?;
         let mut dir = DataDir::new(path, handle, true, lock);
-        let read_result =
-            dir.open_file(ports::File::Superblock).and_then(|file| file.read_at(BlockMut::zeroed(PAGE).bytes_mut(), 0));
+        let read_result = dir
+            .open_file(ports::File::Superblock)
+            .and_then(|file| file.read_at(BlockMut::zeroed(PAGE).bytes_mut(), 0));
         if read_result.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL)) {
             dir.direct_flag = 0;
         }
@@ -154,19 +163,21 @@ impl DataDir {
         Ok(files)
     }
 
-    /// Waits until all writes of earlier processes have completed, and syncs them. Recovery then reads only data that would
-    /// survive a power failure.
+    /// Waits until all writes of earlier processes have completed, and syncs them. Recovery then
+    /// reads only data that would survive a power failure.
     pub fn wait_for_prior_writes(&self) -> Result<(), DiskFault> {
-        let files =
-            self.list().map_err(|error| disk_fault("listing of the directory", ports::File::Superblock, 0, error))?;
+        let files = self.list().map_err(|error| {
+            disk_fault("listing of the directory", ports::File::Superblock, 0, error)
+        })?;
         files.into_iter().try_for_each(|(file, _)| {
             late_writes::wait_for_writers(&self.path_of(file), late_writes::WAIT_TIMEOUT)
                 .map_err(|error| disk_fault("wait for earlier writes", file, 0, error))
         })
     }
 
-    /// Opens a file. A completed write is durable, together with all metadata needed to read it. The next process
-    /// that opens the directory waits until this handle is closed and the kernel has completed all I/O on it.
+    /// Opens a file. A completed write is durable, together with all metadata needed to read it.
+    /// The next process that opens the directory waits until this handle is closed and the kernel
+    /// has completed all I/O on it.
     pub fn open_file(&self, file: ports::File) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(!self.is_read_only).custom_flags(self.direct_flag | libc::O_DSYNC);
@@ -177,14 +188,15 @@ impl DataDir {
         Ok(handle)
     }
 
-    /// Creates a file and fills it with `len` zero bytes. A snapshot reuses `SPARE_FILE` instead, if that exists. Fails if `file`
-    /// exists, so that no log is overwritten.
+    /// Creates a file and fills it with `len` zero bytes. A snapshot reuses `SPARE_FILE` instead,
+    /// if that exists. Fails if `file` exists, so that no log is overwritten.
     pub fn create(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
         self.create_file(file, len, Fill::Throttled).map(drop)
     }
 
-    /// Like `create`, but without pauses between the writes. Use it before the event loops start, when no other writes compete
-    /// for the disk. It never reuses `SPARE_FILE`, because a `BlockingDisk` cannot truncate that file to the right length.
+    /// Like `create`, but without pauses between the writes. Use it before the event loops start,
+    /// when no other writes compete for the disk. It never reuses `SPARE_FILE`, because a
+    /// `BlockingDisk` cannot truncate that file to the right length.
     pub fn create_unthrottled(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
         self.create_file(file, len, Fill::Fast).map(drop)
     }
@@ -194,7 +206,12 @@ impl DataDir {
     }
 
     /// Returns the result of `Fill::apply`.
-    pub(crate) fn create_file(&self, file: ports::File, len: u64, fill: Fill) -> Result<Duration, DiskFault> {
+    pub(crate) fn create_file(
+        &self,
+        file: ports::File,
+        len: u64,
+        fill: Fill,
+    ) -> Result<Duration, DiskFault> {
         let attempt = || {
             self.check_writable()?;
             if self.path_of(file).try_exists()? {
@@ -209,8 +226,8 @@ impl DataDir {
             if fill != Fill::Fast && file.snapshot_index().is_some() && self.take_spare(file)? {
                 return Ok(Duration::ZERO);
             }
-            // Once page files exist, most snapshot files are small checkpoint roots. Delete the spare file if it is large,
-            // because the page files need its space.
+            // Once page files exist, most snapshot files are small checkpoint roots. Delete the
+            // spare file if it is large, because the page files need its space.
             if matches!(file, ports::File::Pages(_))
                 && self.spare_path().metadata().is_ok_and(|spare| spare.len() > SHRINK_STEP_BYTES)
             {
@@ -223,7 +240,8 @@ impl DataDir {
                 return self.sync().map(|()| Duration::ZERO);
             }
             // Remove the partial file on failure, because a snapshot may need its space.
-            self.write_zeroed(file, len, fill).inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
+            self.write_zeroed(file, len, fill)
+                .inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
         };
         attempt().map_err(|e| disk_fault("creation", file, 0, e))
     }
@@ -234,10 +252,11 @@ impl DataDir {
         Ok(())
     }
 
-    /// Begins to remove a file by renaming it. Each `shrink_step` on the result frees part of the file's space.
+    /// Begins to remove a file by renaming it. Each `shrink_step` on the result frees part of the
+    /// file's space.
     ///
-    /// Returns `None` if the file becomes `SPARE_FILE` instead. This happens to a snapshot file if there is no spare yet, unless
-    /// the snapshot file is large and page files exist.
+    /// Returns `None` if the file becomes `SPARE_FILE` instead. This happens to a snapshot file if
+    /// there is no spare yet, unless the snapshot file is large and page files exist.
     pub fn begin_remove(&self, file: ports::File) -> Result<Option<ShrinkingFile>, DiskFault> {
         let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
         let attempt = || {
@@ -248,7 +267,10 @@ impl DataDir {
                         && self.path_of(file).metadata()?.len() > SHRINK_STEP_BYTES,
                 )
             };
-            if file.snapshot_index().is_some() && !self.spare_path().try_exists()? && !is_too_large()? {
+            if file.snapshot_index().is_some()
+                && !self.spare_path().try_exists()?
+                && !is_too_large()?
+            {
                 fs::rename(self.path_of(file), self.spare_path())?;
                 self.sync()?;
                 return Ok(None);
@@ -257,14 +279,24 @@ impl DataDir {
             self.sync()?;
             let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
             let current_len = handle.metadata()?.len();
-            Ok(Some(ShrinkingFile { file, path: path.clone(), handle, current_len, target_len: None }))
+            Ok(Some(ShrinkingFile {
+                file,
+                path: path.clone(),
+                handle,
+                current_len,
+                target_len: None,
+            }))
         };
         attempt().map_err(|e| disk_fault("removal", file, 0, e))
     }
 
-    /// Begins to truncate a file to `len`. Each `shrink_step` on the result frees part of the excess. Returns `None` if the file
-    /// is no longer than `len`.
-    pub fn begin_truncate(&self, file: ports::File, len: u64) -> Result<Option<ShrinkingFile>, DiskFault> {
+    /// Begins to truncate a file to `len`. Each `shrink_step` on the result frees part of the
+    /// excess. Returns `None` if the file is no longer than `len`.
+    pub fn begin_truncate(
+        &self,
+        file: ports::File,
+        len: u64,
+    ) -> Result<Option<ShrinkingFile>, DiskFault> {
         let attempt = || {
             let path = self.path_of(file);
             let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
@@ -282,14 +314,22 @@ impl DataDir {
     pub fn discard(&self, file: ports::File, offset: u64, len: u64) -> Result<(), DiskFault> {
         let attempt = || {
             let handle = open_with_retry(OpenOptions::new().write(true), &self.path_of(file))?;
-            fallocate(&handle, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?;
+            fallocate(
+                &handle,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                offset,
+                len,
+            )?;
             handle.sync_all()
         };
-        paced(&self.pacer(), Task::Reclaim, attempt).map(drop).map_err(|e| disk_fault("discarding", file, offset, e))
+        paced(&self.pacer(), Task::Reclaim, attempt)
+            .map(drop)
+            .map_err(|e| disk_fault("discarding", file, offset, e))
     }
 
-    /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the last page, which holds the old
-    /// snapshot's trailer, so that recovery cannot mistake the file for that snapshot.
+    /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the
+    /// last page, which holds the old snapshot's trailer, so that recovery cannot mistake the file
+    /// for that snapshot.
     fn take_spare(&self, file: ports::File) -> io::Result<bool> {
         let spare = match open_with_retry(OpenOptions::new().write(true), &self.spare_path()) {
             Ok(spare) => spare,
@@ -305,17 +345,21 @@ impl DataDir {
         Ok(true)
     }
 
-    /// Creates `SPARE_FILE`, which reserves space for the first snapshot in case other programs fill the file system.
+    /// Creates `SPARE_FILE`, which reserves space for the first snapshot in case other programs
+    /// fill the file system.
     pub fn create_spare(&self) -> io::Result<()> {
         let spare = open_with_retry(&private_options(), &self.spare_path())?;
         reserve_space(&spare, 0);
         self.sync()
     }
 
-    /// Reserves space after the end of the page files, so that a checkpoint of that size succeeds on a full file system.
-    /// A page file never grows beyond `file_bytes`, so the rest of the space goes to the next one.
+    /// Reserves space after the end of the page files, so that a checkpoint of that size succeeds
+    /// on a full file system. A page file never grows beyond `file_bytes`, so the rest of the space
+    /// goes to the next one.
     pub fn reserve_pages(&self, bytes: u64, file_bytes: u64) -> io::Result<()> {
-        let page_files = (0..).map(|number| self.path_of(ports::File::Pages(number))).take_while(|path| path.exists());
+        let page_files = (0..)
+            .map(|number| self.path_of(ports::File::Pages(number)))
+            .take_while(|path| path.exists());
         let mut rest = bytes;
         for path in page_files.last().into_iter().chain([self.path.join(SPARE_PAGES_FILE)]) {
             let file = private_options().open(path)?;
@@ -347,12 +391,16 @@ impl DataDir {
     fn write_zeroed(&self, file: ports::File, len: u64, fill: Fill) -> io::Result<Duration> {
         let final_path = self.path_of(file);
         let temp_path = self.temp_path(file);
-        let temp_file = open_with_retry(private_options().truncate(true).custom_flags(self.direct_flag), &temp_path)?;
+        let temp_file = open_with_retry(
+            private_options().truncate(true).custom_flags(self.direct_flag),
+            &temp_path,
+        )?;
         late_writes::lock_for_writing(&temp_file)?;
         self.pacer().created_bytes.fetch_add(len, std::sync::atomic::Ordering::Relaxed);
         let write_time = fill.apply(&temp_file, len, &self.pacer())?;
         temp_file.sync_all()?;
-        // The zeros may be cached in large folios, and each small write would then write a whole folio.
+        // The zeros may be cached in large folios, and each small write would then write a whole
+        // folio.
         late_writes::drop_cache(&temp_file);
         fs::rename(&temp_path, &final_path)?;
         self.sync().map(|()| write_time)
@@ -374,15 +422,18 @@ impl DataDir {
     }
 }
 
-/// Returns `O_DIRECT` if a new file at `path` can be written with that flag, and otherwise 0. Writes are synced either way.
+/// Returns `O_DIRECT` if a new file at `path` can be written with that flag, and otherwise 0.
+/// Writes are synced either way.
 pub fn probe_direct_flag(path: &Path) -> io::Result<i32> {
     let file = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(path);
-    let result =
-        file.and_then(|file| file.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full));
+    let result = file.and_then(|file| {
+        file.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full)
+    });
     let _ = fs::remove_file(path);
     match result {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(0),
-        result => result.map(|()| if std::env::var_os(BUFFERED_IO_ENV).is_some() { 0 } else { libc::O_DIRECT }),
+        result => result
+            .map(|()| if std::env::var_os(BUFFERED_IO_ENV).is_some() { 0 } else { libc::O_DIRECT }),
     }
 }
 
@@ -406,14 +457,19 @@ impl ShrinkingFile {
     pub fn shrink_step(&mut self) -> Result<bool, DiskFault> {
         let mut attempt = || {
             match self.target_len {
-                None if self.current_len <= SHRINK_STEP_BYTES => return fs::remove_file(&self.path).map(|()| false),
+                None if self.current_len <= SHRINK_STEP_BYTES => {
+                    return fs::remove_file(&self.path).map(|()| false);
+                }
                 Some(target_len) if self.current_len <= target_len => {
                     reserve_space(&self.handle, target_len);
                     return Ok(false);
                 }
                 _ => {}
             }
-            self.current_len = self.current_len.saturating_sub(SHRINK_STEP_BYTES).max(self.target_len.unwrap_or(0));
+            self.current_len = self
+                .current_len
+                .saturating_sub(SHRINK_STEP_BYTES)
+                .max(self.target_len.unwrap_or(0));
             self.handle.set_len(self.current_len)?;
             self.handle.sync_all()?;
             std::thread::sleep(SHRINK_PAUSE);
@@ -423,19 +479,26 @@ impl ShrinkingFile {
     }
 }
 
-/// Returns options that open a file for writing. A missing file is created, and only its owner may access it.
+/// Returns options that open a file for writing. A missing file is created, and only its owner may
+/// access it.
 pub fn private_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
     options
 }
 
-pub fn disk_fault(operation: &'static str, file: ports::File, offset: u64, error: io::Error) -> DiskFault {
+pub fn disk_fault(
+    operation: &'static str,
+    file: ports::File,
+    offset: u64,
+    error: io::Error,
+) -> DiskFault {
     DiskFault { operation, file, offset, reason: error.to_string() }
 }
 
-/// Preallocates space past the end of a snapshot file. A slightly larger snapshot can then reuse the file, even if other programs
-/// have filled the file system. Ignores errors, because not every file system supports this.
+/// Preallocates space past the end of a snapshot file. A slightly larger snapshot can then reuse
+/// the file, even if other programs have filled the file system. Ignores errors, because not every
+/// file system supports this.
 fn reserve_space(file: &File, length: u64) {
     let extra_bytes = length / 8 + (1 << 20);
     _ = fallocate(file, FallocateFlags::KEEP_SIZE, length, extra_bytes);
@@ -451,7 +514,9 @@ fn take_lock(lock: &mut File, is_exclusive: bool, dir: &Path) -> Result<(), DirE
     match retry_while_busy(attempt, |result| matches!(result, Err(TryLockError::WouldBlock))) {
         Ok(()) => return Ok(()),
         Err(TryLockError::WouldBlock) => {}
-        Err(TryLockError::Error(error)) => return Err(DirError::Open { dir: dir.to_owned(), error }),
+        Err(TryLockError::Error(error)) => {
+            return Err(DirError::Open { dir: dir.to_owned(), error });
+        }
     }
     let mut pid = String::new();
     let _ = lock.read_to_string(&mut pid);
@@ -472,8 +537,9 @@ fn parse_file_name(name: &str) -> Option<ports::File> {
     (file.to_string() == name).then_some(file)
 }
 
-/// Repeats `attempt` for up to a second while `is_busy` holds for its result. Retries are needed because the io_uring of a killed
-/// process releases its files and ports only shortly after the process has exited.
+/// Repeats `attempt` for up to a second while `is_busy` holds for its result. Retries are needed
+/// because the io_uring of a killed process releases its files and ports only shortly after the
+/// process has exited.
 pub fn retry_while_busy<T>(mut attempt: impl FnMut() -> T, is_busy: impl Fn(&T) -> bool) -> T {
     for _ in 0..20 {
         let result = attempt();
@@ -485,7 +551,8 @@ pub fn retry_while_busy<T>(mut attempt: impl FnMut() -> T, is_busy: impl Fn(&T) 
     attempt()
 }
 
-/// Opens a file. A burst of connections can take all descriptors for a moment, until the loop that accepted them has closed them.
+/// Opens a file. A burst of connections can take all descriptors for a moment, until the loop that
+/// accepted them has closed them.
 fn open_with_retry(options: &OpenOptions, path: &Path) -> io::Result<File> {
     retry_while_busy(
         || options.open(path),
@@ -497,7 +564,9 @@ fn open_with_retry(options: &OpenOptions, path: &Path) -> io::Result<File> {
 fn is_temporary(name: &str) -> bool {
     let stem = name.strip_suffix(TEMP_SUFFIX).map(|stem| stem.trim_end_matches(".left"));
     stem.is_some_and(|stem| {
-        [PROBE_FILE, key::KEY_FILE].contains(&stem) || stem.starts_with("doctor-") || parse_file_name(stem).is_some()
+        [PROBE_FILE, key::KEY_FILE].contains(&stem)
+            || stem.starts_with("doctor-")
+            || parse_file_name(stem).is_some()
     })
 }
 
@@ -513,7 +582,9 @@ mod tests {
         dir.create(files[0], 3 << 20).unwrap();
         dir.reserve_pages(3 << 20, 4 << 20).unwrap();
         dir.create(files[1], 0).unwrap();
-        let mib = |file| std::os::unix::fs::MetadataExt::blocks(&dir.path_of(file).metadata().unwrap()) >> 11;
+        let mib = |file| {
+            std::os::unix::fs::MetadataExt::blocks(&dir.path_of(file).metadata().unwrap()) >> 11
+        };
         assert_eq!(files.map(mib), [4, 2]);
     }
 
@@ -574,7 +645,13 @@ mod tests {
     #[test]
     fn file_names_round_trip() {
         use ports::File::{AltSnapshot, Pages, Segment, Snapshot, Superblock};
-        for file in [Superblock, Segment(7), Pages(7), Snapshot(Index(1 << 40)), AltSnapshot(Index(1 << 40))] {
+        for file in [
+            Superblock,
+            Segment(7),
+            Pages(7),
+            Snapshot(Index(1 << 40)),
+            AltSnapshot(Index(1 << 40)),
+        ] {
             assert_eq!(parse_file_name(&file.to_string()), Some(file));
         }
         for name in ["lock", "segment-7", "segment-00007.new", "snapshot-x", "superb", "-"] {

@@ -1,7 +1,8 @@
-//! The event loop, which serves the sockets, files and waker of one thread through io_uring or epoll.
+//! The event loop, which serves the sockets, files and waker of one thread through io_uring or
+//! epoll.
 //!
-//! Each iteration (a *round*) handles completions, runs the stage group's turns, submits new requests, and sleeps if no work
-//! remains.
+//! Each iteration (a *round*) handles completions, runs the stage group's turns, submits new
+//! requests, and sleeps if no work remains.
 
 mod disk;
 mod net;
@@ -27,9 +28,9 @@ use crate::round::{RoundTimer, SHUTDOWN_TIMEOUT};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
 
-/// After this many consecutive rounds that handle only clients' keep-alive messages, the loop coalesces events: it sleeps until
-/// `COALESCE_EVENTS_MAX` events have arrived or `COALESCE_DELAY` has passed. Thousands of idle clients then cost only a few
-/// hundred rounds per second.
+/// After this many consecutive rounds that handle only clients' keep-alive messages, the loop
+/// coalesces events: it sleeps until `COALESCE_EVENTS_MAX` events have arrived or `COALESCE_DELAY`
+/// has passed. Thousands of idle clients then cost only a few hundred rounds per second.
 const QUIET_ROUNDS: u32 = 16;
 const COALESCE_DELAY: Nanos = Nanos(4_000_000);
 const COALESCE_EVENTS_MAX: usize = 64;
@@ -45,7 +46,8 @@ enum LocalEvent {
 
 /// The state of one event loop, which implements `Ports` for its stage group.
 pub struct EventLoop {
-    /// This field must be first, so that it is dropped before the memory that pending kernel requests use.
+    /// This field must be first, so that it is dropped before the memory that pending kernel
+    /// requests use.
     kernel: Box<dyn Kernel>,
     sockets: SocketTable,
     balancer: Balancer,
@@ -57,19 +59,22 @@ pub struct EventLoop {
     datagrams: DatagramSockets,
     /// A reusable buffer for received datagrams.
     received_datagrams: Datagrams,
-    /// Closing and half-closed connections, with the deadline at which each ends. The delay is constant, so the queue is sorted.
+    /// Closing and half-closed connections, with the deadline at which each ends. The delay is
+    /// constant, so the queue is sorted.
     close_deadlines: VecDeque<(Nanos, ConnId)>,
-    /// The outgoing connections that are still being established, each with its deadline, earliest first.
+    /// The outgoing connections that are still being established, each with its deadline, earliest
+    /// first.
     dial_deadlines: VecDeque<(Nanos, ConnId)>,
     /// Detects dead connections to other nodes.
     link_monitor: LinkMonitor,
     /// The retry time and the index of each listener whose accept has failed.
     accept_retries: Vec<(Nanos, usize)>,
     local_events: VecDeque<LocalEvent>,
-    /// Whether a connection was closed with a send in flight. The send's completion must wake the loop, which then shuts the
-    /// connection down.
+    /// Whether a connection was closed with a send in flight. The send's completion must wake the
+    /// loop, which then shuts the connection down.
     has_closing_send: bool,
-    /// Whether this round has accepted a connection. The stage group does not notice one that goes to another edge.
+    /// Whether this round has accepted a connection. The stage group does not notice one that goes
+    /// to another edge.
     has_accepted: bool,
     dial_timeout: Nanos,
     busy_poll: Nanos,
@@ -84,8 +89,13 @@ impl Ports for EventLoop {
 }
 
 /// Runs a stage group on this thread until it finishes.
-pub fn run<S: StageGroup>(open_kernel: OpenFn, setup: LoopSetup, mut stage_group: S) -> io::Result<S> {
-    // Variables drop in reverse order, so the kernel is dropped before the buffers that it writes to.
+pub fn run<S: StageGroup>(
+    open_kernel: OpenFn,
+    setup: LoopSetup,
+    mut stage_group: S,
+) -> io::Result<S> {
+    // Variables drop in reverse order, so the kernel is dropped before the buffers that it writes
+    // to.
     let (mut buffers, mut event_loop) = EventLoop::new(open_kernel, setup)?;
     event_loop.serve(&mut buffers, &mut stage_group);
     event_loop.shut_down(&mut buffers, &mut stage_group);
@@ -95,7 +105,8 @@ pub fn run<S: StageGroup>(open_kernel: OpenFn, setup: LoopSetup, mut stage_group
 impl EventLoop {
     fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<(BufferPool, EventLoop)> {
         let (buffers, kernel) = open_kernel(&setup)?;
-        let files = setup.dir.map(|dir| disk::DiskState::new(dir, setup.waker.clone())).transpose()?;
+        let files =
+            setup.dir.map(|dir| disk::DiskState::new(dir, setup.waker.clone())).transpose()?;
         setup.counters.connections_max.set(setup.balancer.connections_max() as u64);
         let mut event_loop = EventLoop {
             kernel,
@@ -134,7 +145,8 @@ impl EventLoop {
                 stage_group.on_wake();
             }
             let mut now = self.process_events(&mut completions, buffers, stage_group);
-            // Coalesce keep-alives only if they are frequent. Delaying rare ones would save nothing.
+            // Coalesce keep-alives only if they are frequent. Delaying rare ones would save
+            // nothing.
             let is_frequent = now.since(last_round_at) < COALESCE_DELAY;
             last_round_at = now;
             round.begin(now);
@@ -154,7 +166,10 @@ impl EventLoop {
             let deadline = turn.deadline.min(self.next_deadline());
             let is_idle = !turn.has_more_work && self.local_events.is_empty();
             let has_accepted = std::mem::take(&mut self.has_accepted);
-            quiet_rounds = if stage_group.is_quiet() && !has_accepted && (is_frequent || quiet_rounds >= QUIET_ROUNDS) {
+            quiet_rounds = if stage_group.is_quiet()
+                && !has_accepted
+                && (is_frequent || quiet_rounds >= QUIET_ROUNDS)
+            {
                 quiet_rounds + 1
             } else {
                 0
@@ -166,9 +181,14 @@ impl EventLoop {
             }
             if is_idle && self.waker.try_sleep() {
                 let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
-                if quiet_rounds >= QUIET_ROUNDS && self.sockets.in_use() > COALESCE_EVENTS_MAX && timeout > Nanos(0) {
+                if quiet_rounds >= QUIET_ROUNDS
+                    && self.sockets.in_use() > COALESCE_EVENTS_MAX
+                    && timeout > Nanos(0)
+                {
                     self.kernel.park_for_count(COALESCE_EVENTS_MAX, COALESCE_DELAY);
-                } else if std::mem::take(&mut self.has_closing_send) || stage_group.is_blocked_on_send() {
+                } else if std::mem::take(&mut self.has_closing_send)
+                    || stage_group.is_blocked_on_send()
+                {
                     self.kernel.park(timeout);
                 } else {
                     self.kernel.park_ignoring_small_sends(timeout);
@@ -179,14 +199,22 @@ impl EventLoop {
         }
     }
 
-    /// Polls for up to `busy_poll`. Returns the current time if the loop should sleep, because nothing has happened.
-    fn spin(&mut self, deadline: Nanos, buffers: &mut BufferPool, completions: &mut Vec<Completion>) -> Option<Nanos> {
+    /// Polls for up to `busy_poll`. Returns the current time if the loop should sleep, because
+    /// nothing has happened.
+    fn spin(
+        &mut self,
+        deadline: Nanos,
+        buffers: &mut BufferPool,
+        completions: &mut Vec<Completion>,
+    ) -> Option<Nanos> {
         let end = clock::now().plus(self.busy_poll);
         loop {
             self.kernel.poll();
             self.kernel.reap(buffers, completions);
             match clock::now() {
-                now if !completions.is_empty() || self.waker.is_notified() || now >= deadline => return None,
+                now if !completions.is_empty() || self.waker.is_notified() || now >= deadline => {
+                    return None;
+                }
                 now if now >= end => return Some(now),
                 _ => std::hint::spin_loop(),
             }
@@ -219,9 +247,15 @@ impl EventLoop {
         }
         for _ in 0..self.local_events.len() {
             match self.local_events.pop_front().expect("the queue has this many events") {
-                LocalEvent::Sent(conn, buffer) => stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self),
+                LocalEvent::Sent(conn, buffer) => {
+                    stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self)
+                }
                 LocalEvent::DialFailed(token) => {
-                    stage_group.on_net(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, self);
+                    stage_group.on_net(
+                        now,
+                        NetEvent::DialFailed { token, reason: CloseReason::Broken },
+                        self,
+                    );
                 }
                 LocalEvent::Resumed(conn) => self.on_resumed(now, conn, stage_group),
                 LocalEvent::Release(slot) => self.release_if_done(slot),
@@ -235,15 +269,16 @@ impl EventLoop {
         now
     }
 
-    /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then waits until the kernel no longer uses any of
-    /// the loop's buffers.
+    /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then waits until the
+    /// kernel no longer uses any of the loop's buffers.
     fn shut_down<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
         let deadline = clock::now().plus(SHUTDOWN_TIMEOUT);
         let mut completions = Vec::new();
         loop {
             self.waker.mark_awake();
             self.process_events(&mut completions, buffers, stage_group);
-            let is_sending = self.sockets.iter().any(|socket| socket.is_sending && socket.phase != Phase::Dead);
+            let is_sending =
+                self.sockets.iter().any(|socket| socket.is_sending && socket.phase != Phase::Dead);
             let remaining = deadline.since(clock::now());
             if remaining.0 == 0 || !is_sending && self.pending_disk_ops == 0 {
                 break;

@@ -1,4 +1,5 @@
-//! The reasons why a node stops, and the exit status for each. `docs/operations.md` lists the statuses.
+//! The reasons why a node stops, and the exit status for each. `docs/operations.md` lists the
+//! statuses.
 
 use std::io;
 
@@ -8,12 +9,14 @@ use quorate_journal::snapshot::SnapshotFileError;
 use crate::dir::DirError;
 use crate::start_error::StartError;
 
-/// The exit status of a node that has failed. A service manager should restart the node only after `Failure`.
+/// The exit status of a node that has failed. A service manager should restart the node only after
+/// `Failure`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitStatus {
     /// A failure that may be temporary, such as a port in use or an I/O error.
     Failure = 1,
-    /// The configuration is invalid, or does not match the data directory. An invalid command line has the same status.
+    /// The configuration is invalid, or does not match the data directory. An invalid command line
+    /// has the same status.
     InvalidConfig = 2,
     /// The data directory is damaged, and the node cannot repair it.
     DamagedData = 3,
@@ -28,7 +31,10 @@ pub enum ServeError {
     Start(#[from] StartError),
     #[error("loop {name}: {error}")]
     Loop { name: String, error: LoopError },
-    #[error("this node has been removed from the cluster; to add it again, format a new data directory with --join")]
+    #[error(
+        "this node has been removed from the cluster; to add it again, format a new data directory \
+         with --join"
+    )]
     Removed,
 }
 
@@ -48,7 +54,9 @@ impl ServeError {
     pub fn exit_status(&self) -> ExitStatus {
         match self {
             ServeError::Start(error) => error.exit_status(),
-            ServeError::Loop { error: LoopError::Halted { is_data_damaged: true, .. }, .. } => ExitStatus::DamagedData,
+            ServeError::Loop { error: LoopError::Halted { is_data_damaged: true, .. }, .. } => {
+                ExitStatus::DamagedData
+            }
             ServeError::Loop { .. } => ExitStatus::Failure,
             ServeError::Removed => ExitStatus::Removed,
         }

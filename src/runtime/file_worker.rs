@@ -1,7 +1,8 @@
-//! Creates, truncates and removes files on a separate thread, because these operations would block an event
-//! loop for too long.
+//! Creates, truncates and removes files on a separate thread, because these operations would block
+//! an event loop for too long.
 //!
-//! Large files are shrunk in steps, and only while no other job is queued, because the log may be waiting for a new file.
+//! Large files are shrunk in steps, and only while no other job is queued, because the log may be
+//! waiting for a new file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,8 +22,8 @@ pub enum Job {
     Remove { token: u64, file: File },
 }
 
-/// An event loop's handle to its file thread. The job queue needs no limit, because the `store` stage requests only a few
-/// operations per file.
+/// An event loop's handle to its file thread. The job queue needs no limit, because the `store`
+/// stage requests only a few operations per file.
 pub struct FileWorker {
     jobs: Sender<Job>,
     results: Receiver<DiskEvent>,
@@ -36,7 +37,8 @@ impl FileWorker {
         let (result_sender, results) = channel();
         crate::threads::spawn("files", move || {
             let (mut shrinking_files, mut filler) = Default::default();
-            while let Some(event) = next_event(&dir, &job_receiver, &mut shrinking_files, &mut filler)
+            while let Some(event) =
+                next_event(&dir, &job_receiver, &mut shrinking_files, &mut filler)
                 && result_sender.send(event).is_ok()
             {
                 waker.wake();
@@ -61,8 +63,9 @@ impl FileWorker {
     }
 }
 
-/// Executes jobs until one of them completes, and returns that job's result. Returns `None` once the event loop has ended.
-/// `shrinking_files` holds the unfinished truncations and removals, each with its job's token.
+/// Executes jobs until one of them completes, and returns that job's result. Returns `None` once
+/// the event loop has ended. `shrinking_files` holds the unfinished truncations and removals, each
+/// with its job's token.
 fn next_event(
     dir: &DataDir,
     jobs: &Receiver<Job>,
@@ -93,8 +96,9 @@ fn next_event(
                 result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),
             },
             Err(TryRecvError::Empty) => {
-                let (token, mut file) =
-                    shrinking_files.pop_front().expect("`try_recv` is used only while a file is shrinking");
+                let (token, mut file) = shrinking_files
+                    .pop_front()
+                    .expect("`try_recv` is used only while a file is shrinking");
                 match file.shrink_step() {
                     Ok(true) => shrinking_files.push_front((token, file)),
                     result if file.is_truncation() => {

@@ -12,11 +12,13 @@ use rustix::io::Errno;
 
 use crate::clock;
 
-/// The size of each write that fills a new file with zeros. It is small, so that concurrent log writes are barely delayed.
+/// The size of each write that fills a new file with zeros. It is small, so that concurrent log
+/// writes are barely delayed.
 const FILL_CHUNK_BYTES: usize = 256 << 10;
 /// Replaces `FILL_CHUNK_BYTES` when no other writes compete for the disk.
 const FAST_FILL_CHUNK_BYTES: usize = 4 << 20;
-/// A segment is filled only if the log has used the previous one for this many times the duration of those writes.
+/// A segment is filled only if the log has used the previous one for this many times the duration
+/// of those writes.
 const INTERVAL_TO_FILL_RATIO: u32 = 16;
 /// The log may be waiting for the same thread to create a segment.
 const PAUSE_MAX: Nanos = Nanos(50_000_000);
@@ -27,24 +29,33 @@ pub enum Fill {
     Fast,
     /// Writes zeros, with pauses. Stops early if the log will soon need the file.
     Throttled,
-    /// Only allocates the blocks. They read as zeros, but the first write to each also updates the file system's journal.
+    /// Only allocates the blocks. They read as zeros, but the first write to each also updates the
+    /// file system's journal.
     Allocate,
 }
 
-/// Runs a blocking operation of a background task, and then pauses for at least as long as it took. Returns its duration.
-pub fn paced(pacer: &IoPacer, task: Task, operation: impl FnOnce() -> io::Result<()>) -> io::Result<Duration> {
+/// Runs a blocking operation of a background task, and then pauses for at least as long as it took.
+/// Returns its duration.
+pub fn paced(
+    pacer: &IoPacer,
+    task: Task,
+    operation: impl FnOnce() -> io::Result<()>,
+) -> io::Result<Duration> {
     let started_at = clock::now();
     pacer.mark(task, Nanos::MAX);
     let result = operation();
     let now = clock::now();
     pacer.mark(task, now);
     let work = now.since(started_at);
-    std::thread::sleep(Duration::from_nanos(work.plus(pacer.pause_after(now, work)).min(PAUSE_MAX).0));
+    std::thread::sleep(Duration::from_nanos(
+        work.plus(pacer.pause_after(now, work)).min(PAUSE_MAX).0,
+    ));
     result.map(|()| Duration::from_nanos(work.0))
 }
 
 impl Fill {
-    /// Fills the first `len` bytes of a file that has no data. Returns the time that throttled writes need for all of them.
+    /// Fills the first `len` bytes of a file that has no data. Returns the time that throttled
+    /// writes need for all of them.
     pub fn apply(self, file: &File, len: u64, pacer: &IoPacer) -> io::Result<Duration> {
         let chunk_bytes = if self == Fill::Fast { FAST_FILL_CHUNK_BYTES } else { FILL_CHUNK_BYTES };
         let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
@@ -55,10 +66,18 @@ impl Fill {
             if is_urgent {
                 match fallocate(file, FallocateFlags::empty(), offset, len - offset) {
                     Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-                    result => return Ok(result.map(|()| write_time.mul_f64(len as f64 / offset.max(1) as f64))?),
+                    result => {
+                        return Ok(result
+                            .map(|()| write_time.mul_f64(len as f64 / offset.max(1) as f64))?);
+                    }
                 }
             }
-            let write = || file.write_all_at(&zeros.padded()[..chunk_bytes.min((len - offset) as usize)], offset);
+            let write = || {
+                file.write_all_at(
+                    &zeros.padded()[..chunk_bytes.min((len - offset) as usize)],
+                    offset,
+                )
+            };
             match is_urgent || self == Fill::Fast {
                 true => write()?,
                 false => write_time += paced(pacer, Task::Fill, write)?,
@@ -68,8 +87,9 @@ impl Fill {
     }
 }
 
-/// Chooses how to fill each segment. Zeros shorten the log's writes, but double the bytes that a growing log writes. They are
-/// therefore left out while the log grows so fast that they would compete with it for the disk.
+/// Chooses how to fill each segment. Zeros shorten the log's writes, but double the bytes that a
+/// growing log writes. They are therefore left out while the log grows so fast that they would
+/// compete with it for the disk.
 #[derive(Default)]
 pub struct SegmentFiller {
     last_request_at: Option<Instant>,
@@ -94,7 +114,8 @@ mod tests {
 
     #[test]
     fn only_a_slowly_growing_log_gets_zeros() {
-        for (fill_time, expected_fill) in [(Duration::from_secs(60), Fill::Allocate), (Duration::ZERO, Fill::Throttled)]
+        for (fill_time, expected_fill) in
+            [(Duration::from_secs(60), Fill::Allocate), (Duration::ZERO, Fill::Throttled)]
         {
             let mut filler = SegmentFiller { last_request_at: Some(Instant::now()), fill_time };
             assert_eq!(filler.fill(Err), Err(expected_fill));

@@ -1,8 +1,10 @@
-//! An implementation of `Ports` on a glommio executor. Each connection has a reader task, each send has a writer task, and one
-//! main task runs the stage group. The main task never awaits inside a call to the stage group.
+//! An implementation of `Ports` on a glommio executor. Each connection has a reader task, each send
+//! has a writer task, and one main task runs the stage group. The main task never awaits inside a
+//! call to the stage group.
 //!
-//! This runtime has less code than the io_uring event loop but is slower, because it copies bytes once more and spawns a task for
-//! every request. Even an idle connection holds a receive buffer, and `LoopSetup::buffer_count` has no effect.
+//! This runtime has less code than the io_uring event loop but is slower, because it copies bytes
+//! once more and spawns a task for every request. Even an idle connection holds a receive buffer,
+//! and `LoopSetup::buffer_count` has no effect.
 
 mod disk;
 
@@ -91,7 +93,8 @@ struct Connection {
     is_sending: Cell<bool>,
     /// Input that arrived during a pause. The reader task is blocked until this buffer is returned.
     paused_input: RefCell<Option<Vec<u8>>>,
-    /// The receive buffer on its way back to the reader task, after the stage group has consumed it.
+    /// The receive buffer on its way back to the reader task, after the stage group has consumed
+    /// it.
     returned_buffer: RefCell<Option<Vec<u8>>>,
     reader_waker: RefCell<Option<Waker>>,
 }
@@ -113,7 +116,8 @@ impl Connection {
         }
     }
 
-    /// Shuts down the write side now, and aborts the connection after `LINGER`. Call this method once all output is sent.
+    /// Shuts down the write side now, and aborts the connection after `LINGER`. Call this method
+    /// once all output is sent.
     fn close_gracefully(self: &Rc<Self>) {
         self.shutdown(libc::SHUT_WR);
         let connection = self.clone();
@@ -153,7 +157,9 @@ struct Executor {
 /// Runs a stage group on this thread until it finishes.
 pub fn run<S: StageGroup>(setup: LoopSetup, stage_group: S) -> io::Result<S> {
     if setup.dir.as_ref().is_some_and(|dir| !dir.uses_direct_io()) {
-        return Err(io::Error::other("the runtime glommio needs O_DIRECT; choose io_uring or epoll"));
+        return Err(io::Error::other(
+            "the runtime glommio needs O_DIRECT; choose io_uring or epoll",
+        ));
     }
     let builder = LocalExecutorBuilder::new(Placement::Unbound).io_memory(IO_MEMORY_BYTES);
     let executor = builder.make().map_err(|e| io::Error::other(e.to_string()))?;
@@ -218,7 +224,8 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
     }
     let deadline = clock::now().plus(SHUTDOWN_TIMEOUT);
     while clock::now() < deadline
-        && (ports.disk_pending.get() > 0 || ports.connections.values().any(|connection| connection.is_sending.get()))
+        && (ports.disk_pending.get() > 0
+            || ports.connections.values().any(|connection| connection.is_sending.get()))
     {
         timer::sleep(Duration::from_millis(1)).await;
         ports.process_events(&mut stage_group);
@@ -259,7 +266,8 @@ async fn accept(listener_id: ports::Listener, listener: TcpListener, queue: Rc<E
     }
 }
 
-/// Queues an event whenever the socket has datagrams. After each event, waits until the main task has emptied the queue.
+/// Queues an event whenever the socket has datagrams. After each event, waits until the main task
+/// has emptied the queue.
 async fn watch_datagrams(index: usize, socket: UdpSocket, queue: Rc<EventQueue>) {
     loop {
         if socket.peek_from(&mut [0]).await.is_err() {
@@ -276,7 +284,9 @@ async fn receive(connection: Rc<Connection>, queue: Rc<EventQueue>) {
     let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
     let reason = loop {
         buffer.resize(RECEIVE_BUFFER_BYTES, 0);
-        let result = poll_fn(|cx| Pin::new(&mut *connection.stream.borrow_mut()).poll_read(cx, &mut buffer)).await;
+        let result =
+            poll_fn(|cx| Pin::new(&mut *connection.stream.borrow_mut()).poll_read(cx, &mut buffer))
+                .await;
         match result {
             Ok(0) => break CloseReason::Closed,
             Ok(_) if connection.phase.get() == Phase::Closing => {}
@@ -285,7 +295,11 @@ async fn receive(connection: Rc<Connection>, queue: Rc<EventQueue>) {
                 queue.push(Event::Bytes(connection.clone(), buffer));
                 buffer = poll_fn(|cx| {
                     *connection.reader_waker.borrow_mut() = Some(cx.waker().clone());
-                    connection.returned_buffer.borrow_mut().take().map_or(Poll::Pending, Poll::Ready)
+                    connection
+                        .returned_buffer
+                        .borrow_mut()
+                        .take()
+                        .map_or(Poll::Pending, Poll::Ready)
                 })
                 .await;
             }
@@ -306,7 +320,8 @@ impl Executor {
         let now = clock::now();
         let count = self.queue.events.borrow().len();
         for _ in 0..count {
-            let event = self.queue.events.borrow_mut().pop_front().expect("the queue has this many events");
+            let event =
+                self.queue.events.borrow_mut().pop_front().expect("the queue has this many events");
             self.on_event(now, event, stage_group);
         }
         while let Some(client) = self.balancer.receive() {
@@ -315,8 +330,11 @@ impl Executor {
         while let Some(event) = self.file_worker.as_mut().and_then(FileWorker::poll) {
             stage_group.on_disk(now, event, self);
         }
-        let connection = |conn: ConnId| self.connections.get(&conn.slot).filter(|connection| connection.conn == conn);
-        self.link_monitor.check(now, |conn| connection(conn).map(|connection| connection.borrow_fd()));
+        let connection = |conn: ConnId| {
+            self.connections.get(&conn.slot).filter(|connection| connection.conn == conn)
+        };
+        self.link_monitor
+            .check(now, |conn| connection(conn).map(|connection| connection.borrow_fd()));
         now
     }
 
@@ -329,14 +347,22 @@ impl Executor {
                 if !descriptors::is_allowed(fd, listener.into()) {
                     self.counters.accepts_rejected.add(1);
                 } else if listener != ports::Listener::PEERS {
-                    let duplicate =
-                        fd.try_clone_to_owned().ok().filter(|fd| descriptors::is_allowed(fd, listener.into()));
-                    if let Some(client) = duplicate.and_then(|fd| self.balancer.assign(listener, fd, from)) {
+                    let duplicate = fd
+                        .try_clone_to_owned()
+                        .ok()
+                        .filter(|fd| descriptors::is_allowed(fd, listener.into()));
+                    if let Some(client) =
+                        duplicate.and_then(|fd| self.balancer.assign(listener, fd, from))
+                    {
                         self.add_client(now, client, stage_group);
                     }
                 } else if let Some(conn) = self.insert(stream, true) {
                     self.counters.accepted.add(1);
-                    stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
+                    stage_group.on_net(
+                        now,
+                        NetEvent::Accepted { conn, listener, from, identity: None },
+                        self,
+                    );
                 }
             }
             Event::Dialled(token, result) => {
@@ -353,7 +379,11 @@ impl Executor {
                     return;
                 }
                 self.counters.bytes_in.add(buffer.len() as u64);
-                stage_group.on_net(now, NetEvent::Bytes { conn: connection.conn, bytes: &buffer }, self);
+                stage_group.on_net(
+                    now,
+                    NetEvent::Bytes { conn: connection.conn, bytes: &buffer },
+                    self,
+                );
                 connection.return_buffer(buffer);
             }
             Event::Bytes(connection, buffer) => connection.return_buffer(buffer),
@@ -369,7 +399,11 @@ impl Executor {
                     (Phase::Open, Ok(())) => {
                         self.counters.bytes_out.add(buffer.len() as u64);
                         buffer.clear();
-                        stage_group.on_net(now, NetEvent::Sent { conn: connection.conn, buffer }, self);
+                        stage_group.on_net(
+                            now,
+                            NetEvent::Sent { conn: connection.conn, buffer },
+                            self,
+                        );
                     }
                     // The shutdown ends the reader task, which reports the close.
                     (Phase::Open, Err(_)) => connection.shutdown(libc::SHUT_RDWR),
@@ -383,14 +417,20 @@ impl Executor {
                 connection.reservation.set(None);
                 self.connections.remove(&connection.conn.slot);
                 self.peer_count -= usize::from(connection.is_peer);
-                if let Some(index) = self.evicted_conns.iter().position(|conn| *conn == connection.conn) {
+                if let Some(index) =
+                    self.evicted_conns.iter().position(|conn| *conn == connection.conn)
+                {
                     self.evicted_conns.swap_remove(index);
                 } else if !connection.is_peer {
                     self.clients.remove(connection.conn);
                 }
                 self.free_slots.push(connection.conn.slot);
                 if old_phase == Phase::Open {
-                    stage_group.on_net(now, NetEvent::Closed { conn: connection.conn, reason }, self);
+                    stage_group.on_net(
+                        now,
+                        NetEvent::Closed { conn: connection.conn, reason },
+                        self,
+                    );
                 }
             }
             Event::Datagrams(socket) => {
@@ -400,7 +440,10 @@ impl Executor {
                     let listener_id = self.datagrams.listener(socket);
                     stage_group.on_net(
                         now,
-                        NetEvent::Datagrams { listener: listener_id, datagrams: &received_datagrams },
+                        NetEvent::Datagrams {
+                            listener: listener_id,
+                            datagrams: &received_datagrams,
+                        },
                         self,
                     );
                 }
@@ -418,7 +461,10 @@ impl Executor {
         let NewClient { listener, fd, from, reservation } = client;
         self.evict_if_full(now, stage_group);
         // SAFETY: the descriptor is a connected socket without another owner.
-        let Some(conn) = self.insert(unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) }, false) else { return };
+        let Some(conn) = self.insert(unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) }, false)
+        else {
+            return;
+        };
         self.connections[&conn.slot].reservation.set(Some(reservation));
         self.clients.insert(conn, from.ip());
         self.counters.accepted.add(1);
@@ -427,7 +473,8 @@ impl Executor {
 
     fn await_datagrams(&self, socket: usize) {
         // SAFETY: the socket stays open during the borrow.
-        let duplicate = unsafe { BorrowedFd::borrow_raw(self.datagrams.fd(socket)) }.try_clone_to_owned();
+        let duplicate =
+            unsafe { BorrowedFd::borrow_raw(self.datagrams.fd(socket)) }.try_clone_to_owned();
         if let Ok(duplicate) = duplicate {
             // SAFETY: this descriptor has no other owner.
             let duplicate = unsafe { UdpSocket::from_raw_fd(duplicate.into_raw_fd()) };
@@ -441,7 +488,9 @@ impl Executor {
 
     /// Evicts a client if the table is full.
     fn evict_if_full<S: StageGroup>(&mut self, now: Nanos, stage_group: &mut S) {
-        if self.client_count() < self.balancer.connections_max() || self.evicted_conns.len() >= EVICTED_MAX {
+        if self.client_count() < self.balancer.connections_max()
+            || self.evicted_conns.len() >= EVICTED_MAX
+        {
             return;
         }
         let Some(conn) = self.clients.evict() else { return };
@@ -499,7 +548,8 @@ impl Executor {
 
     fn find(&self, conn: ConnId) -> Option<Rc<Connection>> {
         let connection = self.connections.get(&conn.slot)?;
-        (connection.conn == conn && connection.phase.get() == Phase::Open).then(|| connection.clone())
+        (connection.conn == conn && connection.phase.get() == Phase::Open)
+            .then(|| connection.clone())
     }
 
     /// Runs a disk operation as a task, and queues its completion.
@@ -520,9 +570,11 @@ impl Executor {
             let mut options = OpenOptions::new();
             options.read(true).write(true).custom_flags(libc::O_DSYNC);
             let handle = Rc::new(options.dma_open(dir.path().join(file.to_string())).await?);
-            // SAFETY: the file stays open during the borrow. The duplicate refers to the same open file description, so the lock
-            // that is taken through it lasts until all pending I/O on the file has completed.
-            let duplicate = unsafe { BorrowedFd::borrow_raw(handle.as_raw_fd()) }.try_clone_to_owned()?;
+            // SAFETY: the file stays open during the borrow. The duplicate refers to the same open
+            // file description, so the lock that is taken through it lasts until all pending I/O on
+            // the file has completed.
+            let duplicate =
+                unsafe { BorrowedFd::borrow_raw(handle.as_raw_fd()) }.try_clone_to_owned()?;
             late_writes::lock_for_writing(&duplicate.into())?;
             files.borrow_mut().insert(file, handle.clone());
             Ok(handle)
@@ -542,7 +594,11 @@ impl Net for Executor {
                     break Ok(());
                 }
                 let write = poll_fn(|cx| {
-                    AsyncWrite::poll_write(Pin::new(&mut *connection.stream.borrow_mut()), cx, &buffer[sent_bytes..])
+                    AsyncWrite::poll_write(
+                        Pin::new(&mut *connection.stream.borrow_mut()),
+                        cx,
+                        &buffer[sent_bytes..],
+                    )
                 });
                 match write.await {
                     Ok(0) => break Err(io::ErrorKind::WriteZero.into()),

@@ -1,4 +1,5 @@
-//! Creates the data directory of a founding member from a backup or from imported state. The state becomes its first checkpoint.
+//! Creates the data directory of a founding member from a backup or from imported state. The state
+//! becomes its first checkpoint.
 
 use std::sync::Arc;
 
@@ -15,9 +16,13 @@ use crate::config::Config;
 use crate::start_error::{StartError, journal_error};
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
-/// Formats the data directory and returns the cluster id. `chunks` are the consecutive parts of a snapshot at log index 1. All
-/// founding members must receive the same chunks, or their logs will not match.
-pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {
+/// Formats the data directory and returns the cluster id. `chunks` are the consecutive parts of a
+/// snapshot at log index 1. All founding members must receive the same chunks, or their logs will
+/// not match.
+pub fn import(
+    config: &Config,
+    chunks: impl Iterator<Item = Block>,
+) -> Result<ClusterId, StartError> {
     let index = Index(1);
     format_with_checkpoint(config, index, BootCount(0), |conversion, disk, _| {
         let mut hasher = Hasher::default();
@@ -29,27 +34,31 @@ pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<Cl
     })
 }
 
-/// Formats the data directory and returns the cluster id. The initial state is the snapshot in `source`, which the caller has
-/// verified. Boot counts begin above `max_boot`, the highest boot count in that state.
+/// Formats the data directory and returns the cluster id. The initial state is the snapshot in
+/// `source`, which the caller has verified. Boot counts begin above `max_boot`, the highest boot
+/// count in that state.
 pub fn format_from_snapshot(
     config: &Config,
     backup: &VerifiedSnapshot,
     max_boot: BootCount,
     source: &mut impl BlockingDisk,
 ) -> Result<ClusterId, StartError> {
-    let old_base = snapshot::decode_seal(&backup.seal).ok_or_else(|| journal_error(config, OpenError::OldSnapshot))?;
+    let old_base = snapshot::decode_seal(&backup.seal)
+        .ok_or_else(|| journal_error(config, OpenError::OldSnapshot))?;
     format_with_checkpoint(config, old_base.index, max_boot, |conversion, disk, cluster| {
         let file = File::Snapshot(old_base.index);
-        conversion.feed_file(disk, &backup.trailer, |_, offset, buf| source.read(file, offset, buf))?;
-        // All founding members derive the same chain hash without communicating. The cluster id makes that hash unique to this
-        // cluster.
+        conversion
+            .feed_file(disk, &backup.trailer, |_, offset, buf| source.read(file, offset, buf))?;
+        // All founding members derive the same chain hash without communicating. The cluster id
+        // makes that hash unique to this cluster.
         let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
         Ok(Base { chain: Chain(hash128(&chain_seed)), ..old_base })
     })
 }
 
-/// Writes the checkpoint at `index`, and then the log and the superblock. The directory is valid once the superblock exists.
-/// `feed` supplies the snapshot, and returns the position after which the log begins.
+/// Writes the checkpoint at `index`, and then the log and the superblock. The directory is valid
+/// once the superblock exists. `feed` supplies the snapshot, and returns the position after which
+/// the log begins.
 fn format_with_checkpoint(
     config: &Config,
     index: Index,
@@ -63,9 +72,14 @@ fn format_with_checkpoint(
     }
     let (cluster, member_id, founders, first_boot) = bootstrap_values(config, false);
     let params = disk_space::for_new_directory(config)?.params();
-    let convert_error = |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
-    let mut conversion =
-        Conversion::new(&mut disk, index, params.extent_bytes(), quorate_realms::machine::FEATURE_LEVEL)?;
+    let convert_error =
+        |error| StartError::Convert { dir: config.data_dir.display().to_string(), error };
+    let mut conversion = Conversion::new(
+        &mut disk,
+        index,
+        params.extent_bytes(),
+        quorate_realms::machine::FEATURE_LEVEL,
+    )?;
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
     let boot = first_boot.max(BootCount(max_boot.0 + 1));

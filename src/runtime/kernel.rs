@@ -1,5 +1,6 @@
-//! The interface through which an event loop submits I/O requests and receives completions. The module `ring` implements it with
-//! io_uring. The module `epoll` implements it for systems that forbid io_uring. The two differ only in performance.
+//! The interface through which an event loop submits I/O requests and receives completions. The
+//! module `ring` implements it with io_uring. The module `epoll` implements it for systems that
+//! forbid io_uring. The two differ only in performance.
 
 mod buffers;
 mod epoll;
@@ -43,7 +44,8 @@ const KINDS: [RequestKind; 8] = [
     RequestKind::Datagrams,
 ];
 
-/// Encodes the user data that identifies a request to the kernel. The upper 32 bits hold the kind and the lower 32 bits the slot.
+/// Encodes the user data that identifies a request to the kernel. The upper 32 bits hold the kind
+/// and the lower 32 bits the slot.
 fn encode_tag(kind: RequestKind, slot: u32) -> u64 {
     (kind as u64) << 32 | u64::from(slot)
 }
@@ -56,12 +58,13 @@ fn decode_tag(data: u64) -> (RequestKind, u32) {
 pub enum Request {
     /// Multishot accept. Produces one completion per connection until an error occurs.
     Accept,
-    /// Multishot receive into the loop's buffer pool. Continues until an error occurs or the stream ends.
+    /// Multishot receive into the loop's buffer pool. Continues until an error occurs or the stream
+    /// ends.
     Receive,
     /// Reports that datagrams have arrived at a socket, which other loops may share.
     Datagrams,
-    /// Sends bytes on a socket. `is_small` means that the data very likely fits in the socket's send buffer, so the completion
-    /// need not wake the loop.
+    /// Sends bytes on a socket. `is_small` means that the data very likely fits in the socket's
+    /// send buffer, so the completion need not wake the loop.
     Send {
         buf: *const u8,
         len: usize,
@@ -79,7 +82,8 @@ pub enum Request {
         len: usize,
         offset: u64,
     },
-    /// Writes to a file. The file was opened with `O_DSYNC`, so a completed write is on stable media.
+    /// Writes to a file. The file was opened with `O_DSYNC`, so a completed write is on stable
+    /// media.
     Write {
         buf: *const u8,
         len: usize,
@@ -101,7 +105,8 @@ pub struct Completion {
     pub result: i32,
     /// Whether the request is still active and will produce more completions.
     pub has_more: bool,
-    /// The id of the `BufferPool` buffer that holds the received bytes, if this is the completion of a receive.
+    /// The id of the `BufferPool` buffer that holds the received bytes, if this is the completion
+    /// of a receive.
     pub buffer_id: Option<u16>,
 }
 
@@ -109,8 +114,8 @@ pub trait Kernel {
     /// Queues a request. The request starts at the next call that submits the queued requests.
     ///
     /// # Safety
-    /// The descriptor must stay open, and the memory that the request points to must stay valid, until the request's last
-    /// completion has been reaped.
+    /// The descriptor must stay open, and the memory that the request points to must stay valid,
+    /// until the request's last completion has been reaped.
     unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request);
     /// Cancels a request asynchronously. Its final completion is still delivered.
     fn cancel(&mut self, kind: RequestKind, slot: u32);
@@ -122,7 +127,8 @@ pub trait Kernel {
     fn poll(&mut self) {
         self.submit();
     }
-    /// Submits the queued requests and sleeps until a completion arrives, the waker fires or `timeout` expires.
+    /// Submits the queued requests and sleeps until a completion arrives, the waker fires or
+    /// `timeout` expires.
     fn park(&mut self, timeout: Nanos);
     /// Like `park`, but completions of small sends alone do not end the sleep.
     fn park_ignoring_small_sends(&mut self, timeout: Nanos);
@@ -130,10 +136,11 @@ pub trait Kernel {
     fn park_for_count(&mut self, count: usize, timeout: Nanos);
     /// Appends all available completions to `completions`.
     fn reap(&mut self, buffers: &mut BufferPool, completions: &mut Vec<Completion>);
-    /// Cancels all requests and waits for them to finish. Afterwards the kernel no longer accesses the loop's memory.
+    /// Cancels all requests and waits for them to finish. Afterwards the kernel no longer accesses
+    /// the loop's memory.
     fn drain(&mut self);
 }
 
-/// Opens a `Kernel` and its receive buffers. Must be called on the thread that uses them. The `Kernel` must be dropped before the
-/// buffers.
+/// Opens a `Kernel` and its receive buffers. Must be called on the thread that uses them. The
+/// `Kernel` must be dropped before the buffers.
 pub type OpenFn = fn(&LoopSetup) -> io::Result<(BufferPool, Box<dyn Kernel>)>;

@@ -1,5 +1,6 @@
-//! Certificates and keys for a node's connections. They are loaded at startup and reloaded when the files change. A reload keeps
-//! existing connections open, except those of peers whose certificates have been revoked.
+//! Certificates and keys for a node's connections. They are loaded at startup and reloaded when the
+//! files change. A reload keeps existing connections open, except those of peers whose certificates
+//! have been revoked.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,14 +14,15 @@ use rustls::{ClientConfig, ServerConfig};
 use crate::config::{ClientAuth, Config, HostTls};
 use crate::reload::Reloader;
 
-/// The rustls configuration for each kind of connection. A kind whose configuration is `None` does not use TLS.
+/// The rustls configuration for each kind of connection. A kind whose configuration is `None` does
+/// not use TLS.
 #[derive(Default)]
 pub struct TlsConfigs {
     doors: Option<Arc<ServerConfig>>,
     /// Like `doors`, for listeners that also serve HTTP/2.
     http2: Option<Arc<ServerConfig>>,
-    /// The configuration of the admin port, which also accepts clients without a certificate and limits their permissions. With
-    /// `HostTls`, this field equals `doors`.
+    /// The configuration of the admin port, which also accepts clients without a certificate and
+    /// limits their permissions. With `HostTls`, this field equals `doors`.
     pub admin: Option<Arc<ServerConfig>>,
     peers: Option<Arc<ServerConfig>>,
     pub outbound: Option<Arc<ClientConfig>>,
@@ -39,8 +41,8 @@ impl TlsConfigs {
         }
     }
 
-    /// Reads the certificate and key files. Checks that they match each other, and that the certificate is issued to this node.
-    /// Returns `None` if TLS is not configured.
+    /// Reads the certificate and key files. Checks that they match each other, and that the
+    /// certificate is issued to this node. Returns `None` if TLS is not configured.
     fn read(config: &Config) -> Result<Option<TlsConfigs>, TlsError> {
         if let Some(host_tls) = &config.host_tls {
             return TlsConfigs::from_host_tls(host_tls).map(Some);
@@ -50,8 +52,8 @@ impl TlsConfigs {
         credentials.check()?;
         if config.members.len() > 1 && !credentials.node_ids().contains(&config.node) {
             let reason = format!(
-                "peers will not accept it for node {}: it lacks the name {}; issue a certificate with exactly this subject \
-                 alternative name (DNS): a wildcard names no node",
+                "peers will not accept it for node {}: it lacks the name {}; issue a certificate \
+                 with exactly this subject alternative name (DNS): a wildcard names no node",
                 config.node,
                 tls::node_name(config.node)
             );
@@ -68,7 +70,9 @@ impl TlsConfigs {
         }))
     }
 
-    fn from_host_tls(HostTls { clients, client_auth, peers }: &HostTls) -> Result<TlsConfigs, TlsError> {
+    fn from_host_tls(
+        HostTls { clients, client_auth, peers }: &HostTls,
+    ) -> Result<TlsConfigs, TlsError> {
         let mut configs = TlsConfigs::default();
         if let Some(options) = clients {
             let credentials = Credentials::load(options)?;
@@ -109,13 +113,20 @@ impl KeyRing {
 
     /// Loads the certificates and keys. Returns `None` if TLS is not configured.
     pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
-        let new_key_ring = |configs| KeyRing { current: Mutex::new(Arc::new(configs)), version: AtomicU64::new(0) };
+        let new_key_ring = |configs| KeyRing {
+            current: Mutex::new(Arc::new(configs)),
+            version: AtomicU64::new(0),
+        };
         Ok(TlsConfigs::read(config)?.map(|configs| Arc::new(new_key_ring(configs))))
     }
 
     /// Returns a `Reloader` that reloads the keys when their files change.
     pub fn reloader(self: &Arc<KeyRing>, config: &Config) -> Reloader {
-        let host_tls = config.host_tls.iter().flat_map(|host_tls| [&host_tls.clients, &host_tls.peers]).flatten();
+        let host_tls = config
+            .host_tls
+            .iter()
+            .flat_map(|host_tls| [&host_tls.clients, &host_tls.peers])
+            .flatten();
         let options = host_tls.chain(config.tls.iter().map(|(options, _)| options));
         let files = options.flat_map(|options| options.files().map(Path::to_owned)).collect();
         let key_ring = self.clone();

@@ -1,9 +1,11 @@
 //! Protects recovery against writes that are still in flight after their process has died.
 //!
-//! A direct write that has reached the device completes even if the process is killed meanwhile. The directory lock does not
-//! protect against such a write, because that lock is released when the process exits. A writer therefore holds a shared lock on
-//! each file, through the same open file description that it writes to. The kernel keeps that file open and locked until its last
-//! request has completed. Once the next process obtains an exclusive lock, no earlier write can reach the disk any more.
+//! A direct write that has reached the device completes even if the process is killed meanwhile.
+//! The directory lock does not protect against such a write, because that lock is released when the
+//! process exits. A writer therefore holds a shared lock on each file, through the same open file
+//! description that it writes to. The kernel keeps that file open and locked until its last request
+//! has completed. Once the next process obtains an exclusive lock, no earlier write can reach the
+//! disk any more.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -11,8 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long to wait for the writes of an earlier process. A device completes a request within 30 s, or its driver aborts the
-/// request.
+/// How long to wait for the writes of an earlier process. A device completes a request within 30 s,
+/// or its driver aborts the request.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const WARN_AFTER: Duration = Duration::from_secs(1);
 
@@ -21,23 +23,27 @@ pub fn lock_for_writing(file: &File) -> io::Result<()> {
     file.try_lock_shared().map_err(io::Error::from)
 }
 
-/// Waits until no writer holds a lock on the file, then syncs it. Later reads return only data that would survive a power loss.
+/// Waits until no writer holds a lock on the file, then syncs it. Later reads return only data that
+/// would survive a power loss.
 pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
     let file = File::open(path)?;
     let started_at = Instant::now();
     let mut has_warned = false;
     loop {
         match file.try_lock() {
-            // Closing the file would not release the lock while a newly forked child still has the descriptor.
-            Ok(()) => return file.sync_all().map(|()| drop_cache(&file)).and_then(|()| file.unlock()),
+            // Closing the file would not release the lock while a newly forked child still has the
+            // descriptor.
+            Ok(()) => {
+                return file.sync_all().map(|()| drop_cache(&file)).and_then(|()| file.unlock());
+            }
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) => {}
         }
         let elapsed = started_at.elapsed();
         if elapsed >= timeout {
             return Err(io::Error::other(format!(
-                "{} still writes to {} after {} s, so it cannot be read yet. If that process has ended, its device does not \
-                 respond: see `dmesg`; if it runs, stop it",
+                "{} still writes to {} after {} s, so it cannot be read yet. If that process has \
+                 ended, its device does not respond: see `dmesg`; if it runs, stop it",
                 lock_holder(&file),
                 path.display(),
                 elapsed.as_secs()
@@ -50,7 +56,8 @@ pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
     }
 }
 
-/// Removes a synced file from the page cache. After a failed buffered write, the cache can hold data that the disk lacks.
+/// Removes a synced file from the page cache. After a failed buffered write, the cache can hold
+/// data that the disk lacks.
 pub fn drop_cache(file: &File) {
     _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
@@ -83,7 +90,8 @@ mod tests {
     use super::*;
     use crate::{DataDir, FileDisk};
 
-    /// Regression test: a new process once read the log before the last write of its killed predecessor had reached the disk.
+    /// Regression test: a new process once read the log before the last write of its killed
+    /// predecessor had reached the disk.
     #[test]
     fn opening_a_directory_waits_for_the_writes_of_a_dead_process() {
         let temp_dir = temp_dir();
@@ -113,7 +121,8 @@ mod tests {
         let holder = File::options().write(true).open(&path).unwrap();
         lock_for_writing(&holder).unwrap();
         let error = wait_for_writers(&path, Duration::from_millis(20)).unwrap_err().to_string();
-        let expected_message = format!("process {} still writes to {}", std::process::id(), path.display());
+        let expected_message =
+            format!("process {} still writes to {}", std::process::id(), path.display());
         assert!(error.contains(&expected_message), "{error}");
         drop(holder);
         wait_for_writers(&path, Duration::from_millis(20)).unwrap();
@@ -123,7 +132,8 @@ mod tests {
     const CHUNK_BYTES: usize = 1 << 20;
     const CHUNK_COUNT: u64 = 64;
 
-    /// Checks on the real kernel that io_uring requests outlive their process and keep their file locked until they complete.
+    /// Checks on the real kernel that io_uring requests outlive their process and keep their file
+    /// locked until they complete.
     #[test]
     fn requests_of_a_killed_process_keep_its_files_locked() {
         if let Some(path) = std::env::var_os(CHILD_ENV) {
@@ -146,25 +156,32 @@ mod tests {
         let elapsed = started_at.elapsed();
         let contents = std::fs::read(&path).unwrap();
         std::thread::sleep(Duration::from_millis(100));
-        assert!(contents == std::fs::read(&path).unwrap(), "a write has landed after the last one had ended");
+        assert!(
+            contents == std::fs::read(&path).unwrap(),
+            "a write has landed after the last one had ended"
+        );
         let completed_writes = contents.chunks(CHUNK_BYTES).filter(|chunk| chunk[0] == 9).count();
         println!(
-            "locked at the process' end: {was_locked}, for {elapsed:?}; {completed_writes} of {CHUNK_COUNT} writes have landed"
+            "locked at the process' end: {was_locked}, for {elapsed:?}; {completed_writes} of \
+             {CHUNK_COUNT} writes have landed"
         );
     }
 
     fn crash_while_writing(path: &Path) -> ! {
         use std::os::unix::fs::OpenOptionsExt;
-        let file = File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path).unwrap();
+        let file =
+            File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path).unwrap();
         lock_for_writing(&file).unwrap();
         let mut ring = io_uring::IoUring::new(CHUNK_COUNT as u32).unwrap();
         let block = Block::from_slice(&vec![9; CHUNK_BYTES]);
         for index in 0..CHUNK_COUNT {
             let fd = io_uring::types::Fd(file.as_raw_fd());
-            let write = io_uring::opcode::Write::new(fd, block.padded().as_ptr(), CHUNK_BYTES as u32)
-                .offset(index * CHUNK_BYTES as u64)
-                .rw_flags(libc::RWF_DSYNC);
-            // SAFETY: `block` and `file` live until the process ends, and the kernel keeps the pages of pending requests.
+            let write =
+                io_uring::opcode::Write::new(fd, block.padded().as_ptr(), CHUNK_BYTES as u32)
+                    .offset(index * CHUNK_BYTES as u64)
+                    .rw_flags(libc::RWF_DSYNC);
+            // SAFETY: `block` and `file` live until the process ends, and the kernel keeps the
+            // pages of pending requests.
             unsafe { ring.submission().push(&write.build()).unwrap() };
         }
         ring.submit().unwrap();

@@ -1,9 +1,11 @@
-//! The server's runtime: its clock, sockets, files and threads. This crate is independent of the client protocols.
+//! The server's runtime: its clock, sockets, files and threads. This crate is independent of the
+//! client protocols.
 //!
-//! Start with [`serve()`], which takes a [`config::Config`], opens the data directory and runs a node. [`run`] runs the
-//! stages of one thread on an event loop. That loop uses io_uring or, where io_uring is forbidden, epoll and helper threads.
-//! The feature `glommio` adds another runtime. All runtimes implement `quorate_base::ports` and behave alike. [`admin`] serves
-//! the operator's HTTP API.
+//! Start with [`serve()`], which takes a [`config::Config`], opens the data directory and runs a
+//! node. [`run`] runs the stages of one thread on an event loop. That loop uses io_uring or, where
+//! io_uring is forbidden, epoll and helper threads. The feature `glommio` adds another runtime. All
+//! runtimes implement `quorate_base::ports` and behave alike. [`admin`] serves the operator's HTTP
+//! API.
 
 pub mod admin;
 mod balancer;
@@ -68,7 +70,9 @@ pub use reload::Reloader;
 pub use serve::{data_dir_owner, format, random_cluster_id, serve};
 pub use setup::LoopSetup;
 pub use socket::connect_any;
-pub use start::{door_name, limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
+pub use start::{
+    door_name, limit_edges, load_secrets, locked_bytes, probe_ring, recommended_file_limit,
+};
 pub use start_error::StartError;
 pub use threads::{block_signals, pin_to_cpu};
 pub use topology::detect_topology;

@@ -1,13 +1,14 @@
 //! Lets the process use huge pages where the kernel has them.
 //!
-//! The replicated state occupies gigabytes in small allocations that are accessed at random. With 4 KiB pages, nearly every
-//! access causes a TLB miss. The kernel also takes so long to free the small pages of a killed process that peers detect the
-//! failure late. Huge pages are enabled through glibc's tunables. glibc reads them only at startup, so the process re-executes
-//! itself to set them.
+//! The replicated state occupies gigabytes in small allocations that are accessed at random. With 4
+//! KiB pages, nearly every access causes a TLB miss. The kernel also takes so long to free the
+//! small pages of a killed process that peers detect the failure late. Huge pages are enabled
+//! through glibc's tunables. glibc reads them only at startup, so the process re-executes itself to
+//! set them.
 //!
-//! A huge page is zeroed on first access. That takes 0.1 ms on bare metal, and 1 ms or more if a hypervisor must allocate the
-//! memory first. The heap therefore grows by several pages at a time, and a background thread prefaults them before the event
-//! loops need them.
+//! A huge page is zeroed on first access. That takes 0.1 ms on bare metal, and 1 ms or more if a
+//! hypervisor must allocate the memory first. The heap therefore grows by several pages at a time,
+//! and a background thread prefaults them before the event loops need them.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -21,16 +22,17 @@ const TUNABLES_ENV: &str = "GLIBC_TUNABLES";
 /// The settings for glibc's malloc:
 /// - `hugetlb=1` puts the heap in transparent huge pages.
 /// - `arena_max=1` uses only the main arena. Other arenas grow in steps too small for huge pages.
-/// - The two thresholds let malloc reuse a batch's memory instead of mapping, zeroing and unmapping it each time.
+/// - The two thresholds let malloc reuse a batch's memory instead of mapping, zeroing and unmapping
+///   it each time.
 /// - `top_pad` is the minimum step by which the heap grows.
-const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:glibc.malloc.top_pad=16777216:\
-    glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=134217728";
+const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:glibc.malloc.top_pad=16777216:glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=134217728";
 
-/// The maximum number of bytes of new heap memory that are prefaulted at once. If the heap grows by more, the cause is a single
-/// large allocation, which is already in use.
+/// The maximum number of bytes of new heap memory that are prefaulted at once. If the heap grows by
+/// more, the cause is a single large allocation, which is already in use.
 const PREFAULT_BYTES_MAX: usize = 64 << 20;
 const PAGE: usize = 4096;
-/// The number of bytes prefaulted per system call. An event loop that maps memory during the call blocks until the call returns.
+/// The number of bytes prefaulted per system call. An event loop that maps memory during the call
+/// blocks until the call returns.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The address at which the heap ended when an event loop last checked.
@@ -53,7 +55,8 @@ fn has_hugetlb_setting(value: &OsString) -> bool {
     value.to_string_lossy().contains("glibc.malloc.hugetlb")
 }
 
-/// Re-executes this program with the malloc tunables, unless they are already set. Must be called before any thread is spawned.
+/// Re-executes this program with the malloc tunables, unless they are already set. Must be called
+/// before any thread is spawned.
 pub fn use_huge_pages() {
     if std::env::var_os(TUNABLES_ENV).is_some_and(|value| has_hugetlb_setting(&value)) {
         return;
@@ -82,8 +85,8 @@ pub fn start_prefault_thread() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Wakes the prefault thread if the end of the heap has moved. Every event loop calls this function in every iteration, which
-/// costs only two memory reads.
+/// Wakes the prefault thread if the end of the heap has moved. Every event loop calls this function
+/// in every iteration, which costs only two memory reads.
 pub fn check_heap_growth() {
     let Some(thread) = PREFAULT_THREAD.get() else { return };
     let end = heap_end();
@@ -98,7 +101,8 @@ fn prefault_loop() {
     loop {
         let end = HEAP_END.load(Ordering::Acquire);
         if end > prefaulted_end {
-            let start = prefaulted_end.max(end - end.min(PREFAULT_BYTES_MAX)).next_multiple_of(PAGE);
+            let start =
+                prefaulted_end.max(end - end.min(PREFAULT_BYTES_MAX)).next_multiple_of(PAGE);
             prefault(start, end);
         }
         prefaulted_end = end;
@@ -108,8 +112,9 @@ fn prefault_loop() {
     }
 }
 
-/// Faults in the pages of `start..end`. Errors are ignored, because the heap may have shrunk meanwhile, and because Linux before
-/// 5.14 lacks `MADV_POPULATE_WRITE`. On such kernels, each page is faulted in when it is first used.
+/// Faults in the pages of `start..end`. Errors are ignored, because the heap may have shrunk
+/// meanwhile, and because Linux before 5.14 lacks `MADV_POPULATE_WRITE`. On such kernels, each page
+/// is faulted in when it is first used.
 fn prefault(start: usize, end: usize) {
     for address in (start..end).step_by(HUGE_PAGE_BYTES) {
         let length = HUGE_PAGE_BYTES.min(end - address);
@@ -133,7 +138,8 @@ mod tests {
         const LENGTH: usize = 2 * HUGE_PAGE_BYTES + PAGE;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: only this test uses the new memory, and no pointer into it is left when it is unmapped.
+        // SAFETY: only this test uses the new memory, and no pointer into it is left when it is
+        // unmapped.
         unsafe {
             let memory = libc::mmap(std::ptr::null_mut(), LENGTH, protection, flags, -1, 0);
             assert_ne!(memory, libc::MAP_FAILED);

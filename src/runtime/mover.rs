@@ -1,4 +1,5 @@
-//! The thread that runs the mover during a live move. It also owns the mover's connections to etcd and its temporary file.
+//! The thread that runs the mover during a live move. It also owns the mover's connections to etcd
+//! and its temporary file.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -47,8 +48,9 @@ impl MoveConfig {
         Some((ca, client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()))))
     }
 
-    /// Builds the TLS configuration for a connection to the source cluster, or returns `None` if TLS is not configured. Reads the
-    /// files on every call, so that renewed certificates take effect.
+    /// Builds the TLS configuration for a connection to the source cluster, or returns `None` if
+    /// TLS is not configured. Reads the files on every call, so that renewed certificates take
+    /// effect.
     fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, TlsError> {
         let Some((ca, client_cert)) = self.tls_files() else { return Ok(None) };
         let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert)?);
@@ -60,14 +62,23 @@ impl MoveConfig {
 /// Reads a file that contains `NAME:PASSWORD`.
 pub fn read_user(file: &Path) -> Result<(String, String), ConfigError> {
     let user_error = |reason| config_error("move-user", reason);
-    let text = std::fs::read_to_string(file).map_err(|error| user_error(format!("{}: {error}", file.display())))?;
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| user_error(format!("{}: {error}", file.display())))?;
     let user = text.trim_end_matches(['\r', '\n']).split_once(':');
-    user.map(|(name, password)| (name.into(), password.into()))
-        .ok_or_else(|| user_error(format!("{} must hold NAME:PASSWORD of a user with the role root", file.display())))
+    user.map(|(name, password)| (name.into(), password.into())).ok_or_else(|| {
+        user_error(format!(
+            "{} must hold NAME:PASSWORD of a user with the role root",
+            file.display()
+        ))
+    })
 }
 
 impl PreparedMover {
-    pub fn new(config: &MoveConfig, edge_count: usize, waker: Arc<LoopWaker>) -> Result<PreparedMover, ConfigError> {
+    pub fn new(
+        config: &MoveConfig,
+        edge_count: usize,
+        waker: Arc<LoopWaker>,
+    ) -> Result<PreparedMover, ConfigError> {
         config.tls_config(true).map_err(|error| config_error("move-tls-ca", error.to_string()))?;
         let user = config.user_file.as_deref().map(read_user).transpose()?;
         let wake_fn = |waker: Arc<LoopWaker>| move || waker.wake();
@@ -91,19 +102,37 @@ impl PreparedMover {
                 }) as Box<dyn Spool>)
             });
             let services = Services { user: self.user.clone(), random, create_spool };
-            let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
-            Driver { mover, resources: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
+            let mover = Mover::new(
+                self.config.source.clone(),
+                services,
+                self.channels.clone(),
+                self.mailbox.clone(),
+            );
+            Driver {
+                mover,
+                resources: self,
+                edge_wakers,
+                links: BTreeMap::new(),
+                dial_results: mpsc::channel(),
+            }
+            .run();
         };
         threads::spawn("mover", run).map(drop)
     }
 }
 
-/// An unnamed file (`O_TMPFILE`) and its length. The file is deleted when it is closed or the process exits.
+/// An unnamed file (`O_TMPFILE`) and its length. The file is deleted when it is closed or the
+/// process exits.
 pub struct TempFile(File, u64);
 
 impl TempFile {
     pub fn new(dir: &Path) -> io::Result<TempFile> {
-        let file = OpenOptions::new().read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(dir)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .mode(0o600)
+            .custom_flags(libc::O_TMPFILE)
+            .open(dir)?;
         Ok(TempFile(file, 0))
     }
 }
@@ -144,7 +173,9 @@ impl Spool for LimitedFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = bytes.len() as u64;
         if len > 0 && !self.reservation.try_grow(len) {
-            return Err(io::Error::other("it does not fit; raise --disk, or defragment the source cluster"));
+            return Err(io::Error::other(
+                "it does not fit; raise --disk, or defragment the source cluster",
+            ));
         }
         TEMP_FILE_BYTES.fetch_add(len, Ordering::Relaxed);
         self.file.append(bytes)
@@ -197,7 +228,8 @@ impl Driver {
                 }
             }
             requests.into_iter().for_each(|request| self.execute(request));
-            let failures = self.links.iter_mut().filter_map(|(id, link)| Some((*id, link.write().err()?)));
+            let failures =
+                self.links.iter_mut().filter_map(|(id, link)| Some((*id, link.write().err()?)));
             let failures: Vec<_> = failures.collect();
             failures.iter().for_each(|(id, error)| self.close_link(*id, &error.to_string()));
             for id in self.wait(if failures.is_empty() { deadline } else { Nanos(0) }) {
@@ -226,7 +258,8 @@ impl Driver {
                 let sender = self.dial_results.0.clone();
                 // Dial on a separate thread, because name resolution blocks.
                 let dial = move || {
-                    let _ = sender.send((link, connect(&config, &config.source.servers[server], is_grpc)));
+                    let _ = sender
+                        .send((link, connect(&config, &config.source.servers[server], is_grpc)));
                     waker.wake();
                 };
                 if let Err(error) = threads::spawn("dial", dial) {
@@ -236,7 +269,8 @@ impl Driver {
         }
     }
 
-    /// Sleeps until the deadline passes, the waker fires or a connection is ready. Returns the connections that may have input.
+    /// Sleeps until the deadline passes, the waker fires or a connection is ready. Returns the
+    /// connections that may have input.
     fn wait(&self, deadline: Nanos) -> Vec<LinkId> {
         let waker = &self.resources.waker;
         let mut ids = Vec::new();
@@ -245,7 +279,10 @@ impl Driver {
         for (id, link) in &self.links {
             let Some(socket) = &link.socket else { continue };
             let mut flags = PollFlags::empty();
-            flags.set(PollFlags::IN, self.mover.wants_input(*id) && link.output.len() < UNSENT_BYTES_MAX);
+            flags.set(
+                PollFlags::IN,
+                self.mover.wants_input(*id) && link.output.len() < UNSENT_BYTES_MAX,
+            );
             let can_send = !link.output.is_empty() && !socket.is_handshaking();
             flags.set(PollFlags::OUT, socket.has_pending_output() || can_send);
             if !flags.is_empty() {
@@ -260,19 +297,26 @@ impl Driver {
         } else {
             0
         };
-        let timeout =
-            Timespec { tv_sec: (timeout_ns / 1_000_000_000) as i64, tv_nsec: (timeout_ns % 1_000_000_000) as i64 };
+        let timeout = Timespec {
+            tv_sec: (timeout_ns / 1_000_000_000) as i64,
+            tv_nsec: (timeout_ns % 1_000_000_000) as i64,
+        };
         let _ = poll(&mut fds, Some(&timeout)); // An interrupted call only starts a turn early.
         if !fds[0].revents().is_empty() {
             let _ = rustix::io::read(waker.as_fd(), &mut [0; 8]);
         }
         let has_input = |fd: &PollFd<'_>| !(fd.revents() - PollFlags::OUT).is_empty();
         let link_fds = ids.into_iter().zip(&fds[1..]);
-        link_fds.filter_map(|((id, is_ready), fd)| (is_ready || has_input(fd)).then_some(id)).collect()
+        link_fds
+            .filter_map(|((id, is_ready), fd)| (is_ready || has_input(fd)).then_some(id))
+            .collect()
     }
 
     fn read(&mut self, id: LinkId, buffer: &mut [u8]) -> io::Result<()> {
-        let Some(Link { socket: Some(socket), may_have_input, .. }) = self.links.get_mut(&id) else { return Ok(()) };
+        let Some(Link { socket: Some(socket), may_have_input, .. }) = self.links.get_mut(&id)
+        else {
+            return Ok(());
+        };
         let mut total_bytes = 0;
         *may_have_input = true;
         while total_bytes < READ_BYTES_MAX && *may_have_input {
@@ -298,12 +342,15 @@ impl Link {
         while result.is_ok() && !self.output.is_empty() && !socket.is_handshaking() {
             result = socket.write(&self.output).map(|count| drop(self.output.drain(..count)));
         }
-        result.or_else(|error| if error.kind() == ErrorKind::WouldBlock { Ok(()) } else { Err(error) })
+        result.or_else(
+            |error| if error.kind() == ErrorKind::WouldBlock { Ok(()) } else { Err(error) },
+        )
     }
 }
 
 fn connect(config: &MoveConfig, server: &Endpoint, is_grpc: bool) -> io::Result<Socket> {
-    let tls = if server.is_tls { config.tls_config(is_grpc).map_err(io::Error::other)? } else { None };
+    let tls =
+        if server.is_tls { config.tls_config(is_grpc).map_err(io::Error::other)? } else { None };
     let stream = crate::connect_any(&*server.address, DIAL_TIMEOUT)?;
     stream.set_nonblocking(true)?;
     Socket::new(stream, host_of(&server.address), tls.as_ref())

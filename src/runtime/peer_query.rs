@@ -1,4 +1,5 @@
-//! Sends a one-off query to another node's peer port, outside the regular links between members. See `pipeline::peer::PeerQuery`.
+//! Sends a one-off query to another node's peer port, outside the regular links between members.
+//! See `pipeline::peer::PeerQuery`.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -20,15 +21,19 @@ pub struct QueryTarget<'a> {
     pub host: &'a str,
     pub tls: Option<&'a Arc<ClientConfig>>,
     pub secrets: Option<&'a Secrets>,
-    /// The id of the queried member. Only `PeerQuery::Page` uses this field and `key`, which is the key of the local data
-    /// directory.
+    /// The id of the queried member. Only `PeerQuery::Page` uses this field and `key`, which is the
+    /// key of the local data directory.
     pub node: NodeId,
     pub key: Option<&'a DirKey>,
 }
 
-/// Sends `query` and returns the response. `timeout` applies separately to establishing the connection and to each read and
-/// write.
-pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration) -> io::Result<Vec<u8>> {
+/// Sends `query` and returns the response. `timeout` applies separately to establishing the
+/// connection and to each read and write.
+pub fn query_peer(
+    target: &QueryTarget<'_>,
+    query: &PeerQuery,
+    timeout: Duration,
+) -> io::Result<Vec<u8>> {
     let stream = TcpStream::connect_timeout(&target.address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
@@ -45,16 +50,25 @@ pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration
                 let message = "it requires the cluster's secret: name its file as peer-secret";
                 return Err(io::Error::other(message));
             }
-            socket.write_all(&query.challenge_response(target.node, challenge, target.secrets, target.key))?;
+            socket.write_all(&query.challenge_response(
+                target.node,
+                challenge,
+                target.secrets,
+                target.key,
+            ))?;
             input.clear();
             continue;
         }
         match decode_response(&input).map_err(io::Error::other)? {
             Some(response) => return Ok(response.to_vec()),
             None if count == 0 => {
-                return Err(io::Error::other("it closed the connection; check the certificates, or the secret"));
+                return Err(io::Error::other(
+                    "it closed the connection; check the certificates, or the secret",
+                ));
             }
-            None if input.len() > RESPONSE_BYTES_MAX => return Err(io::Error::other("its response is too long")),
+            None if input.len() > RESPONSE_BYTES_MAX => {
+                return Err(io::Error::other("its response is too long"));
+            }
             None => {}
         }
     }

@@ -1,5 +1,5 @@
-//! Reloads certificates, keys, revocation lists and the configuration when their files change or on SIGHUP. An invalid file is
-//! reported and has no effect.
+//! Reloads certificates, keys, revocation lists and the configuration when their files change or on
+//! SIGHUP. An invalid file is reported and has no effect.
 
 use std::fmt::Display;
 use std::io;
@@ -23,7 +23,8 @@ pub struct Reloader {
     last_error: Option<String>,
 }
 
-/// The inode, size and timestamps of a file, for detecting changes. `None` if the metadata cannot be read.
+/// The inode, size and timestamps of a file, for detecting changes. `None` if the metadata cannot
+/// be read.
 type FileStamp = Option<[i64; 5]>;
 
 fn file_stamp(file: &PathBuf) -> FileStamp {
@@ -48,7 +49,8 @@ impl ReloadErrors {
 }
 
 impl Reloader {
-    /// Creates a reloader that calls `reload` when `files` change. The caller must have just loaded the files.
+    /// Creates a reloader that calls `reload` when `files` change. The caller must have just loaded
+    /// the files.
     pub fn new<E: Display>(
         files: Vec<PathBuf>,
         mut reload: impl FnMut() -> Result<(), E> + Send + 'static,
@@ -66,7 +68,8 @@ impl Reloader {
 
     fn poll(&mut self, is_forced: bool) {
         let stamps: Vec<FileStamp> = self.files.iter().map(file_stamp).collect();
-        // Wait until the files are unchanged for one poll interval, because a certificate and its key are written separately.
+        // Wait until the files are unchanged for one poll interval, because a certificate and its
+        // key are written separately.
         let is_stable = std::mem::replace(&mut self.polled_stamps, stamps.clone()) == stamps;
         if !is_forced && (!is_stable || stamps == self.applied_stamps) {
             return;
@@ -88,7 +91,8 @@ pub fn request() {
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP);
 }
 
-/// Starts the thread that checks the files for changes until the process ends. Returns a handle to the current reload errors.
+/// Starts the thread that checks the files for changes until the process ends. Returns a handle to
+/// the current reload errors.
 pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
     let errors = ReloadErrors::default();
     let shared_errors = errors.clone();
@@ -99,7 +103,8 @@ pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
                 tracing::info!("a reload was requested, but this node has no files to reload");
             }
             reloaders.iter_mut().for_each(|reloader| reloader.poll(is_forced));
-            let messages = reloaders.iter().filter_map(|reloader| reloader.last_error.clone()).collect();
+            let messages =
+                reloaders.iter().filter_map(|reloader| reloader.last_error.clone()).collect();
             *shared_errors.0.lock().expect("the mutex is not poisoned") = messages;
         }
     })?;
@@ -119,13 +124,16 @@ mod tests {
         let loaded_text = Arc::new(Mutex::new("first".to_owned()));
         let path = file.clone();
         let target = loaded_text.clone();
-        let mut reloader = Reloader::new(vec![file.clone()], move || match std::fs::read_to_string(&path).unwrap() {
-            text if text == "bad" => Err("it is bad"),
-            text => {
-                *target.lock().unwrap() = text;
-                Ok(())
-            }
-        });
+        let mut reloader =
+            Reloader::new(vec![file.clone()], move || {
+                match std::fs::read_to_string(&path).unwrap() {
+                    text if text == "bad" => Err("it is bad"),
+                    text => {
+                        *target.lock().unwrap() = text;
+                        Ok(())
+                    }
+                }
+            });
         let mut poll = |is_forced| {
             reloader.poll(is_forced);
             (loaded_text.lock().unwrap().clone(), reloader.last_error.is_some())
@@ -137,6 +145,9 @@ mod tests {
         write("bad");
         assert_eq!(poll(true), ("the second".into(), true));
         write("third");
-        assert_eq!((poll(false), poll(false)), (("the second".into(), true), ("third".into(), false)));
+        assert_eq!(
+            (poll(false), poll(false)),
+            (("the second".into(), true), ("third".into(), false))
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Resolves host names on a background thread, because a lookup may take seconds. The names are refreshed every few seconds,
-//! because a host's address may change.
+//! Resolves host names on a background thread, because a lookup may take seconds. The names are
+//! refreshed every few seconds, because a host's address may change.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,8 @@ use quorate_base::ports::NameResolver;
 /// The time between two lookups of the same name.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The address of each host, or `None` if the host has not been resolved yet or has no address. Hosts are never removed.
+/// The address of each host, or `None` if the host has not been resolved yet or has no address.
+/// Hosts are never removed.
 type Addresses = BTreeMap<String, Option<SocketAddr>>;
 
 #[derive(Debug, Default)]
@@ -25,7 +26,8 @@ struct AddressCache {
 pub struct Resolver(Arc<AddressCache>);
 
 impl Resolver {
-    /// Starts the resolver thread, which runs until the process exits. A name is looked up after its first `resolve` call.
+    /// Starts the resolver thread, which runs until the process exits. A name is looked up after
+    /// its first `resolve` call.
     pub fn start() -> io::Result<Resolver> {
         let resolver = Resolver::default();
         let cache = resolver.0.clone();
@@ -48,8 +50,12 @@ impl AddressCache {
     fn refresh(&self) -> usize {
         let hosts: Vec<String> = self.lock().keys().cloned().collect();
         for host in &hosts {
-            // Prefer IPv4, because a dual-stack host that listens on only one address family usually listens on IPv4.
-            let address = host.to_socket_addrs().ok().and_then(|candidates| candidates.min_by_key(SocketAddr::is_ipv6));
+            // Prefer IPv4, because a dual-stack host that listens on only one address family
+            // usually listens on IPv4.
+            let address = host
+                .to_socket_addrs()
+                .ok()
+                .and_then(|candidates| candidates.min_by_key(SocketAddr::is_ipv6));
             // If the lookup fails, keep the last known address, which is probably still valid.
             if address.is_some() {
                 self.lock().insert(host.clone(), address);
@@ -58,10 +64,15 @@ impl AddressCache {
         hosts.len()
     }
 
-    /// Waits until the cache has more than `host_count` hosts, or `timeout` expires. Comparing the count also detects a host that
-    /// was added during a refresh, when no thread was waiting for the notification.
+    /// Waits until the cache has more than `host_count` hosts, or `timeout` expires. Comparing the
+    /// count also detects a host that was added during a refresh, when no thread was waiting for
+    /// the notification.
     fn wait_for_new_host(&self, host_count: usize, timeout: Duration) {
-        drop(self.host_added.wait_timeout_while(self.lock(), timeout, |addresses| addresses.len() == host_count));
+        drop(
+            self.host_added.wait_timeout_while(self.lock(), timeout, |addresses| {
+                addresses.len() == host_count
+            }),
+        );
     }
 }
 

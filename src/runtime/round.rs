@@ -1,5 +1,5 @@
-//! Times the rounds of an event loop. A round is the work between two polls for I/O. A slow round is logged together with the
-//! work that caused it.
+//! Times the rounds of an event loop. A round is the work between two polls for I/O. A slow round
+//! is logged together with the work that caused it.
 
 use quorate_base::Nanos;
 use quorate_base::ports::Turn;
@@ -14,7 +14,8 @@ const TURNS_PER_ROUND: usize = 8;
 /// The time limit for pending sends and disk operations after the stage group has finished.
 pub const SHUTDOWN_TIMEOUT: Nanos = Nanos(500_000_000);
 
-/// Once a round has lasted this long, it starts no more turns, so that the loop polls for I/O again.
+/// Once a round has lasted this long, it starts no more turns, so that the loop polls for I/O
+/// again.
 const ROUND_TIME_MAX: Nanos = Nanos(1_000_000);
 
 /// A round that lasts at least this long delays requests noticeably, and is logged.
@@ -31,7 +32,8 @@ impl RoundTimer {
         self.started_at = now;
     }
 
-    /// Runs turns until the stage group has no more work or the round is over. Returns the result of the last turn.
+    /// Runs turns until the stage group has no more work or the round is over. Returns the result
+    /// of the last turn.
     pub fn run_turns(&self, stage_group: &mut impl StageGroup, ports: &mut impl Ports) -> Turn {
         let mut turn = Turn::IDLE;
         for _ in 0..TURNS_PER_ROUND {
@@ -56,7 +58,10 @@ impl RoundTimer {
         if let Some(suppressed) = self.throttle.record(now, "long", ()) {
             let elapsed_ms = elapsed.as_millis();
             let activity = stage_group.describe_work();
-            tracing::warn!(suppressed, "a loop did not poll for I/O for {elapsed_ms} ms: {activity}");
+            tracing::warn!(
+                suppressed,
+                "a loop did not poll for I/O for {elapsed_ms} ms: {activity}"
+            );
         }
     }
 }

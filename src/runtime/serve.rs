@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Role};
-use quorate_journal::{self as journal, ExpectedOwner, OpenError, OpenedJournal, Params, superblock};
+use quorate_journal::{
+    self as journal, ExpectedOwner, OpenError, OpenedJournal, Params, superblock,
+};
 
 use self::node::Node;
 use self::security::Security;
@@ -20,9 +22,11 @@ use crate::reload::Reloader;
 use crate::start_error::{StartError, journal_error};
 use crate::{DataDir, FileDisk, admin, blocker_files, disk_space, start, threads};
 
-/// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and when one of its files changes.
+/// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and
+/// when one of its files changes.
 pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeError> {
-    // The span has the level `error`, so that its fields appear in the log even if the node logs only errors.
+    // The span has the level `error`, so that its fields appear in the log even if the node logs
+    // only errors.
     let _span = tracing::error_span!("node", id = %config.node).entered();
     threads::block_signals();
     if let Some(note) = start::limit_edges(&mut config) {
@@ -30,7 +34,8 @@ pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeEr
     }
     let runtime = start::check_host(&config)?;
     let security = Security::load(&config, reloaders)?;
-    // Opening a directory creates it and changes its permissions, which must not happen to a mistyped path.
+    // Opening a directory creates it and changes its permissions, which must not happen to a
+    // mistyped path.
     if DataDir::is_unformatted(&config.data_dir) {
         return Err(journal_error(&config, OpenError::NotFormatted).into());
     }
@@ -59,13 +64,15 @@ struct Storage {
 }
 
 impl Storage {
-    /// Recovers the journal. Never formats an empty directory, because a lost directory may have held votes and acknowledged
-    /// writes.
+    /// Recovers the journal. Never formats an empty directory, because a lost directory may have
+    /// held votes and acknowledged writes.
     fn recover(config: &Config, dir: DataDir) -> Result<Storage, StartError> {
         let _span = tracing::error_span!("recovery").entered();
         let dir = Arc::new(dir);
-        // Use a temporary `FileDisk` and drop it, because `journal::open` waits until no file is open for writing.
-        let params = disk_space::for_existing_directory(config, &mut FileDisk::new(dir.clone()))?.params();
+        // Use a temporary `FileDisk` and drop it, because `journal::open` waits until no file is
+        // open for writing.
+        let params =
+            disk_space::for_existing_directory(config, &mut FileDisk::new(dir.clone()))?.params();
         let mut disk = FileDisk::new(dir.clone());
         let expected_owner = ExpectedOwner { cluster: config.cluster, node: Some(config.node) };
         let journal = journal::open(&mut disk, &params, expected_owner, random())
@@ -75,8 +82,9 @@ impl Storage {
     }
 }
 
-/// Returns the id of the node that owns the data directory, or `None` if the directory is new. If the formatting of the directory
-/// was interrupted, removes the incomplete superblock and returns `None` as well.
+/// Returns the id of the node that owns the data directory, or `None` if the directory is new. If
+/// the formatting of the directory was interrupted, removes the incomplete superblock and returns
+/// `None` as well.
 pub fn data_dir_owner(config: &Config) -> Result<Option<NodeId>, StartError> {
     if !config.data_dir.join(File::Superblock.to_string()).exists() {
         return Ok(None);
@@ -92,8 +100,8 @@ pub fn data_dir_owner(config: &Config) -> Result<Option<NodeId>, StartError> {
     }
 }
 
-/// Formats the data directory of a new node. `is_joining` is set if the node will join an existing cluster instead of founding
-/// one. Returns the cluster id and the node's incarnation.
+/// Formats the data directory of a new node. `is_joining` is set if the node will join an existing
+/// cluster instead of founding one. Returns the cluster id and the node's incarnation.
 pub fn format(config: &Config, is_joining: bool) -> Result<(ClusterId, Incarnation), StartError> {
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
@@ -111,14 +119,17 @@ pub fn random_cluster_id() -> ClusterId {
     ClusterId(u128::from(random()) << 64 | u128::from(random()))
 }
 
-/// Returns the initial values of a new data directory: the cluster id, the member id, the founding members (none for a joining
-/// node), and the first boot count.
-pub(super) fn bootstrap_values(config: &Config, is_joining: bool) -> (ClusterId, MemberId, Membership, BootCount) {
+/// Returns the initial values of a new data directory: the cluster id, the member id, the founding
+/// members (none for a joining node), and the first boot count.
+pub(super) fn bootstrap_values(
+    config: &Config,
+    is_joining: bool,
+) -> (ClusterId, MemberId, Membership, BootCount) {
     let cluster = config.cluster.unwrap_or_else(random_cluster_id);
     let incarnation = Incarnation(random().max(1));
     let member_id = MemberId { id: config.node, incarnation };
-    // Founding members are formatted separately, so they do not know each other's incarnations yet. The first leader records the
-    // incarnations in the log after hearing from all founders.
+    // Founding members are formatted separately, so they do not know each other's incarnations yet.
+    // The first leader records the incarnations in the log after hearing from all founders.
     let is_single_voter = config.members.len() <= 1 + config.learners.len();
     let voter_incarnation = if is_single_voter { incarnation } else { Incarnation::UNKNOWN };
     let is_learner = |id: &NodeId| config.learners.contains(id);
@@ -138,7 +149,8 @@ pub(super) fn bootstrap_values(config: &Config, is_joining: bool) -> (ClusterId,
 fn log_startup(config: &Config, journal: &OpenedJournal, runtime: Runtime) {
     let report = &journal.report;
     tracing::info!(
-        "node {} of cluster {}, incarnation {}, boot {}, {} batches in {} segments, promised epoch {}",
+        "node {} of cluster {}, incarnation {}, boot {}, {} batches in {} segments, promised epoch \
+         {}",
         journal.node,
         journal.cluster,
         journal.hard_state.incarnation,
@@ -166,8 +178,8 @@ fn log_startup(config: &Config, journal: &OpenedJournal, runtime: Runtime) {
     }
     if report.bad_superblocks > 0 {
         tracing::warn!(
-            "{} of {} copies of the superblock were damaged or half written, and have been rewritten; if it happens again \
-             without a loss of power, replace the disk",
+            "{} of {} copies of the superblock were damaged or half written, and have been \
+             rewritten; if it happens again without a loss of power, replace the disk",
             report.bad_superblocks,
             journal::COPIES
         );

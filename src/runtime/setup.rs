@@ -11,8 +11,9 @@ use crate::balancer::Balancer;
 use crate::dir::DataDir;
 use crate::waker::LoopWaker;
 
-/// The maximum number of peer connections, outbound and inbound together. Client connections are counted separately. The limit is
-/// ample, because each member needs only two connections, and unauthenticated connections are closed after a few seconds.
+/// The maximum number of peer connections, outbound and inbound together. Client connections are
+/// counted separately. The limit is ample, because each member needs only two connections, and
+/// unauthenticated connections are closed after a few seconds.
 pub const PEERS_MAX: usize = 512;
 
 pub struct LoopSetup {

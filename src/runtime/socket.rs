@@ -14,7 +14,8 @@ use quorate_base::ports::CloseReason;
 use rustix::net::addr::SocketAddrArg;
 use rustix::net::{AddressFamily, SocketAddrAny, SocketFlags, SocketType, sockopt};
 
-/// How long a connection that this node has closed may take to send its last bytes and to be closed by the other side.
+/// How long a connection that this node has closed may take to send its last bytes and to be closed
+/// by the other side.
 pub const LINGER: Nanos = Nanos(2_000_000_000);
 
 /// The delay before accepting again after a persistent error, such as too many open files.
@@ -40,16 +41,20 @@ impl RawAddr {
 
     /// Converts the address. Returns `None` if it is neither an IPv4 nor an IPv6 address.
     pub fn to_socket_addr(&self) -> Option<SocketAddr> {
-        // SAFETY: the whole storage is initialised, and `ss_family` indicates which kind of address it holds.
-        let addr = unsafe { SocketAddrAny::read((&raw const self.storage).cast(), size_of_val(&self.storage) as _) };
+        // SAFETY: the whole storage is initialised, and `ss_family` indicates which kind of address
+        // it holds.
+        let addr = unsafe {
+            SocketAddrAny::read((&raw const self.storage).cast(), size_of_val(&self.storage) as _)
+        };
         addr.try_into().ok()
     }
 
-    /// Points `header` at this address, as the destination of a send or as the buffer for the source of a receive. `self` must
-    /// not move while the kernel uses `header`.
+    /// Points `header` at this address, as the destination of a send or as the buffer for the
+    /// source of a receive. `self` must not move while the kernel uses `header`.
     pub fn attach_to(&mut self, header: &mut libc::msghdr) {
         header.msg_name = (&raw mut self.storage).cast();
-        header.msg_namelen = if self.len == 0 { size_of::<libc::sockaddr_storage>() as _ } else { self.len };
+        header.msg_namelen =
+            if self.len == 0 { size_of::<libc::sockaddr_storage>() as _ } else { self.len };
     }
 
     pub fn as_ptr(&self) -> *const libc::sockaddr {
@@ -61,13 +66,14 @@ impl RawAddr {
     }
 }
 
-/// A control message that holds the local address on which a datagram was received or from which it is sent.
+/// A control message that holds the local address on which a datagram was received or from which it
+/// is sent.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct LocalAddr {
     header: libc::cmsghdr,
-    /// The message's data. For IPv4, this is an `in_pktinfo` (interface, local address, destination address). For IPv6, it is an
-    /// `in6_pktinfo` (address, interface).
+    /// The message's data. For IPv4, this is an `in_pktinfo` (interface, local address, destination
+    /// address). For IPv6, it is an `in6_pktinfo` (address, interface).
     info: [u8; 24],
 }
 
@@ -83,8 +89,8 @@ impl LocalAddr {
         addr
     }
 
-    /// Makes the kernel report each datagram's local address if the socket is bound to the wildcard address. Clients expect the
-    /// response to come from the address that they sent to.
+    /// Makes the kernel report each datagram's local address if the socket is bound to the wildcard
+    /// address. Clients expect the response to come from the address that they sent to.
     pub fn enable_pktinfo(socket: &UdpSocket) {
         match socket.local_addr() {
             Ok(SocketAddr::V4(address)) if address.ip().is_unspecified() => {
@@ -123,13 +129,18 @@ impl LocalAddr {
             return None;
         }
         match (self.header.cmsg_level, self.header.cmsg_type) {
-            (libc::IPPROTO_IP, libc::IP_PKTINFO) => self.info[4..].first_chunk::<4>().copied().map(IpAddr::from),
-            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => self.info.first_chunk::<16>().copied().map(IpAddr::from),
+            (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
+                self.info[4..].first_chunk::<4>().copied().map(IpAddr::from)
+            }
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
+                self.info.first_chunk::<16>().copied().map(IpAddr::from)
+            }
             _ => None,
         }
     }
 
-    /// Points `header` at this control message, for a send or a receive. `self` must not move while the kernel uses `header`.
+    /// Points `header` at this control message, for a send or a receive. `self` must not move while
+    /// the kernel uses `header`.
     pub fn attach_to(&mut self, header: &mut libc::msghdr) {
         header.msg_controllen = self.header.cmsg_len as _;
         header.msg_control = (&raw mut *self).cast();
@@ -147,7 +158,8 @@ pub fn bind_udp_for(remote: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
 }
 
-/// Connects to the first address of `host` that accepts the connection within `timeout`, and disables Nagle's algorithm.
+/// Connects to the first address of `host` that accepts the connection within `timeout`, and
+/// disables Nagle's algorithm.
 pub fn connect_any(host: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let mut result = Err(io::Error::other("its name has no address"));
     for address in host.to_socket_addrs()? {
@@ -156,7 +168,8 @@ pub fn connect_any(host: impl ToSocketAddrs, timeout: Duration) -> io::Result<Tc
     result.inspect(|stream| set_nodelay(stream.as_fd()))
 }
 
-/// Classifies a socket error. A reset or broken pipe counts as a close, because the remote kernel reports that the socket is gone.
+/// Classifies a socket error. A reset or broken pipe counts as a close, because the remote kernel
+/// reports that the socket is gone.
 pub fn close_reason(error: &io::Error) -> CloseReason {
     match error.kind() {
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => CloseReason::Closed,
@@ -165,7 +178,8 @@ pub fn close_reason(error: &io::Error) -> CloseReason {
     }
 }
 
-/// Starts a non-blocking connect. When it finishes, the socket becomes writable or reports an error.
+/// Starts a non-blocking connect. When it finishes, the socket becomes writable or reports an
+/// error.
 pub fn start_connect(fd: BorrowedFd<'_>, address: &RawAddr) -> io::Result<()> {
     rustix::io::ioctl_fionbio(fd, true)?;
     // SAFETY: the pointer and the length both come from `address`, which outlives the call.
@@ -176,23 +190,25 @@ pub fn start_connect(fd: BorrowedFd<'_>, address: &RawAddr) -> io::Result<()> {
     if error.raw_os_error() == Some(libc::EINPROGRESS) { Ok(()) } else { Err(error) }
 }
 
-/// Disables Nagle's algorithm. The server batches its own output, so the kernel need not wait for more bytes.
+/// Disables Nagle's algorithm. The server batches its own output, so the kernel need not wait for
+/// more bytes.
 pub fn set_nodelay(fd: BorrowedFd<'_>) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1);
 }
 
-/// Limits the unsent output that the kernel buffers. Output for a slow reader then stays in this process, where it counts towards
-/// the memory limits. Otherwise the server would produce megabytes for a client that never reads.
+/// Limits the unsent output that the kernel buffers. Output for a slow reader then stays in this
+/// process, where it counts towards the memory limits. Otherwise the server would produce megabytes
+/// for a client that never reads.
 pub fn limit_unsent(fd: BorrowedFd<'_>) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
-/// The number of unsent bytes that the kernel may buffer for one socket. They keep the socket busy until the loop's next
-/// iteration.
+/// The number of unsent bytes that the kernel may buffer for one socket. They keep the socket busy
+/// until the loop's next iteration.
 const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
-/// Enables TCP keep-alive. The kernel probes an idle peer every second, and closes the connection after five consecutive
-/// unacknowledged probes.
+/// Enables TCP keep-alive. The kernel probes an idle peer every second, and closes the connection
+/// after five consecutive unacknowledged probes.
 pub fn set_keepalive(fd: BorrowedFd<'_>) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 1);
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 1);
@@ -201,23 +217,27 @@ pub fn set_keepalive(fd: BorrowedFd<'_>) {
 }
 
 fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: libc::c_int) {
-    // SAFETY: the pointer and the length describe `value`. Errors are ignored, because a socket that rejects the option is
-    // already dead, and the next receive reports that.
+    // SAFETY: the pointer and the length describe `value`. Errors are ignored, because a socket
+    // that rejects the option is already dead, and the next receive reports that.
     unsafe {
         let length = size_of::<libc::c_int>() as libc::socklen_t;
         libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), length);
     }
 }
 
-/// Returns the milliseconds since the peer's last acknowledgement, or `None` if all data and keep-alive probes are acknowledged.
+/// Returns the milliseconds since the peer's last acknowledgement, or `None` if all data and
+/// keep-alive probes are acknowledged.
 pub fn unacked_ms(fd: BorrowedFd<'_>) -> Option<u32> {
-    // SAFETY: the kernel writes at most `length` bytes into the struct, and all zeros are a valid `tcp_info`.
+    // SAFETY: the kernel writes at most `length` bytes into the struct, and all zeros are a valid
+    // `tcp_info`.
     let info = unsafe {
         let mut info: libc::tcp_info = zeroed();
         let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
         let info_ptr = &raw mut info;
         let name = libc::TCP_INFO;
-        if libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, name, info_ptr.cast(), &mut length) != 0 {
+        if libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, name, info_ptr.cast(), &mut length)
+            != 0
+        {
             return None;
         }
         info
@@ -243,11 +263,15 @@ pub fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
     Ok(addr.unwrap_or((Ipv4Addr::LOCALHOST, 0).into()))
 }
 
-/// Listens on a Unix socket, replacing a stale socket file left by a dead process. The result is typed as a `TcpListener` like
-/// the other listeners, because the event loops use only its descriptor.
+/// Listens on a Unix socket, replacing a stale socket file left by a dead process. The result is
+/// typed as a `TcpListener` like the other listeners, because the event loops use only its
+/// descriptor.
 pub fn listen_unix(path: &Path) -> io::Result<TcpListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket());
-    if is_socket && UnixStream::connect(path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+    if is_socket
+        && UnixStream::connect(path)
+            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    {
         std::fs::remove_file(path)?;
     }
     Ok(OwnedFd::from(UnixListener::bind(path)?).into())
@@ -259,8 +283,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression test: the server once produced a gigabyte of output for 500 watchers that never read it, which tripled the p99
-    /// latency of other clients.
+    /// Regression test: the server once produced a gigabyte of output for 500 watchers that never
+    /// read it, which tripled the p99 latency of other clients.
     #[test]
     fn the_kernel_buffers_little_for_a_client_that_does_not_read() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

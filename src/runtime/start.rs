@@ -1,4 +1,5 @@
-//! Startup checks that the machine meets the server's requirements. Each error message suggests a fix.
+//! Startup checks that the machine meets the server's requirements. Each error message suggests a
+//! fix.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -17,24 +18,26 @@ use crate::entropy::random;
 use crate::start_error::StartError;
 use crate::{LoopWaker, clock, descriptors, kernel, probes, reload::Reloader};
 
-/// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so all loops together get 1 MiB,
-/// but each loop gets at least 8 buffers.
+/// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so
+/// all loops together get 1 MiB, but each loop gets at least 8 buffers.
 pub fn buffer_count(runtime: Runtime, loop_count: usize) -> u16 {
     let buffers_per_loop = if runtime == Runtime::IoUring { 128 / loop_count.max(1) } else { 128 };
     (1 << buffers_per_loop.max(1).ilog2()).clamp(8, 128)
 }
 
-/// Returns the bytes of memory that the io_uring instances of `loop_count` loops lock. Each loop needs its queues (56 KiB) and
-/// its receive buffers (see `buffer_count`). All other memory, including the log's blocks, is not locked.
+/// Returns the bytes of memory that the io_uring instances of `loop_count` loops lock. Each loop
+/// needs its queues (56 KiB) and its receive buffers (see `buffer_count`). All other memory,
+/// including the log's blocks, is not locked.
 pub fn locked_bytes(loop_count: usize) -> usize {
     loop_count * kernel::footprint(buffer_count(Runtime::IoUring, loop_count))
 }
 
-/// The default limit of client connections. This limit leaves room for the 10,000 blocking queries that a Consul
-/// deployment can have at one node.
+/// The default limit of client connections. This limit leaves room for the 10,000 blocking queries
+/// that a Consul deployment can have at one node.
 const DEFAULT_CLIENTS_MAX: usize = 50_000;
 
-/// At startup, the node logs a warning if the limit of open files allows fewer than this many client connections.
+/// At startup, the node logs a warning if the limit of open files allows fewer than this many
+/// client connections.
 const CLIENTS_WARN_THRESHOLD: usize = 10_000;
 
 /// Returns the recommended limit of open files for a node with this configuration.
@@ -47,34 +50,42 @@ pub fn files_max() -> u64 {
     get_rlimit(Resource::Nofile).0
 }
 
-/// Returns the limit of client connections: the configured number, or fewer if the limit of open files is too low for it.
+/// Returns the limit of client connections: the configured number, or fewer if the limit of open
+/// files is too low for it.
 pub fn clients_max(config: &Config) -> usize {
     let (_, hard_limit) = get_rlimit(Resource::Nofile);
-    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(descriptors::clients_within(hard_limit))
+    config
+        .connections_max
+        .unwrap_or(DEFAULT_CLIENTS_MAX)
+        .min(descriptors::clients_within(hard_limit))
 }
 
-/// Each edge has caches and buffers of its own, and its share of the clients' memory must hold several of the largest requests.
+/// Each edge has caches and buffers of its own, and its share of the clients' memory must hold
+/// several of the largest requests.
 const MEMORY_PER_EDGE: u64 = 256 << 20;
 /// An edge needs this many slots to evict connections fairly during a flood.
 const CLIENTS_PER_EDGE_MIN: usize = 64;
 
-/// Removes the edges from the layout for which the node has too little memory or too few connections. Returns a note for the
-/// operator if it has removed any.
+/// Removes the edges from the layout for which the node has too little memory or too few
+/// connections. Returns a note for the operator if it has removed any.
 pub fn limit_edges(config: &mut Config) -> Option<String> {
     let memory_bytes = config.memory_limit.unwrap_or_else(crate::budget::default);
-    let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize).min(clients_max(config) / CLIENTS_PER_EDGE_MIN).max(1);
+    let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize)
+        .min(clients_max(config) / CLIENTS_PER_EDGE_MIN)
+        .max(1);
     let edge_count = quorate_pipeline::layout::edge_count(&config.loops);
     (edge_count > edges_max).then(|| {
         quorate_pipeline::layout::truncate_edges(&mut config.loops, edges_max);
         format!(
-            "{edges_max} instead of {edge_count} threads serve clients, because each needs {}M of --memory and \
-             {CLIENTS_PER_EDGE_MIN} of --max-connections",
+            "{edges_max} instead of {edge_count} threads serve clients, because each needs {}M of \
+             --memory and {CLIENTS_PER_EDGE_MIN} of --max-connections",
             MEMORY_PER_EDGE >> 20
         )
     })
 }
 
-/// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
+/// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions
+/// that make it slow.
 pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     let runtime = match config.runtime {
         Some(Runtime::Epoll) => Runtime::Epoll,
@@ -82,7 +93,10 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
         None => match check_ring(config.loops.len()) {
             Ok(()) => Runtime::IoUring,
             Err(error) => {
-                tracing::warn!("{error}. The node uses epoll and threads instead, which takes more CPU per write");
+                tracing::warn!(
+                    "{error}. The node uses epoll and threads instead, which takes more CPU per \
+                     write"
+                );
                 Runtime::Epoll
             }
         },
@@ -96,14 +110,15 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
     }
     if hard_limit < recommended_limit {
         tracing::warn!(
-            "at most {hard_limit} files may be open, so this node accepts fewer clients than configured; raise the limit with \
-             `ulimit -Hn {recommended_limit}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
+            "at most {hard_limit} files may be open, so this node accepts fewer clients than \
+             configured; raise the limit with `ulimit -Hn {recommended_limit}` (LimitNOFILE= in a \
+             systemd unit) or lower --max-connections"
         );
     }
     if let Some(name) = slow_clock_source() {
         tracing::warn!(
-            "the clock source is {name}, which costs a system call per reading; if the machine's tsc is \
-             reliable, boot with clocksource=tsc"
+            "the clock source is {name}, which costs a system call per reading; if the machine's \
+             tsc is reliable, boot with clocksource=tsc"
         );
     }
     Ok(runtime)
@@ -126,15 +141,21 @@ pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> 
     }))
 }
 
-fn read_secrets<T, E: ToString>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, StartError> {
+fn read_secrets<T, E: ToString>(
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> Result<T, E>,
+) -> Result<T, StartError> {
     let secret_error = |reason| StartError::Secret { file: path.display().to_string(), reason };
-    let text = std::fs::read(path).map_err(|error| secret_error(format!("cannot be read: {error}")))?;
+    let text =
+        std::fs::read(path).map_err(|error| secret_error(format!("cannot be read: {error}")))?;
     parse(&text).map_err(|error| secret_error(error.to_string()))
 }
 
 /// Returns the services, such as clocks and file access, that the process provides to the doors.
 pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
-    let read = |file: &Path| std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()));
+    let read = |file: &Path| {
+        std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))
+    };
     Host {
         edge_count: edge_wakers.len(),
         wake_edges: Arc::new(move || edge_wakers.iter().for_each(|waker| waker.wake())),
@@ -176,9 +197,12 @@ pub fn probe_ring() -> Result<(), StartError> {
     let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let setting = setting.trim();
     Err(match error.raw_os_error() {
-        Some(libc::EPERM) if !matches!(setting, "" | "0") => StartError::RingDisabled { setting: setting.to_owned() },
+        Some(libc::EPERM) if !matches!(setting, "" | "0") => {
+            StartError::RingDisabled { setting: setting.to_owned() }
+        }
         Some(libc::EPERM | libc::EACCES) => StartError::RingFiltered { error },
-        // Seccomp filters can return the same errors as old kernels. The kernel release distinguishes the two cases.
+        // Seccomp filters can return the same errors as old kernels. The kernel release
+        // distinguishes the two cases.
         Some(libc::ENOSYS | libc::EINVAL) => {
             let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
             let release = release.trim().to_owned();
@@ -201,8 +225,8 @@ pub struct Listeners {
     pub admin: Option<TcpListener>,
 }
 
-/// Opens all listeners of a configuration, or returns the first error. Removes an optional listener from the configuration if
-/// its port is in use.
+/// Opens all listeners of a configuration, or returns the first error. Removes an optional listener
+/// from the configuration if its port is in use.
 pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     let mut listeners = Listeners { doors: Vec::new(), datagrams: Vec::new(), admin: None };
     for (door, address) in std::mem::take(&mut config.listen) {
@@ -216,7 +240,9 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     }
     for (door, path) in &config.listen_unix {
         let listen = || match config.runtime {
-            Some(crate::config::Runtime::Glommio) => Err(io::Error::other("the runtime glommio has no Unix sockets")),
+            Some(crate::config::Runtime::Glommio) => {
+                Err(io::Error::other("the runtime glommio has no Unix sockets"))
+            }
             _ => crate::socket::listen_unix(path),
         };
         let listener = retry_while_busy(listen, is_address_in_use)
@@ -230,14 +256,23 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     Ok(listeners)
 }
 
-/// Binds a TCP listener. Returns `None` if the port is in use and the listener was enabled by default rather than explicitly.
-fn bind_or_skip(config: &Config, door: &'static str, address: SocketAddr) -> Result<Option<TcpListener>, StartError> {
-    // The standard library's backlog of 128 overflows when many clients reconnect. The kernel caps this one at `somaxconn`.
-    let listen = |address| TcpListener::bind(address).inspect(|listener| _ = rustix::net::listen(listener, 4096));
+/// Binds a TCP listener. Returns `None` if the port is in use and the listener was enabled by
+/// default rather than explicitly.
+fn bind_or_skip(
+    config: &Config,
+    door: &'static str,
+    address: SocketAddr,
+) -> Result<Option<TcpListener>, StartError> {
+    // The standard library's backlog of 128 overflows when many clients reconnect. The kernel caps
+    // this one at `somaxconn`.
+    let listen = |address| {
+        TcpListener::bind(address).inspect(|listener| _ = rustix::net::listen(listener, 4096))
+    };
     match bind(door, address, listen) {
         Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {
             tracing::warn!(
-                "starting without the {door} port: {address} is in use; pass --{door} ADDRESS:PORT to enable it"
+                "starting without the {door} port: {address} is in use; pass --{door} ADDRESS:PORT \
+                 to enable it"
             );
             Ok(None)
         }
@@ -278,7 +313,8 @@ fn get_rlimit(resource: Resource) -> (u64, u64) {
     (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX))
 }
 
-/// Sets the soft limit. This call needs no privileges, as long as `soft_limit` does not exceed the hard limit.
+/// Sets the soft limit. This call needs no privileges, as long as `soft_limit` does not exceed the
+/// hard limit.
 fn set_soft_limit(resource: Resource, soft_limit: u64) {
     let _ = setrlimit(resource, Rlimit { current: Some(soft_limit), ..getrlimit(resource) });
 }
@@ -311,8 +347,12 @@ mod tests {
 
     #[test]
     fn memory_and_connections_limit_the_edges() {
-        for (memory_mib, connections, edge_count) in [(128, 500, 1), (1024, 500, 4), (8192, 200, 3), (8192, 1, 1)] {
-            let args = Args::from_toml(&format!("memory = '{memory_mib}M'\nmax-connections = {connections}"));
+        for (memory_mib, connections, edge_count) in
+            [(128, 500, 1), (1024, 500, 4), (8192, 200, 3), (8192, 1, 1)]
+        {
+            let args = Args::from_toml(&format!(
+                "memory = '{memory_mib}M'\nmax-connections = {connections}"
+            ));
             let mut config = args.unwrap().check(Topology::uniform(64)).unwrap();
             assert!(limit_edges(&mut config).is_some());
             assert_eq!(config.loops.len(), edge_count + 4);

@@ -1,7 +1,8 @@
 //! Limits the threads that requests can make a node start.
 //!
-//! The kernel's io_uring workers count towards the process's limit on threads, and the node halts if a write to its log fails. So
-//! each kind of request gets only a fraction of that limit, and of the limit on open files.
+//! The kernel's io_uring workers count towards the process's limit on threads, and the node halts
+//! if a write to its log fails. So each kind of request gets only a fraction of that limit, and of
+//! the limit on open files.
 
 use std::io;
 use std::sync::LazyLock;

@@ -35,8 +35,8 @@ impl LoopThreads {
         LoopThreads { runtime, threads: Vec::new() }
     }
 
-    /// Starts an event loop thread. `build` creates the stage group on that thread. After the loop exits, `exit_result` reports
-    /// whether the stage group stopped cleanly.
+    /// Starts an event loop thread. `build` creates the stage group on that thread. After the loop
+    /// exits, `exit_result` reports whether the stage group stopped cleanly.
     pub fn spawn<S: StageGroup>(
         &mut self,
         spec: &LoopSpec,
@@ -61,8 +61,8 @@ impl LoopThreads {
         Ok(())
     }
 
-    /// Waits for SIGTERM, SIGINT or the exit of a loop, then stops all loops in the order in which they were started. A SIGINT
-    /// during the shutdown exits the process immediately.
+    /// Waits for SIGTERM, SIGINT or the exit of a loop, then stops all loops in the order in which
+    /// they were started. A SIGINT during the shutdown exits the process immediately.
     pub fn wait(self) -> Result<(), ServeError> {
         let signal = next_signal();
         let has_loop_exited = self.threads.iter().any(|event_loop| event_loop.thread.is_finished());
@@ -91,12 +91,16 @@ impl LoopThreads {
     }
 }
 
-/// An unoptimised build copies the large stage group into several frames. With glommio and TLS, they exceed Rust's default of 2 MiB.
+/// An unoptimised build copies the large stage group into several frames. With glommio and TLS,
+/// they exceed Rust's default of 2 MiB.
 const STACK_BYTES: usize = 8 << 20;
 
-/// Starts a named thread, which runs in its own tracing span, a child of the current span. The thread may use all CPUs of the
-/// process, even if a pinned loop starts it.
-pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
+/// Starts a named thread, which runs in its own tracing span, a child of the current span. The
+/// thread may use all CPUs of the process, even if a pinned loop starts it.
+pub fn spawn<T: Send + 'static>(
+    name: &str,
+    body: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
     let span = tracing::error_span!("thread", %name);
     std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || {
         unpin();
@@ -109,8 +113,9 @@ pub fn request_stop() {
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
 }
 
-/// Blocks SIGTERM and SIGINT, which `LoopThreads::wait` receives, and SIGHUP, which `wait_for_sighup` receives. Must be called
-/// before any thread is started, so that all threads inherit the signal mask.
+/// Blocks SIGTERM and SIGINT, which `LoopThreads::wait` receives, and SIGHUP, which
+/// `wait_for_sighup` receives. Must be called before any thread is started, so that all threads
+/// inherit the signal mask.
 pub fn block_signals() {
     // SAFETY: `signal_set` returns an initialised set, which the kernel only reads.
     unsafe {
@@ -133,9 +138,15 @@ fn signal_set(signals: &[libc::c_int]) -> libc::sigset_t {
 
 /// Waits for SIGHUP. Returns false on timeout.
 pub fn wait_for_sighup(timeout: Duration) -> bool {
-    let timeout = libc::timespec { tv_sec: timeout.as_secs() as libc::time_t, tv_nsec: timeout.subsec_nanos().into() };
+    let timeout = libc::timespec {
+        tv_sec: timeout.as_secs() as libc::time_t,
+        tv_nsec: timeout.subsec_nanos().into(),
+    };
     // SAFETY: the kernel only reads the signal set and the timeout, and both outlive the call.
-    unsafe { libc::sigtimedwait(&signal_set(&[libc::SIGHUP]), std::ptr::null_mut(), &timeout) == libc::SIGHUP }
+    unsafe {
+        libc::sigtimedwait(&signal_set(&[libc::SIGHUP]), std::ptr::null_mut(), &timeout)
+            == libc::SIGHUP
+    }
 }
 
 fn next_signal() -> libc::c_int {
@@ -155,7 +166,9 @@ pub fn pin_to_cpu(cpu: usize) {
     }
 }
 
-/// Lets this thread use the same CPUs as the main thread. New threads and programs inherit the CPUs of the calling thread.
+/// Lets this thread use the same CPUs as the main thread. New threads and programs inherit the CPUs
+/// of the calling thread.
 pub fn unpin() {
-    let _ = sched_getaffinity(Some(rustix::process::getpid())).and_then(|mask| sched_setaffinity(None, &mask));
+    let _ = sched_getaffinity(Some(rustix::process::getpid()))
+        .and_then(|mask| sched_setaffinity(None, &mask));
 }

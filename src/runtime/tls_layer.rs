@@ -1,12 +1,15 @@
-//! TLS between the sockets and a stage group. The stage group receives plaintext, and sees a connection only after the handshake.
-//! The layer works with every I/O backend. Connections without TLS pass through unchanged.
+//! TLS between the sockets and a stage group. The stage group receives plaintext, and sees a
+//! connection only after the handshake. The layer works with every I/O backend. Connections without
+//! TLS pass through unchanged.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use quorate_base::ports::{CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
+use quorate_base::ports::{
+    CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn,
+};
 use quorate_base::{ANYBODY, Block, ConnId, Nanos, SendBuffer, checksum};
 use quorate_doors::{Budget, Charge};
 use quorate_observe::{Audit, AuditEvent, LoopCounters, Throttle};
@@ -18,17 +21,20 @@ use rustls::{ClientConnection, Connection, ServerConnection};
 use crate::key_ring::KeyRing;
 use crate::{door_name, memory};
 
-/// The timeout for a handshake, and for flushing a connection that is closing. Using one timeout for both keeps `deadlines`
-/// sorted.
+/// The timeout for a handshake, and for flushing a connection that is closing. Using one timeout
+/// for both keeps `deadlines` sorted.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
-/// The estimated memory of an idle TLS session: its keys, its smallest input buffer, and a spare output buffer.
+/// The estimated memory of an idle TLS session: its keys, its smallest input buffer, and a spare
+/// output buffer.
 const SESSION_BYTES: usize = 12 << 10;
-/// The capacity of the largest output buffer that a client's connection keeps for reuse between sends.
+/// The capacity of the largest output buffer that a client's connection keeps for reuse between
+/// sends.
 const SPARE_BYTES_MAX: usize = 2 << 10;
 /// The maximum amount of input that rustls buffers.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// A closing connection may finish sending up to this many bytes, even if the memory budget `TlsState::budget` is exhausted.
+/// A closing connection may finish sending up to this many bytes, even if the memory budget
+/// `TlsState::budget` is exhausted.
 const SMALL_OUTPUT_BYTES_MAX: usize = 16 << 10;
 
 /// Wraps a stage group and adds TLS if keys are configured.
@@ -38,7 +44,12 @@ pub struct TlsLayer<S> {
 }
 
 impl<S> TlsLayer<S> {
-    pub fn new(stage_group: S, keys: Option<Arc<KeyRing>>, counters: Arc<LoopCounters>, budget: Budget) -> TlsLayer<S> {
+    pub fn new(
+        stage_group: S,
+        keys: Option<Arc<KeyRing>>,
+        counters: Arc<LoopCounters>,
+        budget: Budget,
+    ) -> TlsLayer<S> {
         let tls = keys.map(|keys| {
             Box::new(TlsState {
                 keys_version: keys.version(),
@@ -73,16 +84,17 @@ struct TlsState {
     deadlines: VecDeque<(Nanos, ConnId)>,
     /// Connections on the peer port that have not completed the handshake yet.
     unauthenticated_peers: UnauthenticatedPeers,
-    /// Limits the rate of warnings, separately for each pair of a remote address and a hash of the failure's reason.
+    /// Limits the rate of warnings, separately for each pair of a remote address and a hash of the
+    /// failure's reason.
     throttle: Throttle<(IpAddr, u64)>,
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory budget for client connections that are in their handshake or closing. The stage group does not see these
-    /// connections, so it cannot account for their memory.
+    /// The memory budget for client connections that are in their handshake or closing. The stage
+    /// group does not see these connections, so it cannot account for their memory.
     budget: Budget,
-    /// The index in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. The connections at
-    /// lower indexes have nothing charged to `budget`.
+    /// The index in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to
+    /// evict. The connections at lower indexes have nothing charged to `budget`.
     eviction_cursor: usize,
 }
 
@@ -90,21 +102,24 @@ struct TlsConn {
     conn: ConnId,
     session: Connection,
     state: ConnState,
-    /// Whether the remote end is a member or claims to be one: this node opened the connection, or accepted it on the peer port.
+    /// Whether the remote end is a member or claims to be one: this node opened the connection, or
+    /// accepted it on the peer port.
     is_peer: bool,
-    /// The plaintext buffer of the stage group's current send. Its content has already been copied into `session`. The buffer is
-    /// returned to the stage group once the ciphertext has been sent.
+    /// The plaintext buffer of the stage group's current send. Its content has already been copied
+    /// into `session`. The buffer is returned to the stage group once the ciphertext has been sent.
     pending_buffer: Option<Vec<u8>>,
     /// Whether the send in flight includes the end of `pending_buffer`.
     is_pending_buffer_in_flight: bool,
     is_sending: bool,
     /// The ciphertext buffer, kept for reuse between sends.
     spare_buffer: Vec<u8>,
-    /// The number of ciphertext bytes received since the last complete plaintext, and the peak of that number. The layer needs
-    /// both to estimate the size of the input buffer of rustls, which rustls does not report.
+    /// The number of ciphertext bytes received since the last complete plaintext, and the peak of
+    /// that number. The layer needs both to estimate the size of the input buffer of rustls, which
+    /// rustls does not report.
     incomplete_bytes: usize,
     incomplete_bytes_peak: usize,
-    /// The memory charged to `TlsState::budget`. Set only for a client that is handshaking or closing.
+    /// The memory charged to `TlsState::budget`. Set only for a client that is handshaking or
+    /// closing.
     charge: Option<Charge>,
 }
 
@@ -123,7 +138,8 @@ enum ConnState {
     Closing,
 }
 
-/// The `Ports` that the wrapped stage group uses. They encrypt the data that it sends on TLS connections.
+/// The `Ports` that the wrapped stage group uses. They encrypt the data that it sends on TLS
+/// connections.
 struct TlsPorts<'a, P> {
     now: Nanos,
     ports: &'a mut P,
@@ -141,20 +157,34 @@ impl<S: StageGroup> TlsLayer<S> {
         self.tls.as_deref().is_some_and(|tls| tls.get(conn).is_some())
     }
 
-    fn on_ciphertext<P: Ports>(&mut self, now: Nanos, conn: ConnId, mut bytes: &[u8], ports: &mut P) {
+    fn on_ciphertext<P: Ports>(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        mut bytes: &[u8],
+        ports: &mut P,
+    ) {
         while !bytes.is_empty() {
             let Some(tls) = self.tls.as_deref_mut() else { return };
             let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
             let input_len = bytes.len();
             let read_result = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
             if matches!(read_result, Ok(0)) {
-                // The session consumes no input after TLS's `close_notify` alert. Close the connection, or this loop would never
-                // end.
-                return self.fail(now, conn, "it sent data after it had closed the TLS session", ports);
+                // The session consumes no input after TLS's `close_notify` alert. Close the
+                // connection, or this loop would never end.
+                return self.fail(
+                    now,
+                    conn,
+                    "it sent data after it had closed the TLS session",
+                    ports,
+                );
             }
-            let io_state = read_result.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
+            let io_state =
+                read_result.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
             if let Err(error) = io_state {
-                let error = error.map_or("the TLS receive buffer is full".into(), |error| tls::describe_error(&error));
+                let error = error.map_or("the TLS receive buffer is full".into(), |error| {
+                    tls::describe_error(&error)
+                });
                 return self.fail(now, conn, &error, ports);
             }
             let has_plaintext = io_state.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
@@ -162,22 +192,29 @@ impl<S: StageGroup> TlsLayer<S> {
                 if has_plaintext { 0 } else { tls_conn.incomplete_bytes + input_len - bytes.len() };
             let has_input_buffer_grown =
                 tls_conn.incomplete_bytes > tls_conn.incomplete_bytes_peak && !tls_conn.is_peer;
-            tls_conn.incomplete_bytes_peak = tls_conn.incomplete_bytes_peak.max(tls_conn.incomplete_bytes);
+            tls_conn.incomplete_bytes_peak =
+                tls_conn.incomplete_bytes_peak.max(tls_conn.incomplete_bytes);
             let state = tls_conn.state;
-            let is_handshake_done = tls_conn.state.is_handshaking() && !tls_conn.session.is_handshaking();
+            let is_handshake_done =
+                tls_conn.state.is_handshaking() && !tls_conn.session.is_handshaking();
             tls_conn.flush(ports);
             if is_handshake_done {
                 let is_verified = !tls_conn.is_peer || tls.keys.current().trust.is_some();
-                let identity = tls::identity(tls_conn.session.peer_certificates().filter(|_| is_verified));
+                let identity =
+                    tls::identity(tls_conn.session.peer_certificates().filter(|_| is_verified));
                 tls_conn.state = ConnState::Open;
                 tls_conn.charge = None;
                 tls_conn.incomplete_bytes = 0;
                 tls.unauthenticated_peers.remove(conn);
                 tls.counters.handshakes.add(1);
                 let event = match state {
-                    ConnState::Accepted { listener, from } => NetEvent::Accepted { conn, listener, from, identity },
+                    ConnState::Accepted { listener, from } => {
+                        NetEvent::Accepted { conn, listener, from, identity }
+                    }
                     ConnState::Dialled { token } => NetEvent::Dialled { token, conn, identity },
-                    ConnState::Open | ConnState::Closing => unreachable!("a handshake completes only once"),
+                    ConnState::Open | ConnState::Closing => {
+                        unreachable!("a handshake completes only once")
+                    }
                 };
                 self.dispatch(now, event, ports);
             } else if has_input_buffer_grown && state == ConnState::Open {
@@ -190,17 +227,28 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    /// Charges the memory of a client connection that is in its handshake or closing to `TlsState::budget`. While the charge does
-    /// not fit, closes the oldest of this loop's charged connections.
+    /// Charges the memory of a client connection that is in its handshake or closing to
+    /// `TlsState::budget`. While the charge does not fit, closes the oldest of this loop's charged
+    /// connections.
     fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         while let Some(tls) = self.tls.as_deref_mut()
-            && find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
+            && find_conn(&mut tls.connections, conn)
+                .is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
         {
-            let oldest_conn = tls.deadlines.iter().skip(tls.eviction_cursor).map(|(_, conn)| *conn).find(|conn| {
-                tls.eviction_cursor += 1;
-                find_conn(&mut tls.connections, *conn).is_some_and(|tls_conn| tls_conn.charge.is_some())
-            });
-            self.fail(now, oldest_conn.unwrap_or(conn), "handshakes have used up their part of --memory", ports);
+            let oldest_conn =
+                tls.deadlines.iter().skip(tls.eviction_cursor).map(|(_, conn)| *conn).find(
+                    |conn| {
+                        tls.eviction_cursor += 1;
+                        find_conn(&mut tls.connections, *conn)
+                            .is_some_and(|tls_conn| tls_conn.charge.is_some())
+                    },
+                );
+            self.fail(
+                now,
+                oldest_conn.unwrap_or(conn),
+                "handshakes have used up their part of --memory",
+                ports,
+            );
         }
     }
 
@@ -208,11 +256,13 @@ impl<S: StageGroup> TlsLayer<S> {
     fn deliver_plaintext<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let tls_conn = find_conn(&mut tls.connections, conn);
-        let Some(tls_conn) = tls_conn.filter(|tls_conn| tls_conn.state == ConnState::Open) else { return };
+        let Some(tls_conn) = tls_conn.filter(|tls_conn| tls_conn.state == ConnState::Open) else {
+            return;
+        };
         let mut plaintext = std::mem::take(&mut tls.plaintext);
         plaintext.clear();
-        // The read stops at `WouldBlock` or at a `close_notify` alert. The alert needs no handling, because a socket close
-        // follows it.
+        // The read stops at `WouldBlock` or at a `close_notify` alert. The alert needs no handling,
+        // because a socket close follows it.
         let _ = tls_conn.session.reader().read_to_end(&mut plaintext);
         if !plaintext.is_empty() {
             self.dispatch(now, NetEvent::Bytes { conn, bytes: &plaintext }, ports);
@@ -222,7 +272,8 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    /// Sends any pending alert and closes the connection. Notifies the stage group if the connection was open or being dialled.
+    /// Sends any pending alert and closes the connection. Notifies the stage group if the
+    /// connection was open or being dialled.
     fn fail<P: Ports>(&mut self, now: Nanos, conn: ConnId, reason: &str, ports: &mut P) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
@@ -238,21 +289,44 @@ impl<S: StageGroup> TlsLayer<S> {
                 }
             }
             ConnState::Accepted { listener, from } => {
-                let event = AuditEvent { door: door_name(listener), user: ANYBODY, from, action: "TLS handshake" };
+                let event = AuditEvent {
+                    door: door_name(listener),
+                    user: ANYBODY,
+                    from,
+                    action: "TLS handshake",
+                };
                 tls.audit.log_denial(now, (event.door, b""), from, || event.denial_line(reason));
             }
             ConnState::Dialled { token } => {
-                if let Some(suppressed) = tls.throttle.record(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0)) {
-                    tracing::warn!(reason, suppressed, "the TLS handshake with a dialled peer failed");
+                if let Some(suppressed) =
+                    tls.throttle.record(now, "dialled", (Ipv4Addr::UNSPECIFIED.into(), 0))
+                {
+                    tracing::warn!(
+                        reason,
+                        suppressed,
+                        "the TLS handshake with a dialled peer failed"
+                    );
                 }
-                self.dispatch(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, ports);
+                self.dispatch(
+                    now,
+                    NetEvent::DialFailed { token, reason: CloseReason::Broken },
+                    ports,
+                );
             }
-            ConnState::Open => self.dispatch(now, NetEvent::Closed { conn, reason: CloseReason::Broken }, ports),
+            ConnState::Open => {
+                self.dispatch(now, NetEvent::Closed { conn, reason: CloseReason::Broken }, ports)
+            }
             ConnState::Closing => {}
         }
     }
 
-    fn on_ciphertext_sent<P: Ports>(&mut self, now: Nanos, conn: ConnId, buffer: Vec<u8>, ports: &mut P) {
+    fn on_ciphertext_sent<P: Ports>(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        buffer: Vec<u8>,
+        ports: &mut P,
+    ) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
         tls_conn.is_sending = false;
@@ -275,29 +349,49 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    fn on_closed<P: Ports>(&mut self, now: Nanos, conn: ConnId, reason: CloseReason, ports: &mut P) {
+    fn on_closed<P: Ports>(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        reason: CloseReason,
+        ports: &mut P,
+    ) {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let Some(state) = tls.get(conn).map(|tls_conn| tls_conn.state) else { return };
         tls.remove(conn, state);
         match state {
             ConnState::Open => self.dispatch(now, NetEvent::Closed { conn, reason }, ports),
-            // The peer accepted the TCP connection, so its process is alive and the reason must not be `Refused`.
+            // The peer accepted the TCP connection, so its process is alive and the reason must not
+            // be `Refused`.
             ConnState::Dialled { token } => {
-                self.dispatch(now, NetEvent::DialFailed { token, reason: CloseReason::Broken }, ports);
+                self.dispatch(
+                    now,
+                    NetEvent::DialFailed { token, reason: CloseReason::Broken },
+                    ports,
+                );
             }
             ConnState::Accepted { .. } | ConnState::Closing => {}
         }
     }
 
-    /// After a reload of the keys, closes the connections of peers whose certificates are now revoked.
+    /// After a reload of the keys, closes the connections of peers whose certificates are now
+    /// revoked.
     fn close_revoked<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
-        let Some(tls) = self.tls.as_deref_mut().filter(|tls| tls.keys.version() != tls.keys_version) else { return };
+        let Some(tls) =
+            self.tls.as_deref_mut().filter(|tls| tls.keys.version() != tls.keys_version)
+        else {
+            return;
+        };
         tls.keys_version = tls.keys.version();
         let Some(trust) = tls.keys.current().trust.clone() else { return };
-        let peers =
-            tls.connections.iter().flatten().filter(|tls_conn| tls_conn.is_peer && tls_conn.state == ConnState::Open);
-        let revoked_peers =
-            peers.filter(|tls_conn| tls_conn.session.peer_certificates().is_some_and(|chain| trust.is_revoked(chain)));
+        let peers = tls
+            .connections
+            .iter()
+            .flatten()
+            .filter(|tls_conn| tls_conn.is_peer && tls_conn.state == ConnState::Open);
+        let revoked_peers = peers.filter(|tls_conn| {
+            tls_conn.session.peer_certificates().is_some_and(|chain| trust.is_revoked(chain))
+        });
         for conn in revoked_peers.map(|tls_conn| tls_conn.conn).collect::<Vec<_>>() {
             tracing::warn!("closing a link to a peer: its certificate has been revoked");
             self.fail(now, conn, "its certificate has been revoked", ports);
@@ -329,7 +423,8 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
             NetEvent::Accepted { conn, listener, from, .. } => {
                 let config = tls.keys.current().for_listener(listener).cloned();
                 let Some(config) = config else { return self.dispatch(now, event, ports) };
-                // A failure is not expected, because the configuration was validated when it was loaded.
+                // A failure is not expected, because the configuration was validated when it was
+                // loaded.
                 let Ok(session) = ServerConnection::new(config) else { return ports.close(conn) };
                 tls.insert(now, conn, session.into(), ConnState::Accepted { listener, from });
                 if listener == Listener::PEERS
@@ -340,22 +435,37 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
                 self.charge(now, conn, ports);
             }
             NetEvent::Dialled { token, conn, .. } => {
-                let Some(config) = tls.keys.current().outbound.clone() else { return self.dispatch(now, event, ports) };
-                // The server name is a placeholder and is not checked. The certificate identifies the node.
+                let Some(config) = tls.keys.current().outbound.clone() else {
+                    return self.dispatch(now, event, ports);
+                };
+                // The server name is a placeholder and is not checked. The certificate identifies
+                // the node.
                 let server_name = IpAddr::V4(Ipv4Addr::UNSPECIFIED).into();
-                let Ok(session) = ClientConnection::new(config, server_name) else { return ports.close(conn) };
+                let Ok(session) = ClientConnection::new(config, server_name) else {
+                    return ports.close(conn);
+                };
                 tls.insert(now, conn, session.into(), ConnState::Dialled { token });
                 find_conn(&mut tls.connections, conn).expect("it was just inserted").flush(ports);
             }
-            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => self.on_ciphertext(now, conn, bytes, ports),
-            NetEvent::Sent { conn, buffer } if self.is_tls(conn) => self.on_ciphertext_sent(now, conn, buffer, ports),
-            NetEvent::Closed { conn, reason } if self.is_tls(conn) => self.on_closed(now, conn, reason, ports),
+            NetEvent::Bytes { conn, bytes } if self.is_tls(conn) => {
+                self.on_ciphertext(now, conn, bytes, ports)
+            }
+            NetEvent::Sent { conn, buffer } if self.is_tls(conn) => {
+                self.on_ciphertext_sent(now, conn, buffer, ports)
+            }
+            NetEvent::Closed { conn, reason } if self.is_tls(conn) => {
+                self.on_closed(now, conn, reason, ports)
+            }
             event => self.dispatch(now, event, ports),
         }
     }
 
     fn on_disk<P: Ports>(&mut self, now: Nanos, event: DiskEvent, ports: &mut P) {
-        self.stage_group.on_disk(now, event, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
+        self.stage_group.on_disk(
+            now,
+            event,
+            &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() },
+        );
     }
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
@@ -365,7 +475,8 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
         }
         self.close_revoked(now, ports);
         let deadline = self.expire_deadlines(now, ports);
-        let turn = self.stage_group.turn(now, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
+        let turn =
+            self.stage_group.turn(now, &mut TlsPorts { now, ports, tls: self.tls.as_deref_mut() });
         turn.merge(Turn { has_more_work: false, deadline })
     }
 
@@ -377,8 +488,8 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
         self.stage_group.is_quiet()
     }
 
-    /// Always true if TLS is configured, because a TLS session sends records of its own, which can delay the stage group's
-    /// output.
+    /// Always true if TLS is configured, because a TLS session sends records of its own, which can
+    /// delay the stage group's output.
     fn is_blocked_on_send(&self) -> bool {
         self.tls.is_some() || self.stage_group.is_blocked_on_send()
     }
@@ -398,7 +509,10 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
 
 impl TlsState {
     fn get(&self, conn: ConnId) -> Option<&TlsConn> {
-        self.connections.get(conn.slot as usize)?.as_deref().filter(|tls_conn| tls_conn.conn == conn)
+        self.connections
+            .get(conn.slot as usize)?
+            .as_deref()
+            .filter(|tls_conn| tls_conn.conn == conn)
     }
 
     /// Removes a failed or closed connection. `state` is its last state.
@@ -416,8 +530,10 @@ impl TlsState {
         if self.connections.len() <= slot {
             self.connections.resize_with(slot + 1, || None);
         }
-        let is_peer =
-            matches!(state, ConnState::Dialled { .. } | ConnState::Accepted { listener: Listener::PEERS, .. });
+        let is_peer = matches!(
+            state,
+            ConnState::Dialled { .. } | ConnState::Accepted { listener: Listener::PEERS, .. }
+        );
         let tls_conn = TlsConn {
             conn,
             session,
@@ -447,15 +563,17 @@ impl ConnState {
 }
 
 impl TlsConn {
-    /// Estimates the memory of this session. Buffered input is counted twice, because the input buffer grows by doubling.
+    /// Estimates the memory of this session. Buffered input is counted twice, because the input
+    /// buffer grows by doubling.
     fn memory_bytes(&self) -> usize {
         SESSION_BYTES + INPUT_BYTES_MAX.min(2 * self.incomplete_bytes_peak)
     }
 
-    /// Charges the memory of this session and of its output to `budget`. Returns false if that memory does not fit. A peer
-    /// connection is never charged, because peers have separate limits.
+    /// Charges the memory of this session and of its output to `budget`. Returns false if that
+    /// memory does not fit. A peer connection is never charged, because peers have separate limits.
     fn charge_to(&mut self, budget: &Budget) -> bool {
-        let output_bytes = self.pending_buffer.as_ref().map_or(0, |buffer| buffer.capacity() + buffer.len());
+        let output_bytes =
+            self.pending_buffer.as_ref().map_or(0, |buffer| buffer.capacity() + buffer.len());
         let bytes = self.memory_bytes() + output_bytes;
         self.is_peer || self.charge.get_or_insert_with(|| budget.charge()).grow_to(bytes)
     }
@@ -467,9 +585,11 @@ impl TlsConn {
         }
         let mut ciphertext = std::mem::take(&mut self.spare_buffer);
         ciphertext.clear();
-        // Reserve extra space for the header and the tag that TLS adds to each record of up to 16 KiB.
-        ciphertext
-            .reserve_exact(self.pending_buffer.as_ref().map_or(0, |buffer| buffer.len() + buffer.len() / 512 + 64));
+        // Reserve extra space for the header and the tag that TLS adds to each record of up to 16
+        // KiB.
+        ciphertext.reserve_exact(
+            self.pending_buffer.as_ref().map_or(0, |buffer| buffer.len() + buffer.len() / 512 + 64),
+        );
         while self.session.wants_write() {
             self.session.write_tls(&mut ciphertext).expect("writing to a vector cannot fail");
         }
@@ -485,7 +605,8 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
     }
 
     fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
-        let tls_conn = self.tls.as_deref_mut().and_then(|tls| find_conn(&mut tls.connections, conn));
+        let tls_conn =
+            self.tls.as_deref_mut().and_then(|tls| find_conn(&mut tls.connections, conn));
         let Some(tls_conn) = tls_conn else { return self.ports.send_vectored(conn, buffer) };
         assert!(tls_conn.pending_buffer.is_none(), "a send is already in flight");
         for slice in buffer.slices_after(0) {
@@ -520,10 +641,15 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
 
     fn close(&mut self, conn: ConnId) {
         let Some(tls) = self.tls.as_deref_mut() else { return self.ports.close(conn) };
-        let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return self.ports.close(conn) };
+        let Some(tls_conn) = find_conn(&mut tls.connections, conn) else {
+            return self.ports.close(conn);
+        };
         tls_conn.session.send_close_notify();
         tls_conn.flush(self.ports);
-        let is_small = tls_conn.pending_buffer.as_ref().is_none_or(|buffer| buffer.len() <= SMALL_OUTPUT_BYTES_MAX);
+        let is_small = tls_conn
+            .pending_buffer
+            .as_ref()
+            .is_none_or(|buffer| buffer.len() <= SMALL_OUTPUT_BYTES_MAX);
         if tls_conn.is_sending && (tls_conn.charge_to(&tls.budget) || is_small) {
             // The socket is closed once the output has been sent or the timeout expires.
             tls_conn.state = ConnState::Closing;
@@ -543,7 +669,8 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         self.ports.dial(token, address);
     }
 
-    /// Sends the datagrams unencrypted, because the protocols that use datagrams do not support encryption.
+    /// Sends the datagrams unencrypted, because the protocols that use datagrams do not support
+    /// encryption.
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
         self.ports.send_datagrams(listener, datagrams);
     }

@@ -19,17 +19,20 @@ pub fn detect_topology() -> Topology {
     Topology { quota: (parallelism < cpus.len()).then_some(parallelism), cpus }
 }
 
-/// Reads one CPU's place in the machine from sysfs. A core or a cache is identified by its lowest CPU. Where sysfs is missing,
-/// each CPU counts as a core, and all CPUs share a cache and a NUMA node.
+/// Reads one CPU's place in the machine from sysfs. A core or a cache is identified by its lowest
+/// CPU. Where sysfs is missing, each CPU counts as a core, and all CPUs share a cache and a NUMA
+/// node.
 fn read_cpu(sysfs: &Path, id: usize) -> Cpu {
     let dir = sysfs.join(format!("cpu{id}"));
     let first_cpu_in = |file: &str| -> Option<usize> {
         let list = std::fs::read_to_string(dir.join(file)).ok()?;
         list.split([',', '-', '\n']).next()?.parse().ok()
     };
-    let caches = (0..).map_while(|index| first_cpu_in(&format!("cache/index{index}/shared_cpu_list")));
+    let caches =
+        (0..).map_while(|index| first_cpu_in(&format!("cache/index{index}/shared_cpu_list")));
     let mut entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
-    let numa_node = entries.find_map(|entry| entry.file_name().to_str()?.strip_prefix("node")?.parse().ok());
+    let numa_node =
+        entries.find_map(|entry| entry.file_name().to_str()?.strip_prefix("node")?.parse().ok());
     Cpu {
         id,
         core: first_cpu_in("topology/thread_siblings_list").unwrap_or(id),

@@ -14,13 +14,14 @@ const AWAKE: u8 = 0;
 const ASLEEP: u8 = 1;
 const NOTIFIED: u8 = 2;
 
-/// The waker of one event loop. Waking costs a system call only if the loop is asleep. A running loop checks `state` before it
-/// sleeps, so no wake-up is lost.
+/// The waker of one event loop. Waking costs a system call only if the loop is asleep. A running
+/// loop checks `state` before it sleeps, so no wake-up is lost.
 pub struct LoopWaker {
     state: AtomicU8,
     stop_requested: AtomicBool,
     eventfd: File,
-    /// The waker that `wake` uses instead of `eventfd` if the loop runs as a task of an async executor.
+    /// The waker that `wake` uses instead of `eventfd` if the loop runs as a task of an async
+    /// executor.
     task_waker: Mutex<Option<Waker>>,
 }
 
@@ -56,14 +57,15 @@ impl LoopWaker {
         self.state.load(Ordering::Relaxed) == NOTIFIED
     }
 
-    /// Marks the loop as asleep. Returns false if `wake` was called since `mark_awake`, in which case the loop must poll again
-    /// instead of sleeping.
+    /// Marks the loop as asleep. Returns false if `wake` was called since `mark_awake`, in which
+    /// case the loop must poll again instead of sleeping.
     pub(super) fn try_sleep(&self) -> bool {
         self.state.compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Marks the loop as awake, and returns whether `wake` has been called since the previous `mark_awake`. Call this method
-    /// before polling the channels, so that any later message makes `try_sleep` fail.
+    /// Marks the loop as awake, and returns whether `wake` has been called since the previous
+    /// `mark_awake`. Call this method before polling the channels, so that any later message makes
+    /// `try_sleep` fail.
     pub(super) fn mark_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::SeqCst) == NOTIFIED
     }
@@ -78,7 +80,9 @@ impl AsFd for LoopWaker {
 impl ChannelWaker for LoopWaker {
     fn wake(&self) {
         if self.state.swap(NOTIFIED, Ordering::SeqCst) == ASLEEP {
-            if let Some(task_waker) = self.task_waker.lock().expect("the mutex is not poisoned").take() {
+            if let Some(task_waker) =
+                self.task_waker.lock().expect("the mutex is not poisoned").take()
+            {
                 return task_waker.wake();
             }
             let result = (&self.eventfd).write(&1u64.to_ne_bytes());

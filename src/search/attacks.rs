@@ -1,5 +1,6 @@
-//! `quorate-search attacks` is a soak test of real processes. It runs the permission search, replays the corpus of the cost
-//! search and restarts members, all at the same time. Meanwhile, well-behaved clients must get correct responses in time.
+//! `quorate-search attacks` is a soak test of real processes. It runs the permission search,
+//! replays the corpus of the cost search and restarts members, all at the same time. Meanwhile,
+//! well-behaved clients must get correct responses in time.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -45,7 +46,11 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 fn attack(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
-    let ports = [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
+    let ports = [
+        (Protocol::Etcd, Port::Etcd),
+        (Protocol::Consul, Port::ConsulTls),
+        (Protocol::Zk, Port::ZkTls),
+    ];
     let account = Role::Workload.account();
     let targets = ports.map(|(protocol, port)| Target {
         protocol,
@@ -68,18 +73,20 @@ fn attack(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) ->
             search.restart()?;
             restarted_at = Instant::now();
         }
-        // Each round picks one recorded connection from the corpus, and sends its bytes to every member.
+        // Each round picks one recorded connection from the corpus, and sends its bytes to every
+        // member.
         let (port_name, bytes) = &corpus[rounds % corpus.len()];
         let port = Port::ALL.into_iter().find(|port| port.config_key() == *port_name);
-        let port = port.with_context(|| format!("the corpus names the unknown port {port_name}"))?;
+        let port =
+            port.with_context(|| format!("the corpus names the unknown port {port_name}"))?;
         let conns = MEMBERS.map(|node| search.owner.cluster.connect(node, port));
         conns.iter().for_each(|conn| search.owner.cluster.send(*conn, bytes));
         search.run_round()?;
         for conn in conns {
             let mut input = search.owner.cluster.receive(conn).unwrap_or_default();
-            scanner
-                .scan(&mut input)
-                .with_context(|| format!("a replay at the {port_name} port has received a secret"))?;
+            scanner.scan(&mut input).with_context(|| {
+                format!("a replay at the {port_name} port has received a secret")
+            })?;
             search.owner.cluster.close(conn);
         }
         clients.check()?;
@@ -88,7 +95,10 @@ fn attack(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) ->
     }
     let reports = clients.stop()?;
     reports.iter().for_each(|report| println!("well-behaved {report}"));
-    println!("cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member", corpus.len());
+    println!(
+        "cost corpus of {} connections: {rounds} replays of {replayed_bytes} bytes at each member",
+        corpus.len()
+    );
     println!("all members have the digest {:032x}", search.finish()?);
     reports.iter().try_for_each(|report| report.check(Duration::from_millis(args.p99_ms)))
 }

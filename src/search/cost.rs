@@ -1,4 +1,5 @@
-//! The cost search looks for inputs that crash a node or take too much time or memory. See `../README.md`.
+//! The cost search looks for inputs that crash a node or take too much time or memory. See
+//! `../README.md`.
 
 mod child;
 pub mod corpus;
@@ -32,7 +33,8 @@ pub struct Args {
     /// How long to search, in seconds of CPU time
     #[arg(long, default_value_t = 60)]
     secs: u64,
-    /// Run this many programs instead, guided by counted work rather than time, so that every run tries the same inputs
+    /// Run this many programs instead, guided by counted work rather than time, so that every run
+    /// tries the same inputs
     #[arg(long)]
     executions: Option<u64>,
     #[arg(long, default_value_t = 1)]
@@ -64,36 +66,48 @@ impl Args {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    // As in the server, tell malloc to keep freed memory. Otherwise page faults would dominate the time of large requests.
+    // As in the server, tell malloc to keep freed memory. Otherwise page faults would dominate the
+    // time of large requests.
     #[cfg(target_env = "gnu")]
-    for (parameter, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 128 << 20)] {
+    for (parameter, bytes) in
+        [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 128 << 20)]
+    {
         // SAFETY: the call takes no pointers, and no other thread runs.
         unsafe { libc::mallopt(parameter, bytes) };
     }
     // A planted bug must not be active while a node's initial state is built.
     planted::set_enabled(false);
-    let finding_count = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
+    let finding_count =
+        args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
     match (finding_count, planted::is_selected()) {
         (0, false) | (1.., true) => Ok(()),
         (0, true) => Err(anyhow!("the planted bug was not found; try more --secs")),
-        (_, false) => Err(anyhow!("the {finding_count} inputs above break a rule of src/search/README.md")),
+        (_, false) => {
+            Err(anyhow!("the {finding_count} inputs above break a rule of src/search/README.md"))
+        }
     }
 }
 
-/// Replays the recordings. Returns the number of recordings in which a turn takes too much time or memory.
+/// Replays the recordings. Returns the number of recordings in which a turn takes too much time or
+/// memory.
 fn replay(args: &Args) -> Result<usize> {
-    // Recordings named on the command line are replayed completely. Those of the corpus stop at `recording::WORK_MAX`.
+    // Recordings named on the command line are replayed completely. Those of the corpus stop at
+    // `recording::WORK_MAX`.
     let mut finding_count = 0;
     let turn_count_max = (!args.recordings.is_empty()).then_some(usize::MAX);
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
         let turns = corpus::read(&path)?.turns(turn_count_max, args.turn_limit());
-        let longest_turn = turns.iter().max_by_key(|turn| turn.cpu_time).copied().unwrap_or_default();
+        let longest_turn =
+            turns.iter().max_by_key(|turn| turn.cpu_time).copied().unwrap_or_default();
         let peak_bytes = turns.iter().map(|turn| turn.peak_bytes).max().unwrap_or(0);
         let total_time: Duration = turns.iter().map(|turn| turn.cpu_time).sum();
         let has_failed = longest_turn.cpu_time > args.turn_limit() || peak_bytes > MEMORY_BYTES;
         let verdict = if has_failed { "FAIL" } else { "ok  " };
         let name = path.file_stem().unwrap_or_default().display();
-        println!("{verdict} {name}: {longest_turn}; {total_time:.0?} in all, peak of {} MiB", peak_bytes >> 20);
+        println!(
+            "{verdict} {name}: {longest_turn}; {total_time:.0?} in all, peak of {} MiB",
+            peak_bytes >> 20
+        );
         finding_count += usize::from(has_failed);
     }
     Ok(finding_count)

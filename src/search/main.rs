@@ -12,7 +12,8 @@ use std::process::ExitCode;
 use clap::Parser;
 
 #[global_allocator]
-static ALLOCATOR: quorate_harness::heap::CountingAllocator = quorate_harness::heap::CountingAllocator;
+static ALLOCATOR: quorate_harness::heap::CountingAllocator =
+    quorate_harness::heap::CountingAllocator;
 
 #[derive(Parser)]
 enum Command {
@@ -22,14 +23,17 @@ enum Command {
     Move(moves::Args),
     /// Look for requests that read or change data without permission
     Permissions(permissions::Args),
-    /// Run the permission search, the cost corpus and restarts against processes that serve other clients
+    /// Run the permission search, the cost corpus and restarts against processes that serve other
+    /// clients
     Attacks(attacks::Args),
 }
 
-/// Calls `run` on a new thread, which makes the run reproducible from its seed. Each thread caches compiled regular expressions,
-/// and a cache hit counts as less work than a miss, so a reused thread would split the work into different turns.
+/// Calls `run` on a new thread, which makes the run reproducible from its seed. Each thread caches
+/// compiled regular expressions, and a cache hit counts as less work than a miss, so a reused
+/// thread would split the work into different turns.
 fn on_new_thread<R: Send>(run: impl FnOnce() -> R + Send) -> R {
-    std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    std::thread::scope(|scope| scope.spawn(run).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn main() -> ExitCode {
@@ -39,5 +43,7 @@ fn main() -> ExitCode {
         Command::Permissions(args) => permissions::run(args),
         Command::Attacks(args) => attacks::run(args),
     };
-    result.inspect_err(|error| eprintln!("quorate-search: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    result
+        .inspect_err(|error| eprintln!("quorate-search: {error:#}"))
+        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

@@ -1,4 +1,5 @@
-//! Simulates a live move under faults. A second simulated cluster acts as the source etcd, through its etcd door.
+//! Simulates a live move under faults. A second simulated cluster acts as the source etcd, through
+//! its etcd door.
 
 mod clients;
 mod movers;
@@ -59,10 +60,15 @@ pub fn run(args: &Args) -> Result<()> {
             let world = World::new(seed, args.trace, &mut stats)?;
             if args.mistakes { operator::run(world) } else { world.run() }
         });
-        result.map_err(|error| anyhow!("{error:#}\n  to repeat the run, pass --seed {seed} --trace"))?;
+        result.map_err(|error| {
+            anyhow!("{error:#}\n  to repeat the run, pass --seed {seed} --trace")
+        })?;
     }
     stats.iter().for_each(|(label, count)| println!("{count:>9} {label}"));
-    ensure!(args.seeds < 10 || stats.keys().any(|label| label.ends_with("Leading")), "no world has switched");
+    ensure!(
+        args.seeds < 10 || stats.keys().any(|label| label.ends_with("Leading")),
+        "no world has switched"
+    );
     println!("no violation in {} worlds", args.seeds);
     Ok(())
 }
@@ -101,20 +107,36 @@ struct World<'a> {
 }
 
 fn new_cluster(id: u128, seed: u64, has_movers: bool) -> Result<SimCluster> {
-    let settings =
-        Settings { doors_toml: "etcd = \"127.0.0.1:2379\"".into(), files: Vec::new(), peer_secret: "s".repeat(32) };
+    let settings = Settings {
+        doors_toml: "etcd = \"127.0.0.1:2379\"".into(),
+        files: Vec::new(),
+        peer_secret: "s".repeat(32),
+    };
     SimCluster::new(ClusterId(id), settings, seed, has_movers)
 }
 
 impl<'a> World<'a> {
     fn new(seed: u64, is_tracing: bool, stats: &'a mut Stats) -> Result<World<'a>> {
         let mut rng = Rng::new(seed);
-        let clusters = [new_cluster(1, rng.next_u64(), false)?, new_cluster(TARGET_ID, rng.next_u64(), true)?];
+        let clusters =
+            [new_cluster(1, rng.next_u64(), false)?, new_cluster(TARGET_ID, rng.next_u64(), true)?];
         let movers = Movers::new(&clusters[TARGET]);
         let clients = clients::create_all(&mut rng);
         let (now, oracle, fault, next_fault_at) = Default::default();
         let phase = Phase::None;
-        Ok(World { rng, now, clusters, movers, clients, oracle, fault, next_fault_at, phase, is_tracing, stats })
+        Ok(World {
+            rng,
+            now,
+            clusters,
+            movers,
+            clients,
+            oracle,
+            fault,
+            next_fault_at,
+            phase,
+            is_tracing,
+            stats,
+        })
     }
 
     fn record(&mut self, label: String, detail: impl std::fmt::Debug) {
@@ -136,11 +158,16 @@ impl<'a> World<'a> {
         self.oracle.check(&self.clusters).with_context(error_context)?;
         self.movers.step(self.now, &mut self.clusters);
         for client in &mut self.clients {
-            client.step(self.now, &mut self.clusters, &mut self.oracle).with_context(error_context)?;
+            client
+                .step(self.now, &mut self.clusters, &mut self.oracle)
+                .with_context(error_context)?;
         }
         let phase = self.move_state().phase;
         if std::mem::replace(&mut self.phase, phase) != phase {
-            self.record(format!("times in the phase {phase:?}"), self.clusters[TARGET].newest_state().kv().revision());
+            self.record(
+                format!("times in the phase {phase:?}"),
+                self.clusters[TARGET].newest_state().kv().revision(),
+            );
         }
         Ok(())
     }
@@ -173,13 +200,18 @@ impl<'a> World<'a> {
                 };
                 self.send_command(command);
                 let max_pause_ms = *self.rng.pick(&[300, 1000, 3000, 12_000]);
-                next_command_at = self.now.plus(Nanos::from_millis(self.rng.between(1, max_pause_ms)));
+                next_command_at =
+                    self.now.plus(Nanos::from_millis(self.rng.between(1, max_pause_ms)));
             }
             self.update_faults()?;
         }
         // Without faults, the move must make progress from any phase, in both directions.
         for phase in [Phase::Following, Phase::Leading, Phase::Following] {
-            self.run_until(&format!("the phase {phase:?}"), |world| world.phase == phase, World::next_command)?;
+            self.run_until(
+                &format!("the phase {phase:?}"),
+                |world| world.phase == phase,
+                World::next_command,
+            )?;
         }
         self.clients.iter_mut().for_each(Client::stop);
         // A reconnect makes the mover verify the data again.
@@ -187,7 +219,8 @@ impl<'a> World<'a> {
         self.step()?;
         self.movers.is_disconnected = false;
         let is_finished = |world: &World<'_>| {
-            let [source, target] = world.clusters.each_ref().map(|cluster| cluster.newest_state().kv());
+            let [source, target] =
+                world.clusters.each_ref().map(|cluster| cluster.newest_state().kv());
             (source.counts().1, target.counts().1, source.revision()) == (0, 0, target.revision())
                 && world.move_state().verification.is_some()
                 && !source.is_auth_enabled()
@@ -198,7 +231,9 @@ impl<'a> World<'a> {
         if let Some(difference) = comparison.differences.first() {
             bail!("a sampled read differs: {difference}");
         }
-        for (label, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)]) {
+        for (label, count) in
+            self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)])
+        {
             *self.stats.entry(label.into()).or_default() += count;
         }
         common_digest(&mut self.clusters[TARGET], &Vec::from_iter(1..=INITIAL_NODES))?;
@@ -206,8 +241,8 @@ impl<'a> World<'a> {
         self.restore_source(outage)
     }
 
-    /// Runs the simulation until `is_reached` returns true, and sends `command` every 500 ms. `goal` is used in the error
-    /// message.
+    /// Runs the simulation until `is_reached` returns true, and sends `command` every 500 ms.
+    /// `goal` is used in the error message.
     fn run_until(
         &mut self,
         goal: &str,
@@ -216,7 +251,11 @@ impl<'a> World<'a> {
     ) -> Result<()> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
-            ensure!(self.now <= deadline, "{goal} is not reached without faults: {:#}", self.movers.report());
+            ensure!(
+                self.now <= deadline,
+                "{goal} is not reached without faults: {:#}",
+                self.movers.report()
+            );
             if self.now.as_millis().is_multiple_of(500) {
                 self.send_command(command(self));
             }
@@ -225,14 +264,15 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Ends the active fault when it is due, or randomly starts a new one. Faults are more likely during the short phases of a
-    /// move, which would otherwise rarely see one.
+    /// Ends the active fault when it is due, or randomly starts a new one. Faults are more likely
+    /// during the short phases of a move, which would otherwise rarely see one.
     fn update_faults(&mut self) -> Result<()> {
         if let Some((fault, _)) = self.fault.take_if(|(_, deadline)| *deadline <= self.now) {
             self.next_fault_at = self.now.plus(Nanos::from_millis(2000));
             return self.set_fault(fault, false);
         }
-        let is_short_phase = matches!(self.phase, Phase::Loading | Phase::Fencing | Phase::Returning);
+        let is_short_phase =
+            matches!(self.phase, Phase::Loading | Phase::Fencing | Phase::Returning);
         let probability = if is_short_phase { 0.03 } else { 0.0004 };
         if self.fault.is_some() || self.now < self.next_fault_at || !self.rng.chance(probability) {
             return Ok(());
@@ -253,7 +293,8 @@ impl<'a> World<'a> {
             Fault::DropWatchEvent,
         ];
         let fault = *self.rng.pick(&faults);
-        // Keep most faults short. A longer outage lets leases expire on the source, and the mover then refuses to switch back.
+        // Keep most faults short. A longer outage lets leases expire on the source, and the mover
+        // then refuses to switch back.
         let is_harmless = matches!(fault, Fault::Disconnect) && self.phase == Phase::Following;
         let duration_ms = self.rng.between(100, if is_harmless { 6000 } else { 2500 });
         self.fault = Some((fault, self.now.plus(Nanos::from_millis(duration_ms))));
@@ -282,7 +323,9 @@ impl<'a> World<'a> {
                 self.movers.frozen_node = is_active.then_some(node);
             }
             Fault::Disconnect => self.movers.is_disconnected = is_active,
-            Fault::Delay(millis) => self.movers.delay = Nanos::from_millis(if is_active { millis } else { 0 }),
+            Fault::Delay(millis) => {
+                self.movers.delay = Nanos::from_millis(if is_active { millis } else { 0 })
+            }
             Fault::DropWatchEvent => self.movers.should_drop_event = is_active,
         }
         Ok(())

@@ -1,5 +1,6 @@
-//! The permission search (`quorate-search permissions`). Clients with few or no permissions send random requests in every
-//! protocol. They must never receive a secret, and the protected state must never change.
+//! The permission search (`quorate-search permissions`). Clients with few or no permissions send
+//! random requests in every protocol. They must never receive a secret, and the protected state
+//! must never change.
 
 mod connection;
 mod coverage;
@@ -30,8 +31,8 @@ use crate::{on_new_thread, planted};
 /// The ids of the members that remain after the setup has removed the last initial node.
 pub const MEMBERS: [u8; 3] = [1, 2, 3];
 
-/// The number of rounds that run on each simulated cluster. Together they must last long enough for an abandoned Consul session
-/// to expire.
+/// The number of rounds that run on each simulated cluster. Together they must last long enough for
+/// an abandoned Consul session to expire.
 const ROUNDS: u64 = 24;
 
 /// How long a search may exceed its time limit in order to send every call at least once.
@@ -53,7 +54,8 @@ pub struct Args {
     protocol: Vec<Protocol>,
 }
 
-/// Whether the search should stop: `seconds` have passed, and either every call has been sent or `OVERTIME` has passed as well.
+/// Whether the search should stop: `seconds` have passed, and either every call has been sent or
+/// `OVERTIME` has passed as well.
 pub fn should_stop(started_at: Instant, seconds: u64, coverage: &Coverage) -> bool {
     let overtime = started_at.elapsed().checked_sub(Duration::from_secs(seconds));
     overtime.is_some_and(|overtime| coverage.check().is_ok() || overtime > OVERTIME)
@@ -64,11 +66,13 @@ pub fn run(args: Args) -> Result<()> {
         let Some(server) = &args.server else { return search_simulated(&args, coverage) };
         let mut cluster = ProcessCluster::new(server, &fixture::settings())?;
         let result = search_processes(&mut cluster, &args, coverage);
-        result.map_err(|error| if planted::is_selected() { error } else { cluster.keep_files(error) })
+        result
+            .map_err(|error| if planted::is_selected() { error } else { cluster.keep_files(error) })
     })
 }
 
-/// Runs a search and prints its coverage. Fails if the search fails, or if it has not sent every call.
+/// Runs a search and prints its coverage. Fails if the search fails, or if it has not sent every
+/// call.
 pub fn with_coverage(search: impl FnOnce(&mut Coverage) -> Result<()>) -> Result<()> {
     let started_at = Instant::now();
     let mut coverage = Coverage::default();
@@ -93,10 +97,17 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<()> {
     Ok(())
 }
 
-/// Runs the search on one simulated cluster and returns its final state digest. Members are restarted only if the seed is even,
-/// because an election restarts the TTLs of all leases and sessions, so their expiry would never be checked.
-fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128> {
-    let mut cluster = SimCluster::new(quorate_sim::machine::CLUSTER, fixture::settings(), seed, false)?;
+/// Runs the search on one simulated cluster and returns its final state digest. Members are
+/// restarted only if the seed is even, because an election restarts the TTLs of all leases and
+/// sessions, so their expiry would never be checked.
+fn simulate(
+    seed: u64,
+    rounds: u64,
+    protocols: &[Protocol],
+    coverage: &mut Coverage,
+) -> Result<u128> {
+    let mut cluster =
+        SimCluster::new(quorate_sim::machine::CLUSTER, fixture::settings(), seed, false)?;
     let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;
     for round in 0..rounds {
         if seed.is_multiple_of(2) && round % 4 == 1 {
@@ -107,7 +118,11 @@ fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Cover
     search.finish()
 }
 
-fn search_processes(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
+fn search_processes(
+    cluster: &mut ProcessCluster,
+    args: &Args,
+    coverage: &mut Coverage,
+) -> Result<()> {
     let mut search = Search::new(cluster, coverage, args.seed, &args.protocol)?;
     let started_at = Instant::now();
     while !should_stop(started_at, args.seconds, search.coverage) {

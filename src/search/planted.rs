@@ -1,4 +1,5 @@
-//! A stub for builds without planted bugs. `tests/planted/plant` replaces this file in its copy of the sources.
+//! A stub for builds without planted bugs. `tests/planted/plant` replaces this file in its copy of
+//! the sources.
 
 /// Whether the environment variable `QUORATE_BUG` has selected a bug.
 pub fn is_selected() -> bool {

@@ -1,7 +1,7 @@
 //! Callers: simulated clients of the native, ZooKeeper, etcd and Consul doors.
 //!
-//! Each caller has its own machine on the virtual network and sends real protocol bytes to the production edge stage
-//! and realms. Responses are checked against the committed log.
+//! Each caller has its own machine on the virtual network and sends real protocol bytes to the
+//! production edge stage and realms. Responses are checked against the committed log.
 
 mod consul;
 mod etcd;
@@ -41,8 +41,8 @@ use zk::ZkClient;
 
 use crate::faults::SwarmConfig;
 use crate::net::{
-    ClientSocket, DialState, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, OwnedNetEvent, SocketEvent,
-    VirtualNet, caller_id,
+    ClientSocket, DialState, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT,
+    OwnedNetEvent, SocketEvent, VirtualNet, caller_id,
 };
 use crate::phases::Phase;
 use crate::stats::Stats;
@@ -52,10 +52,11 @@ use crate::world::{Event, World};
 pub const RESPONSE_TIMEOUT: Nanos = Nanos(1_500_000_000);
 /// Once the native clients have received this many responses, all callers send fewer requests.
 const REPLY_TARGET: u64 = 600;
-/// How long the last watch events of a run may take to arrive. A client may first have to notice that its server is down.
+/// How long the last watch events of a run may take to arrive. A client may first have to notice
+/// that its server is down.
 const EVENT_DELAY_MAX: Nanos = Nanos(6_000_000_000);
-/// In worlds with Consul clients, one server stops this long after `Phase::Converging` has begun, and stays down for
-/// `OUTAGE_DURATION`. The other servers must take over its health checks.
+/// In worlds with Consul clients, one server stops this long after `Phase::Converging` has begun,
+/// and stays down for `OUTAGE_DURATION`. The other servers must take over its health checks.
 const OUTAGE_START: Nanos = Nanos(5_000_000_000);
 const OUTAGE_DURATION: Nanos = Nanos(9_000_000_000);
 /// In worlds with elections, the etcd clients from this id on compete for a lock.
@@ -92,7 +93,8 @@ trait ProtocolClient {
     /// Whether the client waits for responses, or for a connection on which to resume its watches.
     fn is_waiting(&self) -> bool;
 
-    /// Returns the first bytes to send on a new connection. By default, the protocol has no handshake.
+    /// Returns the first bytes to send on a new connection. By default, the protocol has no
+    /// handshake.
     fn connect(&mut self, _now: Nanos, _shared: &mut SharedState) -> Vec<u8> {
         self.conn().is_ready = true;
         Vec::new()
@@ -106,7 +108,8 @@ trait ProtocolClient {
     /// Handles received bytes and returns the bytes to send in response.
     fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>>;
 
-    /// Checks the invariants that can break while the client receives nothing. Called before each of its steps.
+    /// Checks the invariants that can break while the client receives nothing. Called before each
+    /// of its steps.
     fn check(&mut self, _now: Nanos, _shared: &SharedState) -> Result<()> {
         Ok(())
     }
@@ -168,22 +171,26 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// Generates random parameters for a world, with log segments that are large enough for the callers' writes.
+    /// Generates random parameters for a world, with log segments that are large enough for the
+    /// callers' writes.
     pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
         let mut swarm = SwarmConfig::random(rng);
         swarm.loses_all_copies = false;
         swarm.restores_old_disk = false;
-        let command_bytes_max: u64 = *rng.pick(&[24 << 10, 24 << 10, 24 << 10, 64 << 10, 64 << 10, 1 << 20]);
+        let command_bytes_max: u64 =
+            *rng.pick(&[24 << 10, 24 << 10, 24 << 10, 64 << 10, 64 << 10, 1 << 20]);
         let params = &mut swarm.params;
         let header_bytes = u64::from(params.header_slots) * 4096;
-        params.segment_bytes = params.segment_bytes.max(header_bytes + command_bytes_max + 3 * 4096);
+        params.segment_bytes =
+            params.segment_bytes.max(header_bytes + command_bytes_max + 3 * 4096);
         swarm.snapshot_bytes = 1 << rng.between(16, 20);
         swarm
     }
 
     pub fn new(rng: &mut Rng, swarm: &SwarmConfig) -> Callers {
         let command_bytes_max =
-            swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
+            swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512)
+                - 1024;
         let mut workload = Workload {
             bulk_count_max: if rng.chance(0.7) || !swarm.has_large_requests {
                 swarm.work_limits.map_or(0, |limits| 10 + 2 * u64::from(limits.tombstone_keys))
@@ -191,7 +198,11 @@ impl Callers {
                 (command_bytes_max as u64 / 100).min(600)
             },
             command_bytes_max,
-            large_value_chance: if rng.chance(0.5) || !swarm.has_large_requests { 0.0 } else { 0.3 },
+            large_value_chance: if rng.chance(0.5) || !swarm.has_large_requests {
+                0.0
+            } else {
+                0.3
+            },
             session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
             pipeline_depth: rng.between(1, 12) as usize,
             has_keeper_requests: swarm.has_keeper_requests,
@@ -200,7 +211,8 @@ impl Callers {
         if swarm.has_elections {
             workload.pipeline_depth = 1;
         }
-        let has_other_doors = swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
+        let has_other_doors =
+            swarm.has_zk_clients || swarm.has_etcd_clients || swarm.has_consul_clients;
         let native_count = match has_other_doors {
             _ if swarm.has_elections => 0,
             _ if swarm.has_lock_recipes => 2,
@@ -219,9 +231,12 @@ impl Callers {
             None => 0..0,
         };
         let client_ids = (0..native_count).chain(zk_ids).chain(etcd_ids).chain(consul_ids);
-        let client_ids = client_ids.chain(recipes::contender_ids().filter(|_| swarm.has_lock_recipes));
+        let client_ids =
+            client_ids.chain(recipes::contender_ids().filter(|_| swarm.has_lock_recipes));
         Callers {
-            slots: client_ids.map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork(), swarm))).collect(),
+            slots: client_ids
+                .map(|client_id| (client_id, ClientSlot::new(client_id, rng.fork(), swarm)))
+                .collect(),
             shared: SharedState::new(workload, swarm.is_calm),
             think_time_us: 1 << rng.between(10, 14),
             ..Callers::default()
@@ -246,8 +261,8 @@ impl Callers {
         self.slots.values().find_map(|slot| slot.client.missed_event(&self.shared))
     }
 
-    /// Invariant 10: the node's ZooKeeper tree equals the model's. Reads every znode as the superuser. `read` runs a query on the
-    /// node's state.
+    /// Invariant 10: the node's ZooKeeper tree equals the model's. Reads every znode as the
+    /// superuser. `read` runs a query on the node's state.
     fn check_tree(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Result<()> {
         let tree = &self.shared.oracle.tree;
         let mut ids = AuthIdSet::default();
@@ -257,9 +272,11 @@ impl Callers {
                 let record = [&(path.len() as u32).to_be_bytes()[..], path, &[0]].concat();
                 let mut query = Vec::new();
                 let mut out = Vec::new();
-                TreeQuery { session: 0, ids: ids.bytes(), opcode: code, record: &record }.write(&mut query);
+                TreeQuery { session: 0, ids: ids.bytes(), opcode: code, record: &record }
+                    .write(&mut query);
                 read(&query, &mut out);
-                let expected = [&tree.zxid.to_be_bytes()[..], &tree.read(&query, tree.zxid)].concat();
+                let expected =
+                    [&tree.zxid.to_be_bytes()[..], &tree.read(&query, tree.zxid)].concat();
                 if out != expected {
                     let path = path.escape_ascii();
                     let actual = abbreviate_bytes(&out);
@@ -271,7 +288,8 @@ impl Callers {
         Ok(())
     }
 
-    /// Invariant 10: the node's key-value store equals the model's. `read` runs a query on the node's state.
+    /// Invariant 10: the node's key-value store equals the model's. `read` runs a query on the
+    /// node's state.
     fn check_keys(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Result<()> {
         let mut start_key = vec![0];
         loop {
@@ -279,8 +297,9 @@ impl Callers {
             let mut out = Vec::new();
             read(&query.encode(), &mut out);
             let oracle = &self.shared.oracle;
-            let (revision, next_key) =
-                oracle.check_read(&query, &out).map_err(|error| anyhow!("10: node {node}: {error}"))?;
+            let (revision, next_key) = oracle
+                .check_read(&query, &out)
+                .map_err(|error| anyhow!("10: node {node}: {error}"))?;
             let model_revision = oracle.model.revision;
             ensure!(
                 revision == model_revision,
@@ -299,15 +318,21 @@ impl World {
         Some(&mut callers.shared.catalog_oracle)
     }
 
-    /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds `OUTAGE_START`.
+    /// Stops one server once `elapsed`, the time spent in `Phase::Converging`, exceeds
+    /// `OUTAGE_START`.
     pub(super) fn stop_one_server(&mut self, elapsed: Nanos) {
-        let is_due = self.swarm.has_consul_clients && self.swarm.datacenter.is_none() && elapsed > OUTAGE_START;
-        let Some(callers) = self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage) else {
+        let is_due = self.swarm.has_consul_clients
+            && self.swarm.datacenter.is_none()
+            && elapsed > OUTAGE_START;
+        let Some(callers) =
+            self.callers.as_mut().filter(|callers| is_due && !callers.has_tried_outage)
+        else {
             return;
         };
         callers.has_tried_outage = true;
         let members = self.machines.members();
-        let is_intact = self.machines.replicas().all(|replica| replica.log().first_unknown().is_none());
+        let is_intact =
+            self.machines.replicas().all(|replica| replica.log().first_unknown().is_none());
         if is_intact && members.len() > 2 {
             let node = *self.fault_rng.pick(&members);
             callers.healthy_since.set(None);
@@ -323,7 +348,8 @@ impl World {
         let Some(callers) = self.callers.as_mut().filter(|_| has_oracle) else { return };
         let Some(process) = &self.machines[node].process else { return };
         let healthy_since = callers.healthy_since.get().filter(|_| self.phase == Phase::Converging);
-        let stopped_server = callers.stopped_server.filter(|&(node, _)| self.machines[node].process.is_none());
+        let stopped_server =
+            callers.stopped_server.filter(|&(node, _)| self.machines[node].process.is_none());
         let oracle = &mut callers.shared.catalog_oracle;
         oracle.stable_since = healthy_since.map(|since| since.max(self.net.disturbed_at));
         oracle.is_quiescing = self.phase >= Phase::Converging;
@@ -332,8 +358,11 @@ impl World {
             oracle.on_leader(epoch, self.now);
         }
         let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
-        if let Err(error) =
-            callers.shared.consul.on_state(&state).and_then(|()| oracle.check_state(node, state, self.now))
+        if let Err(error) = callers
+            .shared
+            .consul
+            .on_state(&state)
+            .and_then(|()| oracle.check_state(node, state, self.now))
         {
             self.fail(error);
         }
@@ -344,8 +373,9 @@ impl World {
         let Some(callers) = &mut self.callers else { return };
         let Some(process) = &mut self.machines[node].process else { return };
         let batches = process.core.apply.take_recorded_batches();
-        let model_position =
-            |callers: &Callers| (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid);
+        let model_position = |callers: &Callers| {
+            (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid)
+        };
         let position_before = model_position(callers);
         let result = batches.iter().try_for_each(|batch| callers.shared.oracle.apply_batch(batch));
         if model_position(callers) > position_before {
@@ -360,14 +390,19 @@ impl World {
     pub(super) fn callers_busy_reason(&self) -> Option<String> {
         let callers = self.callers.as_ref()?;
         if callers.healthy_since.get().is_none() {
-            // This function runs only while all members are healthy, so its first call marks the start of that period.
+            // This function runs only while all members are healthy, so its first call marks the
+            // start of that period.
             callers.healthy_since.set(Some(self.now));
         }
         let reason = callers.slots.iter().find(|(_, slot)| slot.client.is_waiting());
-        let reason = reason.map(|(client_id, _)| format!("client {client_id} is waiting for a response"));
+        let reason =
+            reason.map(|(client_id, _)| format!("client {client_id} is waiting for a response"));
         let reason = reason.or_else(|| callers.shared.catalog_oracle.busy_reason());
-        let reason = reason.or_else(|| callers.shared.recipes.busy_reason().filter(|_| self.swarm.has_lock_recipes));
-        // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting for it.
+        let reason = reason.or_else(|| {
+            callers.shared.recipes.busy_reason().filter(|_| self.swarm.has_lock_recipes)
+        });
+        // After `EVENT_DELAY_MAX`, an undelivered event counts as lost, and the run stops waiting
+        // for it.
         let is_in_grace_period = self.now.since(callers.changed_at) < EVENT_DELAY_MAX;
         reason.or_else(|| callers.missed_event().filter(|_| is_in_grace_period))
     }
@@ -403,9 +438,12 @@ impl World {
         let should_dial = rng.chance(0.3);
         let should_disconnect = phase == Phase::Faults && rng.chance(0.005);
         let ignores_reply_target = rng.chance(0.1);
-        let is_overdue = now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT && slot.client.is_waiting();
-        // A write's outcome becomes unknown only when its server fetches a snapshot, which takes longer than `RESPONSE_TIMEOUT`.
-        let has_no_timeout = self.seed % 4 == 3 && (FIRST_CONSUL_CLIENT..FIRST_HOST).contains(&client_id);
+        let is_overdue = now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT
+            && slot.client.is_waiting();
+        // A write's outcome becomes unknown only when its server fetches a snapshot, which takes
+        // longer than `RESPONSE_TIMEOUT`.
+        let has_no_timeout =
+            self.seed % 4 == 3 && (FIRST_CONSUL_CLIENT..FIRST_HOST).contains(&client_id);
         let keeps_waiting = has_no_timeout && phase < Phase::Converging && slot.client.is_waiting();
         match slot.socket.state {
             DialState::Connected(_) if keeps_waiting => {}
@@ -422,8 +460,8 @@ impl World {
             }
             DialState::Connected(_) if slot.client.conn().is_ready => {
                 // Clients slow down once the run has enough responses.
-                let is_active =
-                    phase < Phase::Converging && (shared.stats.native_replies < REPLY_TARGET || ignores_reply_target);
+                let is_active = phase < Phase::Converging
+                    && (shared.stats.native_replies < REPLY_TARGET || ignores_reply_target);
                 slot.socket.send(&mut self.net, &slot.client.next_requests(now, shared, is_active));
             }
             _ => {}
@@ -443,7 +481,10 @@ impl World {
                 slot.client.conn().waiting_since = self.now;
                 slot.socket.send(&mut self.net, &slot.client.connect(self.now, shared));
             }
-            Some(SocketEvent::Received(bytes)) => match slot.client.receive(self.now, &bytes, shared) {
+            Some(SocketEvent::Received(bytes)) => match slot
+                .client
+                .receive(self.now, &bytes, shared)
+            {
                 Err(error) => self.fail(error),
                 Ok(_) if slot.client.conn().should_close => slot.disconnect(&mut self.net, shared),
                 Ok(out) => slot.socket.send(&mut self.net, &out),

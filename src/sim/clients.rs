@@ -1,9 +1,10 @@
-//! Simulated clients of the register realm. Each client runs one operation at a time and records the operation's start,
-//! end and result. A missing response counts as an unknown outcome, never as a failure.
+//! Simulated clients of the register realm. Each client runs one operation at a time and records
+//! the operation's start, end and result. A missing response counts as an unknown outcome, never as
+//! a failure.
 //!
-//! These clients use no door. Instead, *virtual edges* stand in for the edge stage: they stamp each command with an origin and a
-//! sequence number, and put it directly into a node's channels. When a node dies, the outcomes of its pending requests become
-//! unknown.
+//! These clients use no door. Instead, *virtual edges* stand in for the edge stage: they stamp each
+//! command with an origin and a sequence number, and put it directly into a node's channels. When a
+//! node dies, the outcomes of its pending requests become unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,8 @@ pub struct Request {
     pub op: RegisterOp,
     /// Whether the read is served from the node's local state, which may be stale.
     pub is_local: bool,
-    /// The write's number in the client's session, used to detect retries. 0 if the request is never retried.
+    /// The write's number in the client's session, used to detect retries. 0 if the request is
+    /// never retried.
     pub sequence: u64,
 }
 
@@ -35,8 +37,8 @@ pub struct RequestRef {
     pub request_id: u64,
 }
 
-/// A local read and its result. The read need not be linearizable, but must not show an older state than the previous
-/// read from the same process.
+/// A local read and its result. The read need not be linearizable, but must not show an older state
+/// than the previous read from the same process.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalRead {
     pub node: NodeId,
@@ -49,7 +51,8 @@ pub struct LocalRead {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Idle,
-    /// A request is pending. `operation` is its position in the history, or `None` for a local read.
+    /// A request is pending. `operation` is its position in the history, or `None` for a local
+    /// read.
     Waiting {
         operation: Option<usize>,
         request: Request,
@@ -64,7 +67,8 @@ enum State {
 
 struct Client {
     state: State,
-    /// The node that gets the next request. The client keeps using a node as long as that node responds.
+    /// The node that gets the next request. The client keeps using a node as long as that node
+    /// responds.
     node: NodeId,
     /// The sequence number of the client's last write.
     sequence: u64,
@@ -81,8 +85,8 @@ pub struct ClientOptions {
     /// The longest pause between operations.
     pub think_time_us: u64,
     pub timeout: Nanos,
-    /// The probability that a write with an unknown outcome is retried. If it is above 0, every write carries its client's
-    /// session, so that the server can detect retries.
+    /// The probability that a write with an unknown outcome is retried. If it is above 0, every
+    /// write carries its client's session, so that the server can detect retries.
     pub retry_chance: f64,
 }
 
@@ -97,8 +101,8 @@ pub struct Clients {
     retried_ops: BTreeSet<usize>,
     /// The values of rejected writes.
     rejected_values: BTreeSet<u64>,
-    /// The last value that any client saw in each register. Compare-and-swap operations use it as their expected value, so that
-    /// some of them succeed.
+    /// The last value that any client saw in each register. Compare-and-swap operations use it as
+    /// their expected value, so that some of them succeed.
     seen_values: Vec<u64>,
     pub history: Vec<Operation>,
     pub local_reads: Vec<LocalRead>,
@@ -112,18 +116,30 @@ pub struct Clients {
 
 impl Clients {
     pub fn new(mut rng: Rng, options: ClientOptions, nodes: &[NodeId]) -> Clients {
-        let clients =
-            (0..options.count).map(|_| Client { state: State::Idle, node: *rng.pick(nodes), sequence: 0 }).collect();
-        Clients { clients, seen_values: vec![0; options.register_count as usize], options, rng, ..Clients::default() }
+        let clients = (0..options.count)
+            .map(|_| Client { state: State::Idle, node: *rng.pick(nodes), sequence: 0 })
+            .collect();
+        Clients {
+            clients,
+            seen_values: vec![0; options.register_count as usize],
+            options,
+            rng,
+            ..Clients::default()
+        }
     }
 
     pub fn len(&self) -> usize {
         self.clients.len()
     }
 
-    /// Runs one step of a client, which sends a request, keeps waiting or times out. Returns the request, if any, and
-    /// the time of the next step.
-    pub fn step(&mut self, now: Nanos, client: usize, nodes: &[NodeId]) -> (Option<Request>, Nanos) {
+    /// Runs one step of a client, which sends a request, keeps waiting or times out. Returns the
+    /// request, if any, and the time of the next step.
+    pub fn step(
+        &mut self,
+        now: Nanos,
+        client: usize,
+        nodes: &[NodeId],
+    ) -> (Option<Request>, Nanos) {
         let think_time = Nanos(1_000 * self.rng.between(1, self.options.think_time_us.max(1)));
         let (operation, request) = match self.clients[client].state {
             State::Waiting { deadline, .. } if now < deadline => return (None, deadline),
@@ -134,7 +150,14 @@ impl Clients {
             State::Retrying { operation, request } => {
                 self.last_request_id += 1;
                 self.retry_count += 1;
-                (operation, Request { request_id: self.last_request_id, node: self.clients[client].node, ..request })
+                (
+                    operation,
+                    Request {
+                        request_id: self.last_request_id,
+                        node: self.clients[client].node,
+                        ..request
+                    },
+                )
             }
             State::Idle => {
                 let request = self.random_request(client);
@@ -150,7 +173,14 @@ impl Clients {
     fn record_operation(&mut self, now: Nanos, request: &Request) -> usize {
         let client = request.client as u32;
         let register = request.register;
-        self.history.push(Operation { client, register, request: request.op, start: now.0, end: None, reply: None });
+        self.history.push(Operation {
+            client,
+            register,
+            request: request.op,
+            start: now.0,
+            end: None,
+            reply: None,
+        });
         self.history.len() - 1
     }
 
@@ -161,7 +191,15 @@ impl Clients {
         let node = self.clients[client].node;
         if self.rng.chance(self.options.read_chance) {
             let is_local = self.rng.chance(self.options.local_read_chance);
-            return Request { client, request_id, node, register, op: RegisterOp::Read, is_local, sequence: 0 };
+            return Request {
+                client,
+                request_id,
+                node,
+                register,
+                op: RegisterOp::Read,
+                is_local,
+                sequence: 0,
+            };
         }
         self.next_value += 1;
         let to = self.next_value;
@@ -169,12 +207,14 @@ impl Clients {
             true => RegisterOp::CompareAndSwap { from: self.seen_values[register as usize], to },
             false => RegisterOp::Write(to),
         };
-        let sequence = if self.options.retry_chance > 0.0 { self.clients[client].sequence + 1 } else { 0 };
+        let sequence =
+            if self.options.retry_chance > 0.0 { self.clients[client].sequence + 1 } else { 0 };
         self.clients[client].sequence = sequence;
         Request { client, request_id, node, register, op, is_local: false, sequence }
     }
 
-    /// Stops waiting for a response. The client either retries the request, or leaves the operation unfinished in the history.
+    /// Stops waiting for a response. The client either retries the request, or leaves the operation
+    /// unfinished in the history.
     fn abandon_request(&mut self, client: usize, nodes: &[NodeId]) {
         let State::Waiting { operation, request, .. } = self.clients[client].state else { return };
         self.switch_node(client, nodes);
@@ -191,12 +231,14 @@ impl Clients {
         self.clients[client].node = *self.rng.pick(nodes);
     }
 
-    /// Makes the client idle if it is waiting for the request `target`. Returns the operation's position in the history, and the
-    /// request.
+    /// Makes the client idle if it is waiting for the request `target`. Returns the operation's
+    /// position in the history, and the request.
     fn complete_request(&mut self, target: RequestRef) -> Option<(Option<usize>, Request)> {
         let state = &mut self.clients[target.client].state;
         match *state {
-            State::Waiting { operation, request, .. } if request.request_id == target.request_id => {
+            State::Waiting { operation, request, .. }
+                if request.request_id == target.request_id =>
+            {
                 *state = State::Idle;
                 Some((operation, request))
             }
@@ -204,9 +246,16 @@ impl Clients {
         }
     }
 
-    /// Records a response with the register's previous value and the new revision. Returns false if the request was
-    /// abandoned.
-    pub fn on_reply(&mut self, now: Nanos, target: RequestRef, boot: u64, previous: u64, revision: u64) -> bool {
+    /// Records a response with the register's previous value and the new revision. Returns false if
+    /// the request was abandoned.
+    pub fn on_reply(
+        &mut self,
+        now: Nanos,
+        target: RequestRef,
+        boot: u64,
+        previous: u64,
+        revision: u64,
+    ) -> bool {
         let Some((operation, request)) = self.complete_request(target) else { return false };
         self.seen_values[request.register as usize] = match request.op {
             RegisterOp::Write(to) => to,
@@ -229,8 +278,8 @@ impl Clients {
         true
     }
 
-    /// Records that a write was rejected because no majority has disk space. Returns false if the request was
-    /// abandoned.
+    /// Records that a write was rejected because no majority has disk space. Returns false if the
+    /// request was abandoned.
     pub fn on_disk_full(&mut self, target: RequestRef) -> bool {
         let Some((_, request)) = self.complete_request(target) else { return false };
         if let RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } = request.op {
@@ -243,13 +292,16 @@ impl Clients {
     pub fn check_rejected_writes(&self) -> Result<()> {
         let seen_values = self.history.iter().filter_map(|op| op.reply?.previous);
         for value in seen_values.chain(self.local_reads.iter().map(|read| read.value)) {
-            ensure!(!self.rejected_values.contains(&value), "a read returned {value}, whose write was rejected");
+            ensure!(
+                !self.rejected_values.contains(&value),
+                "a read returned {value}, whose write was rejected"
+            );
         }
         Ok(())
     }
 
-    /// Handles an accepted request whose response will never arrive. Returns true if the client was waiting for that
-    /// response.
+    /// Handles an accepted request whose response will never arrive. Returns true if the client was
+    /// waiting for that response.
     pub fn on_unknown_outcome(&mut self, target: RequestRef, nodes: &[NodeId]) -> bool {
         if !self.is_waiting_for(target) {
             return false;
@@ -265,10 +317,15 @@ impl Clients {
         match operation {
             // This was a retry, and the outcome of the earlier attempt is still unknown.
             Some(operation) if self.retried_ops.contains(&operation) => {
-                self.clients[client].state = State::Retrying { operation: Some(operation), request };
+                self.clients[client].state =
+                    State::Retrying { operation: Some(operation), request };
             }
             Some(operation) => {
-                assert_eq!(operation + 1, self.history.len(), "only a request that was just sent is rejected");
+                assert_eq!(
+                    operation + 1,
+                    self.history.len(),
+                    "only a request that was just sent is rejected"
+                );
                 self.history.pop();
             }
             None => {}
@@ -285,7 +342,8 @@ impl Clients {
         !matches!(self.clients[client].state, State::Idle)
     }
 
-    /// Checks that local reads return written values, and that their revisions never decrease within one process.
+    /// Checks that local reads return written values, and that their revisions never decrease
+    /// within one process.
     pub fn check_local_reads(&self) -> Result<()> {
         let mut last_revisions: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         let writes = self.history.iter().filter_map(|op| match op.request {
@@ -303,8 +361,9 @@ impl Clients {
             if read.value == 0 {
                 continue;
             }
-            let write =
-                writes.get(&read.value).with_context(|| format!("a read shows an unwritten value: {read:?}"))?;
+            let write = writes
+                .get(&read.value)
+                .with_context(|| format!("a read shows an unwritten value: {read:?}"))?;
             let is_future_write = write.reply.is_some_and(|reply| reply.revision > read.revision);
             if write.register != read.register || is_future_write {
                 bail!("a local read shows another register or a later write: {read:?}, {write:?}");
@@ -314,7 +373,8 @@ impl Clients {
     }
 }
 
-/// The pending requests of one virtual edge, which stands in for an edge stage of one server process.
+/// The pending requests of one virtual edge, which stands in for an edge stage of one server
+/// process.
 #[derive(Debug, Default)]
 pub struct InFlight {
     pub origin: Origin,
@@ -328,7 +388,12 @@ pub struct InFlight {
 
 impl InFlight {
     pub fn new(node: NodeId, edge_id: u8, boot: BootCount) -> InFlight {
-        InFlight { origin: Origin::new(node, edge_id, boot), next_sequence: 1, next_tag: 1, ..InFlight::default() }
+        InFlight {
+            origin: Origin::new(node, edge_id, boot),
+            next_sequence: 1,
+            next_tag: 1,
+            ..InFlight::default()
+        }
     }
 
     /// All pending requests. They get no response if the process dies.

@@ -1,5 +1,6 @@
-//! Worlds that concentrate on the consensus protocol (`--consensus`). They have all kinds of faults that plain worlds have, and
-//! always several voters. They are shorter, and have far fewer operations and checkpoints.
+//! Worlds that concentrate on the consensus protocol (`--consensus`). They have all kinds of faults
+//! that plain worlds have, and always several voters. They are shorter, and have far fewer
+//! operations and checkpoints.
 
 use quorate_base::{Nanos, Rng};
 use quorate_storage::CheckpointLimits;
@@ -34,21 +35,23 @@ impl World {
         world
     }
 
-    /// Injects `Fault::LoseLastBatch` as soon as some node's log ends with a committed batch that this node may lose.
+    /// Injects `Fault::LoseLastBatch` as soon as some node's log ends with a committed batch that
+    /// this node may lose.
     pub(super) fn lose_last_batch(&mut self, remaining_attempts: u32) {
         let index = self.oracles.commit_index();
         let nodes = self.machines.ids_where(|machine| {
             let mut atlas = machine.disk.atlas.clone();
             atlas.durable_index = index;
-            machine
-                .replica()
-                .is_some_and(|replica| [replica.commit(), replica.durable(), replica.last_index()] == [index; 3])
-                && atlas.allows_region(Region::Body(index.0))
+            machine.replica().is_some_and(|replica| {
+                [replica.commit(), replica.durable(), replica.last_index()] == [index; 3]
+            }) && atlas.allows_region(Region::Body(index.0))
                 && atlas.allows_region(Region::Frame(index.0))
         });
         let Some(&node) = nodes.first() else {
-            return self
-                .schedule(Nanos::from_millis(10), Event::FaultStep(FaultStep::LoseLastBatch(remaining_attempts)));
+            return self.schedule(
+                Nanos::from_millis(10),
+                Event::FaultStep(FaultStep::LoseLastBatch(remaining_attempts)),
+            );
         };
         // The restart records the batch as durable in the superblock.
         self.kill(node, false);
@@ -60,7 +63,11 @@ impl World {
                 self.kill(other, false);
                 self.start_after(
                     other,
-                    Nanos::from_millis(if other == node { 1 } else { self.swarm.election_timeout_ms / 2 }),
+                    Nanos::from_millis(if other == node {
+                        1
+                    } else {
+                        self.swarm.election_timeout_ms / 2
+                    }),
                 );
             }
         }

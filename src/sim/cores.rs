@@ -1,6 +1,6 @@
-//! Simulates machines with several cores (`--cores`). `layout` assigns a node's stages to threads. A thread becomes
-//! runnable when it is woken or its deadline passes. Runnable threads run in random order and with random delays, as on
-//! a busy kernel.
+//! Simulates machines with several cores (`--cores`). `layout` assigns a node's stages to threads.
+//! A thread becomes runnable when it is woken or its deadline passes. Runnable threads run in
+//! random order and with random delays, as on a busy kernel.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,10 +23,12 @@ use crate::world::World;
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
-/// Probability that an edge, apply or storage is slow, and the longest delay. It exceeds the time that a read waits for a view.
+/// Probability that an edge, apply or storage is slow, and the longest delay. It exceeds the time
+/// that a read waits for a view.
 const DELAY_CHANCE: f64 = 0.2;
 const DELAY_MAX: Nanos = Nanos(500_000);
-/// Probability that a delay of apply or storage is long enough for a whole checkpoint or transfer, and the longest such delay.
+/// Probability that a delay of apply or storage is long enough for a whole checkpoint or transfer,
+/// and the longest such delay.
 const STALL_CHANCE: f64 = 0.005;
 const STALL_MAX: Nanos = Nanos(50_000_000);
 
@@ -34,7 +36,8 @@ const STALL_MAX: Nanos = Nanos(50_000_000);
 pub struct SimThreads {
     /// The threads of the real edges, followed by the other threads.
     threads: Vec<SimThread>,
-    /// The number of edges that the world simulates. The edges with higher ids run the production code.
+    /// The number of edges that the world simulates. The edges with higher ids run the production
+    /// code.
     virtual_edge_count: usize,
 }
 
@@ -66,13 +69,16 @@ impl SimThread {
 impl SimThreads {
     /// Creates the threads for a machine with `cores` cores.
     pub fn new(cores: usize, virtual_edge_count: usize) -> SimThreads {
-        let threads = layout(cores, &Topology::uniform(cores), PinPolicy::No).into_iter().map(|spec| SimThread {
-            stages: spec.stages,
-            last_turns: LastTurns::default(),
-            waker: Arc::new(FlagWaker(AtomicBool::new(true))),
-            deadline: Nanos::MAX,
-            is_delayed: false,
-        });
+        let threads =
+            layout(cores, &Topology::uniform(cores), PinPolicy::No).into_iter().map(|spec| {
+                SimThread {
+                    stages: spec.stages,
+                    last_turns: LastTurns::default(),
+                    waker: Arc::new(FlagWaker(AtomicBool::new(true))),
+                    deadline: Nanos::MAX,
+                    is_delayed: false,
+                }
+            });
         SimThreads { threads: threads.collect(), virtual_edge_count }
     }
 
@@ -82,7 +88,9 @@ impl SimThreads {
 
     fn thread_index(&self, endpoint: Endpoint) -> Option<usize> {
         match endpoint {
-            Endpoint::Stage(stage) => self.threads.iter().position(|thread| thread.stages.contains(&stage)),
+            Endpoint::Stage(stage) => {
+                self.threads.iter().position(|thread| thread.stages.contains(&stage))
+            }
             Endpoint::Edge(id) => id.checked_sub(self.virtual_edge_count),
         }
     }
@@ -90,14 +98,18 @@ impl SimThreads {
     /// Returns the waker with which `from` wakes `to`.
     pub fn waker(&self, from: Endpoint, to: Endpoint) -> Arc<dyn ChannelWaker> {
         match self.thread_index(to) {
-            Some(index) if self.thread_index(from) != Some(index) => self.threads[index].waker.clone(),
+            Some(index) if self.thread_index(from) != Some(index) => {
+                self.threads[index].waker.clone()
+            }
             _ => noop_waker(),
         }
     }
 
     /// Wakes the thread of a stage that has received an external event.
     pub fn wake(&self, stage: Stage) {
-        self.thread_index(Endpoint::Stage(stage)).into_iter().for_each(|index| self.threads[index].waker.wake());
+        self.thread_index(Endpoint::Stage(stage))
+            .into_iter()
+            .for_each(|index| self.threads[index].waker.wake());
     }
 
     /// Wakes the thread of the real edge at `index`.
@@ -126,7 +138,9 @@ impl SimThreads {
                 thread.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
                 if thread.is_delayed {
                     let is_stalled = !runs(Stage::Edge) && rng.chance(STALL_CHANCE);
-                    thread.deadline = now.plus(Nanos(rng.between(1, if is_stalled { STALL_MAX } else { DELAY_MAX }.0)));
+                    thread.deadline = now.plus(Nanos(
+                        rng.between(1, if is_stalled { STALL_MAX } else { DELAY_MAX }.0),
+                    ));
                     // A real turn takes time, and the views are closed from its first write on.
                     if runs(Stage::Apply) && core.apply.has_work() {
                         core.apply.close_views();
@@ -136,14 +150,19 @@ impl SimThreads {
                 thread.waker.0.store(false, Ordering::Relaxed);
                 // An edge may be in the middle of its reads when the apply stage begins to write.
                 let is_overlapping = runs(Stage::Apply) && first_index != index;
-                let _held_view = edges.get(first_index).filter(|_| is_overlapping).map(Edge::hold_view);
-                let stages = Stages { last_turns: &mut thread.last_turns, ..core.stages(edges.get_mut(index)) }
-                    .retain(&thread.stages);
+                let _held_view =
+                    edges.get(first_index).filter(|_| is_overlapping).map(Edge::hold_view);
+                let stages = Stages {
+                    last_turns: &mut thread.last_turns,
+                    ..core.stages(edges.get_mut(index))
+                }
+                .retain(&thread.stages);
                 let turn = stages.run_round(now, ports);
                 thread.deadline = if turn.has_more_work { now } else { turn.deadline };
             }
         }
-        let deadline = self.threads.iter().map(|thread| thread.deadline).min().unwrap_or(Nanos::MAX);
+        let deadline =
+            self.threads.iter().map(|thread| thread.deadline).min().unwrap_or(Nanos::MAX);
         Turn { has_more_work: self.threads.iter().any(|thread| thread.is_runnable(now)), deadline }
     }
 }
@@ -161,26 +180,35 @@ impl World {
         ]) {
             Scenario::Sessions => World::with_session_clients(seed),
             // These seeds add ZooKeeper clients, which depend most on the order of reads.
-            Scenario::Native => World::with_callers(seed.wrapping_mul(3).wrapping_add(2), Scenario::Native),
+            Scenario::Native => {
+                World::with_callers(seed.wrapping_mul(3).wrapping_add(2), Scenario::Native)
+            }
             scenario => World::with_callers(seed, scenario),
         };
-        assert!(world.machines.processes().next().is_none(), "the number of cores is set before a node starts");
+        assert!(
+            world.machines.processes().next().is_none(),
+            "the number of cores is set before a node starts"
+        );
         world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
         world
     }
 
-    /// Like `with_cores`, but several times cheaper. Has only the doors that read from views, one or three voters, few large requests,
-    /// and a short, dense fault phase.
+    /// Like `with_cores`, but several times cheaper. Has only the doors that read from views, one
+    /// or three voters, few large requests, and a short, dense fault phase.
     pub fn with_edges(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0xed6e << 32);
         World::from_swarm_with_callers(seed, World::small_swarm(&mut rng), rng)
     }
 
-    /// Like `with_edges`, for native and etcd clients. The deletion of a few keys counts as large, and writes a range tombstone.
+    /// Like `with_edges`, for native and etcd clients. The deletion of a few keys counts as large,
+    /// and writes a range tombstone.
     pub fn with_deletions(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0xde1 << 32);
         let swarm = SwarmConfig {
-            work_limits: Some(WorkLimits { tombstone_keys: *rng.pick(&[0, 1, 3, 10]), ..WorkLimits::default() }),
+            work_limits: Some(WorkLimits {
+                tombstone_keys: *rng.pick(&[0, 1, 3, 10]),
+                ..WorkLimits::default()
+            }),
             has_zk_clients: false,
             cores: *rng.pick(&[1, 1, 1, 4]),
             ..World::small_swarm(&mut rng)
@@ -203,7 +231,9 @@ impl World {
     pub(super) fn small_swarm(rng: &mut Rng) -> SwarmConfig {
         let voter_count = *rng.pick(&[1, 3]);
         let has_etcd_clients = rng.chance(0.3);
-        let is_small = |swarm: &SwarmConfig| swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20;
+        let is_small = |swarm: &SwarmConfig| {
+            swarm.voter_count == voter_count && swarm.params.segment_bytes < 1 << 20
+        };
         SwarmConfig {
             has_etcd_clients,
             has_zk_clients: !has_etcd_clients,
@@ -212,7 +242,9 @@ impl World {
             fault_interval_us: rng.between(40_000, 140_000),
             fault_phase_max: Nanos::from_millis(2_000),
             has_large_requests: rng.chance(0.1),
-            ..std::iter::repeat_with(|| Callers::random_swarm(rng)).find(is_small).expect("the iterator never ends")
+            ..std::iter::repeat_with(|| Callers::random_swarm(rng))
+                .find(is_small)
+                .expect("the iterator never ends")
         }
     }
 }

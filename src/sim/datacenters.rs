@@ -1,5 +1,6 @@
-//! Worlds with two Consul datacenters (`--datacenters`). Each cluster is a world with its own faults, and the first one drives the
-//! second. Forwarded requests enter the second network through a gateway machine.
+//! Worlds with two Consul datacenters (`--datacenters`). Each cluster is a world with its own
+//! faults, and the first one drives the second. Forwarded requests enter the second network through
+//! a gateway machine.
 
 use std::collections::BTreeMap;
 
@@ -40,8 +41,11 @@ struct Call {
 }
 
 pub fn door_config(swarm: &SwarmConfig) -> Datacenters {
-    let servers = (1..=3).filter(|_| swarm.datacenter.is_some()).map(|id| format!("dc2={}", address(NodeId(id))));
-    let mut datacenters = Datacenters::new(swarm.datacenter, &servers.collect::<Vec<_>>()).expect("the list is valid");
+    let servers = (1..=3)
+        .filter(|_| swarm.datacenter.is_some())
+        .map(|id| format!("dc2={}", address(NodeId(id))));
+    let mut datacenters = Datacenters::new(swarm.datacenter, &servers.collect::<Vec<_>>())
+        .expect("the list is valid");
     datacenters.probe = Some(|call| STARTED_CALLS.with_borrow_mut(|calls| calls.push(call)));
     datacenters
 }
@@ -66,10 +70,17 @@ impl World {
         let Some(remote) = &mut self.wan.remote else { return };
         remote.advance_to(self.now);
         for probe in STARTED_CALLS.take() {
-            remote.continue_call(0, Call { probe, conn: None, deadline: Nanos::MAX }, Event::Started);
+            remote.continue_call(
+                0,
+                Call { probe, conn: None, deadline: Nanos::MAX },
+                Event::Started,
+            );
         }
-        std::mem::take(&mut remote.wan.gateway_events).iter().for_each(|event| remote.on_gateway_event(event));
-        let overdue_calls: Vec<_> = remote.wan.calls.extract_if(.., |_, call| call.deadline <= self.now).collect();
+        std::mem::take(&mut remote.wan.gateway_events)
+            .iter()
+            .for_each(|event| remote.on_gateway_event(event));
+        let overdue_calls: Vec<_> =
+            remote.wan.calls.extract_if(.., |_, call| call.deadline <= self.now).collect();
         for (token, call) in overdue_calls {
             let event = if call.conn.is_some() { Event::TimedOut } else { Event::Closed };
             remote.continue_call(token, call, event);
@@ -85,11 +96,15 @@ impl World {
     }
 
     fn on_gateway_event(&mut self, event: &OwnedNetEvent) {
-        let token_of = |conn| self.wan.calls.iter().find(|(_, call)| call.conn == Some(conn)).map(|(token, _)| *token);
+        let token_of = |conn| {
+            self.wan.calls.iter().find(|(_, call)| call.conn == Some(conn)).map(|(token, _)| *token)
+        };
         let (token, conn, event) = match *event {
             OwnedNetEvent::Dialled { token, conn } => (Some(token), Some(conn), Event::Connected),
             OwnedNetEvent::DialFailed { token, .. } => (Some(token), None, Event::Closed),
-            OwnedNetEvent::Bytes { conn, ref bytes } => (token_of(conn), Some(conn), Event::Received(bytes)),
+            OwnedNetEvent::Bytes { conn, ref bytes } => {
+                (token_of(conn), Some(conn), Event::Received(bytes))
+            }
             OwnedNetEvent::Closed { conn, .. } => (token_of(conn), None, Event::Closed),
             _ => return,
         };
@@ -108,7 +123,12 @@ impl World {
                 let Step::Connect(server) = step else { return };
                 self.wan.dial_count += 1;
                 token = self.wan.dial_count;
-                net.dial(token, format!("{}:{}", server.host, server.port).parse().expect("the host is an address"));
+                net.dial(
+                    token,
+                    format!("{}:{}", server.host, server.port)
+                        .parse()
+                        .expect("the host is an address"),
+                );
             }
         }
         self.wan.calls.insert(token, Call { deadline: self.now.plus(call.probe.timeout), ..call });

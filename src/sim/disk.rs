@@ -1,9 +1,10 @@
 //! A virtual disk with durable contents, operations in flight, and faults that affect both.
 //!
-//! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn, which
-//! persists any subset of its 512-byte sectors. If only the process dies, the write is either lost or persisted completely,
-//! possibly after a delay. All other corruption happens only where the `FaultAtlas` permits it. The atlas leaves an intact copy
-//! on enough nodes, so any loss of acknowledged data is a bug in the server.
+//! A write is persisted when it completes. On power loss, each write in flight is lost, persisted
+//! completely, or torn, which persists any subset of its 512-byte sectors. If only the process
+//! dies, the write is either lost or persisted completely, possibly after a delay. All other
+//! corruption happens only where the `FaultAtlas` permits it. The atlas leaves an intact copy on
+//! enough nodes, so any loss of acknowledged data is a bug in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,7 +32,8 @@ pub struct DiskOptions {
     pub latency_factor: u64,
     /// Probability of a stall of up to a second.
     pub stall_chance: f64,
-    /// Half of the new writes to segments are delayed until this time. Later operations can overtake them.
+    /// Half of the new writes to segments are delayed until this time. Later operations can
+    /// overtake them.
     pub delay_writes_until: Option<Nanos>,
     /// Probability that a write is reported as complete but never persisted.
     pub lost_write_chance: f64,
@@ -43,14 +45,15 @@ pub struct DiskOptions {
     pub flipped_read_chance: f64,
     pub read_error_chance: f64,
     pub write_error_chance: f64,
-    /// Probability that a write in flight at a power loss is torn, rather than lost or persisted completely.
+    /// Probability that a write in flight at a power loss is torn, rather than lost or persisted
+    /// completely.
     pub tear_chance: f64,
     /// Whether the disk is full, so that files cannot be created or extended.
     pub is_full: bool,
     /// Like `is_full`, for the page files only.
     pub are_pages_full: bool,
-    /// The limit on the total size of all files in bytes, including a removed snapshot file that is kept for reuse. `None` means
-    /// unlimited.
+    /// The limit on the total size of all files in bytes, including a removed snapshot file that is
+    /// kept for reuse. `None` means unlimited.
     pub capacity: Option<u64>,
     /// Whether the disk has failed, so that every write and read returns an error.
     pub is_dead: bool,
@@ -83,7 +86,8 @@ impl DiskOptions {
     /// Turns off all faults but keeps the normal latency.
     pub fn clear_faults(&mut self) {
         let DiskOptions { latency_min_us, latency_mean_us, tear_chance, .. } = *self;
-        *self = DiskOptions { latency_min_us, latency_mean_us, tear_chance, ..DiskOptions::default() };
+        *self =
+            DiskOptions { latency_min_us, latency_mean_us, tear_chance, ..DiskOptions::default() };
     }
 }
 
@@ -96,7 +100,8 @@ pub struct DiskFaultStats {
     /// Writes that were still in flight after their process had died.
     pub late_writes: u64,
     pub bit_flips: u64,
-    /// The number of I/O errors after which a node may halt. Errors from a full disk are not counted here.
+    /// The number of I/O errors after which a node may halt. Errors from a full disk are not
+    /// counted here.
     pub errors: u64,
     pub stalls: u64,
     pub out_of_space_errors: u64,
@@ -104,7 +109,8 @@ pub struct DiskFaultStats {
 
 impl DiskFaultStats {
     pub fn total(&self) -> u64 {
-        let corruptions = self.lost_writes + self.misdirected_ops + self.torn_writes + self.bit_flips;
+        let corruptions =
+            self.lost_writes + self.misdirected_ops + self.torn_writes + self.bit_flips;
         corruptions + self.errors + self.stalls + self.out_of_space_errors
     }
 }
@@ -148,11 +154,11 @@ pub struct VirtualDisk {
     pub now: Nanos,
     /// The completion time and id of each operation that the world has not scheduled yet.
     pub outbox: Vec<(Nanos, u64)>,
-    /// If set, the number of further writes through `BlockingDisk` after which the machine dies. This simulates a crash during
-    /// recovery.
+    /// If set, the number of further writes through `BlockingDisk` after which the machine dies.
+    /// This simulates a crash during recovery.
     pub writes_until_crash: Option<u32>,
-    /// Whether the crash that `writes_until_crash` counts down to has happened. Every blocking read and write then fails until
-    /// the world restarts the node.
+    /// Whether the crash that `writes_until_crash` counts down to has happened. Every blocking read
+    /// and write then fails until the world restarts the node.
     pub has_crashed: bool,
     /// The oracles' record of the writes that the disk reported as durable.
     pub durability: DurabilityRecord,
@@ -161,13 +167,13 @@ pub struct VirtualDisk {
     pub corrupted_files: BTreeSet<File>,
     /// The indexes of the root files that existed when the process started.
     pub roots_at_start: Vec<Index>,
-    /// Describes a write in flight that overlapped another write, or whose file was removed. Such a conflict is a bug
-    /// in the server, because the operations could complete in either order.
+    /// Describes a write in flight that overlapped another write, or whose file was removed. Such a
+    /// conflict is a bug in the server, because the operations could complete in either order.
     pub write_conflict: Option<String>,
     /// A number that increases whenever the disk is replaced or restored from a copy.
     pub serial: u32,
-    /// Whether failed and interrupted writes are persisted completely. The world sets this flag while this disk may hold the only
-    /// copy of data that another disk has lost.
+    /// Whether failed and interrupted writes are persisted completely. The world sets this flag
+    /// while this disk may hold the only copy of data that another disk has lost.
     pub persists_all_writes: bool,
 }
 
@@ -197,7 +203,8 @@ impl VirtualDisk {
         self.serial += 1;
     }
 
-    /// The durable contents of each file. The oracles inspect them, and faults corrupt them through `contents_mut`.
+    /// The durable contents of each file. The oracles inspect them, and faults corrupt them through
+    /// `contents_mut`.
     pub fn contents(&self) -> &BTreeMap<File, Vec<u8>> {
         &self.contents
     }
@@ -213,14 +220,23 @@ impl VirtualDisk {
 
     /// Whether the disk holds an intact, readable batch with this index and, if given, this epoch.
     pub fn has_batch(&self, index: Index, epoch: Option<Epoch>) -> bool {
-        let mut pages =
-            self.contents.iter().flat_map(|(file, image)| (0..image.len() / PAGE).map(|page| (*file, page)));
+        let mut pages = self
+            .contents
+            .iter()
+            .flat_map(|(file, image)| (0..image.len() / PAGE).map(|page| (*file, page)));
         pages.any(|(file, page)| self.has_batch_at(file, page, index, epoch))
     }
 
     /// Like `has_batch`, but the batch must start on this page.
-    pub fn has_batch_at(&self, file: File, page: usize, index: Index, epoch: Option<Epoch>) -> bool {
-        let bytes = self.contents.get(&file).and_then(|image| image.get(page * PAGE..)).unwrap_or_default();
+    pub fn has_batch_at(
+        &self,
+        file: File,
+        page: usize,
+        index: Index,
+        epoch: Option<Epoch>,
+    ) -> bool {
+        let bytes =
+            self.contents.get(&file).and_then(|image| image.get(page * PAGE..)).unwrap_or_default();
         let Ok(header) = BatchHeader::decode(bytes) else { return false };
         let length = header.length as usize;
         let is_intact = |body: &[u8]| Batch::verify(body).is_ok_and(|header| header.index == index);
@@ -234,10 +250,15 @@ impl VirtualDisk {
         self.bad_pages.range((file, pages.start)..(file, pages.end)).next().is_some()
     }
 
-    /// Whether the files may grow by `extra_bytes` bytes. Each out-of-space result is counted in `fault_stats`.
+    /// Whether the files may grow by `extra_bytes` bytes. Each out-of-space result is counted in
+    /// `fault_stats`.
     fn has_space(&mut self, extra_bytes: usize) -> bool {
-        let used_bytes = || self.contents.values().chain(&self.spare_file).map(Vec::len).sum::<usize>() + extra_bytes;
-        let exceeds_capacity = self.options.capacity.is_some_and(|capacity| used_bytes() as u64 > capacity);
+        let used_bytes = || {
+            self.contents.values().chain(&self.spare_file).map(Vec::len).sum::<usize>()
+                + extra_bytes
+        };
+        let exceeds_capacity =
+            self.options.capacity.is_some_and(|capacity| used_bytes() as u64 > capacity);
         let is_full = extra_bytes > 0 && (self.options.is_full || exceeds_capacity);
         self.fault_stats.out_of_space_errors += u64::from(is_full);
         !is_full
@@ -259,7 +280,9 @@ impl VirtualDisk {
 
     /// Flips a stored bit.
     pub fn flip_bit(&mut self, file: File, byte: u64, bit: usize) {
-        if let Some(byte) = self.contents.get_mut(&file).and_then(|image| image.get_mut(byte as usize)) {
+        if let Some(byte) =
+            self.contents.get_mut(&file).and_then(|image| image.get_mut(byte as usize))
+        {
             *byte ^= 1 << bit;
             self.fault_stats.bit_flips += 1;
             self.corrupted_files.insert(file);
@@ -271,14 +294,22 @@ impl VirtualDisk {
         self.bad_pages.insert((file, page));
     }
 
-    /// Persists those sectors of a write for whose index `keeps_sector` returns true. A write to a removed file has no effect.
-    fn persist(&mut self, file: File, offset: u64, bytes: &[u8], keeps_sector: impl Fn(usize) -> bool) {
+    /// Persists those sectors of a write for whose index `keeps_sector` returns true. A write to a
+    /// removed file has no effect.
+    fn persist(
+        &mut self,
+        file: File,
+        offset: u64,
+        bytes: &[u8],
+        keeps_sector: impl Fn(usize) -> bool,
+    ) {
         let Some(image) = self.contents.get_mut(&file) else { return };
         if file.can_grow() && image.len() < offset as usize + bytes.len() {
             image.resize(offset as usize + bytes.len(), 0);
         }
         // The padding after a batch has no checksum and may be lost without harm.
-        let significant_len = BatchHeader::decode(bytes).map_or(bytes.len(), |header| header.length as usize);
+        let significant_len =
+            BatchHeader::decode(bytes).map_or(bytes.len(), |header| header.length as usize);
         let mut is_complete = true;
         let mut has_written = false;
         for (sector_index, sector) in bytes.chunks(SECTOR).enumerate() {
@@ -287,12 +318,13 @@ impl VirtualDisk {
                 image[sector_offset..sector_offset + sector.len()].copy_from_slice(sector);
                 has_written = true;
             } else {
-                // A lost sector does no harm if the disk already holds the same bytes there. That happens with padding, and when
-                // a batch's last sector has only a few bytes (seed 172).
-                let significant_bytes =
-                    &sector[..significant_len.saturating_sub(sector_index * SECTOR).min(sector.len())];
-                is_complete &=
-                    image.get(sector_offset..sector_offset + significant_bytes.len()) == Some(significant_bytes);
+                // A lost sector does no harm if the disk already holds the same bytes there. That
+                // happens with padding, and when a batch's last sector has only a few bytes (seed
+                // 172).
+                let significant_bytes = &sector
+                    [..significant_len.saturating_sub(sector_index * SECTOR).min(sector.len())];
+                is_complete &= image.get(sector_offset..sector_offset + significant_bytes.len())
+                    == Some(significant_bytes);
             }
         }
         for page in offset as usize / PAGE..(offset as usize + bytes.len()) / PAGE {
@@ -301,15 +333,15 @@ impl VirtualDisk {
         if is_complete {
             self.record_durable(file, offset, bytes);
         } else if bytes.len() == PAGE && BatchHeader::decode(bytes).is_err() && has_written {
-            // Two torn writes of a frame can add up to an intact frame, so record the resulting page. This happens when
-            // recovery crashes during a repair.
+            // Two torn writes of a frame can add up to an intact frame, so record the resulting
+            // page. This happens when recovery crashes during a repair.
             let page = image[offset as usize..offset as usize + PAGE].to_vec();
             self.record_durable(file, offset, &page);
         }
     }
 
-    /// Records a durable write for the oracles. Ignores the superblock copy that the atlas allows to be damaged,
-    /// because the node cannot rely on it.
+    /// Records a durable write for the oracles. Ignores the superblock copy that the atlas allows
+    /// to be damaged, because the node cannot rely on it.
     fn record_durable(&mut self, file: File, offset: u64, bytes: &[u8]) {
         if file == File::Superblock && self.atlas.is_faulty_copy(offset) {
             return;
@@ -331,7 +363,8 @@ impl VirtualDisk {
             latency_us += self.rng.below(1_000_000);
         }
         let mut completes_at = self.now.plus(Nanos(latency_us * 1000));
-        if let (Some(until), DiskOp::Write { file: File::Segment(_), .. }) = (self.options.delay_writes_until, &op)
+        if let (Some(until), DiskOp::Write { file: File::Segment(_), .. }) =
+            (self.options.delay_writes_until, &op)
             && self.rng.chance(0.5)
         {
             completes_at = completes_at.max(until);
@@ -354,8 +387,12 @@ impl VirtualDisk {
                 let result = self.finish_read(file, offset, buf.bytes_mut());
                 DiskEvent::Read { token, result: result.map(|()| buf.freeze()) }
             }
-            DiskOp::Create { file, len } => DiskEvent::Created { token, result: self.finish_create(file, len) },
-            DiskOp::Truncate { file, len } => DiskEvent::Written { token, result: self.finish_truncate(file, len) },
+            DiskOp::Create { file, len } => {
+                DiskEvent::Created { token, result: self.finish_create(file, len) }
+            }
+            DiskOp::Truncate { file, len } => {
+                DiskEvent::Written { token, result: self.finish_truncate(file, len) }
+            }
             DiskOp::Discard { file, range } => {
                 self.erase(file, range);
                 DiskEvent::Written { token, result: Ok(()) }
@@ -379,7 +416,8 @@ impl VirtualDisk {
         }
         if self.rng.chance(self.options.write_error_chance) {
             self.fault_stats.errors += 1;
-            self.persist_at_crash(file, offset, block); // A failed write may leave any of its sectors behind.
+            // A failed write may leave any of its sectors behind.
+            self.persist_at_crash(file, offset, block);
             return Err(make_fault("input/output error"));
         }
         match self.contents.get(&file) {
@@ -402,7 +440,10 @@ impl VirtualDisk {
         let is_misdirected = self.rng.chance(self.options.misdirected_write_chance);
         if (is_lost || is_misdirected) && self.can_lose(file, offset, bytes) {
             self.record_durable(file, offset, bytes); // The node sees the write succeed.
-            if is_misdirected && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len()) {
+            if is_misdirected
+                && let Some((file, offset)) =
+                    self.random_damageable_range(file, offset, bytes.len())
+            {
                 self.fault_stats.misdirected_ops += 1;
                 self.corrupted_files.insert(file);
                 self.persist(file, offset, bytes, |_| true);
@@ -426,9 +467,10 @@ impl VirtualDisk {
         buf.copy_from_slice(stored_bytes);
         let pages = offset as usize / PAGE..(offset as usize + buf.len()) / PAGE;
         let is_unreadable = self.has_bad_page(file, pages);
-        let is_injected_error =
-            self.rng.chance(self.options.read_error_chance) && self.can_damage(file, offset, buf.len());
-        // A single voter would report its evicted leaves as lost. Only the storage worlds expect that.
+        let is_injected_error = self.rng.chance(self.options.read_error_chance)
+            && self.can_damage(file, offset, buf.len());
+        // A single voter would report its evicted leaves as lost. Only the storage worlds expect
+        // that.
         let is_only_copy = matches!(file, File::Pages(_)) && self.atlas.is_single_voter();
         if self.options.is_dead && !is_only_copy || is_unreadable || is_injected_error {
             self.fault_stats.errors += 1;
@@ -439,7 +481,9 @@ impl VirtualDisk {
             && let Some((file, offset)) = self.random_damageable_range(file, offset, buf.len())
         {
             self.fault_stats.misdirected_ops += 1;
-            buf.copy_from_slice(&self.contents[&file][offset as usize..offset as usize + buf.len()]);
+            buf.copy_from_slice(
+                &self.contents[&file][offset as usize..offset as usize + buf.len()],
+            );
         } else if !buf.is_empty() && self.rng.chance(self.options.flipped_read_chance) {
             let bit = self.rng.below(buf.len() as u64 * 8) as usize;
             if self.can_damage(file, offset + (bit / 8 / PAGE * PAGE) as u64, PAGE) {
@@ -462,23 +506,34 @@ impl VirtualDisk {
         self.can_damage(file, offset, bytes.len()) && self.atlas.allows_bytes(file, offset, bytes)
     }
 
-    /// Picks another range of the same length that the atlas allows to be damaged. The range may be in any file.
-    fn random_damageable_range(&mut self, file: File, offset: u64, len: usize) -> Option<(File, u64)> {
+    /// Picks another range of the same length that the atlas allows to be damaged. The range may be
+    /// in any file.
+    fn random_damageable_range(
+        &mut self,
+        file: File,
+        offset: u64,
+        len: usize,
+    ) -> Option<(File, u64)> {
         for _ in 0..8 {
             let files: Vec<File> = self.contents.keys().copied().collect();
             let other_file = if self.rng.chance(0.5) { file } else { *self.rng.pick(&files) };
-            let Some(last_page) = (self.contents[&other_file].len() / PAGE).checked_sub(len.div_ceil(PAGE)) else {
+            let Some(last_page) =
+                (self.contents[&other_file].len() / PAGE).checked_sub(len.div_ceil(PAGE))
+            else {
                 continue;
             };
             let other_offset = self.rng.below(last_page as u64 + 1) * PAGE as u64;
-            if (other_file, other_offset) != (file, offset) && self.can_damage(other_file, other_offset, len) {
+            if (other_file, other_offset) != (file, offset)
+                && self.can_damage(other_file, other_offset, len)
+            {
                 return Some((other_file, other_offset));
             }
         }
         None
     }
 
-    /// Counts a blocking write against `writes_until_crash`. Returns true if the machine dies during this write.
+    /// Counts a blocking write against `writes_until_crash`. Returns true if the machine dies
+    /// during this write.
     fn tick_crash_countdown(&mut self) -> bool {
         match &mut self.writes_until_crash {
             Some(0) => self.has_crashed = true,
@@ -495,7 +550,10 @@ fn fault(operation: &'static str, file: File, offset: u64, reason: &str) -> Disk
 
 impl Disk for VirtualDisk {
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
-        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not aligned to a page");
+        assert!(
+            offset.is_multiple_of(PAGE as u64),
+            "{file}: a direct write at {offset} is not aligned to a page"
+        );
         let end = offset + block.padded().len() as u64;
         let overlaps = |op: &DiskOp| match op {
             DiskOp::Write { file: other, offset: position, block } => {
@@ -510,7 +568,10 @@ impl Disk for VirtualDisk {
     }
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
-        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct read at {offset} is not aligned to a page");
+        assert!(
+            offset.is_multiple_of(PAGE as u64),
+            "{file}: a direct read at {offset} is not aligned to a page"
+        );
         self.start(token, DiskOp::Read { file, offset, len });
     }
 
@@ -529,7 +590,8 @@ impl Disk for VirtualDisk {
     }
 
     fn remove(&mut self, token: u64, file: File) {
-        let writes_to_file = |op: &DiskOp| matches!(op, DiskOp::Write { file: other, .. } if *other == file);
+        let writes_to_file =
+            |op: &DiskOp| matches!(op, DiskOp::Write { file: other, .. } if *other == file);
         if self.pending_ops.values().any(|(_, op)| writes_to_file(op)) {
             self.write_conflict = Some(format!("{file}, which is removed"));
         }

@@ -1,6 +1,6 @@
-//! Decodes a disk's writes to record which data the disk has reported as durable. The oracles use this record, which is
-//! independent of the node's own state. A lost write counts as durable if the disk reported success, because the node
-//! cannot detect the loss.
+//! Decodes a disk's writes to record which data the disk has reported as durable. The oracles use
+//! this record, which is independent of the node's own state. A lost write counts as durable if the
+//! disk reported success, because the node cannot detect the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +21,15 @@ pub struct DurabilityRecord {
     frames: BTreeSet<(Index, Chain)>,
     /// The highest promised epoch in any superblock copy.
     pub promised: Epoch,
-    /// The first vote written to the superblock in each epoch. A conflicting vote is stored in `double_vote`, which the
-    /// oracle reports.
+    /// The first vote written to the superblock in each epoch. A conflicting vote is stored in
+    /// `double_vote`, which the oracle reports.
     pub votes: BTreeMap<Epoch, MemberId>,
     pub double_vote: Option<(Epoch, MemberId, MemberId)>,
     /// The number of times that a segment file was reused.
     pub segment_reuses: u64,
     segment_sequences: BTreeMap<u32, u64>,
-    /// The record of the previous disk. A leader may have counted that disk toward a quorum before it was replaced.
+    /// The record of the previous disk. A leader may have counted that disk toward a quorum before
+    /// it was replaced.
     previous: Option<Box<DurabilityRecord>>,
 }
 
@@ -38,14 +39,18 @@ impl DurabilityRecord {
         self.previous = Some(Box::new(std::mem::take(self)));
     }
 
-    /// Whether `predicate` holds for the disk with this incarnation, now or before it was restored from a copy.
+    /// Whether `predicate` holds for the disk with this incarnation, now or before it was restored
+    /// from a copy.
     pub fn any_for_incarnation(
         &self,
         incarnation: Incarnation,
         predicate: &impl Fn(&DurabilityRecord) -> bool,
     ) -> bool {
         self.incarnation == incarnation && predicate(self)
-            || self.previous.as_ref().is_some_and(|previous| previous.any_for_incarnation(incarnation, predicate))
+            || self
+                .previous
+                .as_ref()
+                .is_some_and(|previous| previous.any_for_incarnation(incarnation, predicate))
     }
 
     /// Switches to `old`, the record that belongs to the copy from which the disk was restored.
@@ -53,9 +58,14 @@ impl DurabilityRecord {
         self.previous = Some(Box::new(std::mem::replace(self, old)));
     }
 
-    /// The record of this member's current or earlier disk. An unknown incarnation matches the current disk.
+    /// The record of this member's current or earlier disk. An unknown incarnation matches the
+    /// current disk.
     pub fn for_member(&self, member: &Member) -> Option<&DurabilityRecord> {
-        if member.has_incarnation(self.incarnation) { Some(self) } else { self.previous.as_ref()?.for_member(member) }
+        if member.has_incarnation(self.incarnation) {
+            Some(self)
+        } else {
+            self.previous.as_ref()?.for_member(member)
+        }
     }
 
     /// Records a write that landed completely or was reported as complete.
@@ -94,7 +104,8 @@ impl DurabilityRecord {
         let hard_state = superblock.hard_state;
         if superblock.generation >= self.generation {
             self.generation = superblock.generation;
-            self.durable_index = superblock.watermark.max(hard_state.commit).max(hard_state.base.index);
+            self.durable_index =
+                superblock.watermark.max(hard_state.commit).max(hard_state.base.index);
         }
         self.promised = self.promised.max(hard_state.promised);
         if let Some(vote) = hard_state.vote {

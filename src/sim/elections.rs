@@ -30,7 +30,12 @@ impl SwarmConfig {
         self.fault_phase_max = Nanos::from_millis(2_500);
         self.fault_interval_us = NO_FAULTS_US;
         self.disk_options = DiskOptions::default();
-        self.net_options = NetOptions { loss_chance: 0.0, reset_chance: 0.0, bit_flip_chance: 0.0, ..self.net_options };
+        self.net_options = NetOptions {
+            loss_chance: 0.0,
+            reset_chance: 0.0,
+            bit_flip_chance: 0.0,
+            ..self.net_options
+        };
         self.params.segments_max = 256;
         // A member that catches up from a snapshot skips history, so the log must keep all batches.
         self.snapshot_bytes = 64 << 20;
@@ -41,10 +46,12 @@ impl SwarmConfig {
 }
 
 impl World {
-    /// Creates a world in which clients compete for one lock, and others observe its holders. Every third world has no faults.
+    /// Creates a world in which clients compete for one lock, and others observe its holders. Every
+    /// third world has no faults.
     pub fn with_elections(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0xe1ec << 32);
-        let is_small = |swarm: &SwarmConfig| swarm.voter_count == 3 && swarm.params.segment_bytes < 1 << 20;
+        let is_small =
+            |swarm: &SwarmConfig| swarm.voter_count == 3 && swarm.params.segment_bytes < 1 << 20;
         let base = std::iter::repeat_with(|| Callers::random_swarm(&mut rng)).find(is_small);
 
         let mut swarm = SwarmConfig {
@@ -56,7 +63,10 @@ impl World {
             turn_time_factor: *rng.pick(&[10, 40]),
             client_count: Some(1),
             ops_min: 100,
-            work_limits: Some(WorkLimits { tombstone_keys: *rng.pick(&[1, 3, 10_000]), ..WorkLimits::default() }),
+            work_limits: Some(WorkLimits {
+                tombstone_keys: *rng.pick(&[1, 3, 10_000]),
+                ..WorkLimits::default()
+            }),
             cores: *rng.pick(&[1, 1, 4]),
             fault_interval_us: rng.between(100_000, 400_000),
             fault_phase_max: Nanos::from_millis(4_000),
@@ -65,7 +75,10 @@ impl World {
         match seed % 3 {
             0 => swarm.make_calm(),
             // A member that is cut off, but keeps its clients, delays their writes the longest.
-            1 => swarm.enabled_faults = vec![Fault::Isolate, Fault::Isolate, Fault::IsolateLeader, Fault::Transfer],
+            1 => {
+                swarm.enabled_faults =
+                    vec![Fault::Isolate, Fault::Isolate, Fault::IsolateLeader, Fault::Transfer]
+            }
             _ => {}
         }
         World::from_swarm_with_callers(seed, swarm, rng)

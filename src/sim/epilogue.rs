@@ -1,6 +1,6 @@
-//! Two faults that replication cannot mask: a disk is restored from an old copy, or every copy of one batch is damaged.
-//! The world injects these faults after the cluster has converged. The nodes must detect and report the damage instead
-//! of guessing.
+//! Two faults that replication cannot mask: a disk is restored from an old copy, or every copy of
+//! one batch is damaged. The world injects these faults after the cluster has converged. The nodes
+//! must detect and report the damage instead of guessing.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ pub struct Epilogue {
     has_late_backup: bool,
     /// The member whose disk was restored, and when.
     restored_member: Option<(MemberId, Nanos)>,
-    /// The index of the batch of which no intact copy remains. 0 means that all snapshots are damaged instead.
+    /// The index of the batch of which no intact copy remains. 0 means that all snapshots are
+    /// damaged instead.
     lost_index: Index,
     /// The message with which a node reported the loss.
     pub loss_report: Option<String>,
@@ -43,8 +44,9 @@ struct DiskBackup {
 }
 
 impl World {
-    /// In a world with three voters, takes a new disk backup once the clients have been served 60 times, as counted by
-    /// `served_count`. `restore_and_damage_snapshots` needs a copy so recent that the other nodes' logs still reach back to it.
+    /// In a world with three voters, takes a new disk backup once the clients have been served 60
+    /// times, as counted by `served_count`. `restore_and_damage_snapshots` needs a copy so recent
+    /// that the other nodes' logs still reach back to it.
     pub(super) fn capture_late_image(&mut self, served_count: u64) {
         let is_enabled = self.swarm.restores_old_disk && self.swarm.voter_count == 3;
         if is_enabled && served_count >= 60 && !self.epilogue.has_late_backup {
@@ -57,8 +59,9 @@ impl World {
         if !self.swarm.restores_old_disk {
             return;
         }
-        let running_founders =
-            self.machines.ids_where(|machine| machine.id.0 <= self.swarm.voter_count && machine.process.is_some());
+        let running_founders = self.machines.ids_where(|machine| {
+            machine.id.0 <= self.swarm.voter_count && machine.process.is_some()
+        });
         if running_founders.is_empty() {
             return;
         }
@@ -68,16 +71,16 @@ impl World {
         let disk_serial = machine.disk.serial;
         let image = machine.disk.capture_image();
         self.epilogue.backup = Some(DiskBackup { node, disk_serial, last_index, image });
-        // Sometimes restart the node now. The cluster then sees a higher boot count than the backup's before the backup
-        // is restored.
+        // Sometimes restart the node now. The cluster then sees a higher boot count than the
+        // backup's before the backup is restored.
         if self.fault_rng.chance(0.5) {
             self.kill(node, false);
             self.start_after(node, Nanos::from_millis(50));
         }
     }
 
-    /// Called once the cluster has converged. Restores the old disk if possible, and returns whether the run must
-    /// continue.
+    /// Called once the cluster has converged. Restores the old disk if possible, and returns
+    /// whether the run must continue.
     pub(super) fn step_epilogue(&mut self) -> bool {
         if !self.pending_changes.is_empty() || self.epilogue.restored_member.is_some() {
             return true;
@@ -89,22 +92,30 @@ impl World {
         let Some(replica) = machine.replica() else { return false };
         let member = replica.member_id();
         let is_voter = replica.config().is_voter(member);
-        // The leader must know that this node has acknowledged more batches than the backup holds, and must be able to lead
-        // without this node.
-        let is_outdated = machine.disk.serial == backup.disk_serial && last_index.0 + 2 < self.oracles.commit_index().0;
-        if is_voter && is_outdated && self.epilogue.has_late_backup && self.restore_and_damage_snapshots(&backup) {
+        // The leader must know that this node has acknowledged more batches than the backup holds,
+        // and must be able to lead without this node.
+        let is_outdated = machine.disk.serial == backup.disk_serial
+            && last_index.0 + 2 < self.oracles.commit_index().0;
+        if is_voter
+            && is_outdated
+            && self.epilogue.has_late_backup
+            && self.restore_and_damage_snapshots(&backup)
+        {
             return true;
         }
         let can_replace_disk = self.swarm.wipeable_node.is_none_or(|wipeable| wipeable == node);
         if node == leader || !is_voter || !is_outdated || !can_replace_disk {
             return false;
         }
-        let acked_commit = self.machines[leader].replica().map(|replica| replica.acked_commit(member));
+        let acked_commit =
+            self.machines[leader].replica().map(|replica| replica.acked_commit(member));
         if acked_commit.is_none_or(|index| index <= last_index) {
             self.epilogue.backup = Some(backup); // Wait until the leader knows of later batches.
             return true;
         }
-        self.log(|| format!("an old copy of node {node}'s disk is restored: its log ended at {last_index}"));
+        self.log(|| {
+            format!("an old copy of node {node}'s disk is restored: its log ended at {last_index}")
+        });
         self.kill(node, true);
         self.oracles.forget(node);
         self.end_trace_check();
@@ -118,8 +129,9 @@ impl World {
         true
     }
 
-    /// Restarts all members except `node`, so that none of them remembers what the restored disk held before. `node` must then
-    /// rejoin, catch up and serve its clients, without repeating a boot count that the cluster has already seen.
+    /// Restarts all members except `node`, so that none of them remembers what the restored disk
+    /// held before. `node` must then rejoin, catch up and serve its clients, without repeating a
+    /// boot count that the cluster has already seen.
     fn restart_other_members(&mut self, node: NodeId) {
         for id in self.machines.ids_where(|machine| machine.should_run && machine.id != node) {
             self.kill(id, false);
@@ -132,20 +144,30 @@ impl World {
         }
     }
 
-    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The other nodes restart with
-    /// damaged base snapshots. Together they still have all data, so the cluster must recover (invariant 32). Returns false, and
-    /// does nothing, if the membership or the logs do not allow this scenario.
+    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The
+    /// other nodes restart with damaged base snapshots. Together they still have all data, so the
+    /// cluster must recover (invariant 32). Returns false, and does nothing, if the membership or
+    /// the logs do not allow this scenario.
     fn restore_and_damage_snapshots(&mut self, backup: &DiskBackup) -> bool {
         let DiskBackup { node, last_index, .. } = *backup;
         let nodes = self.machines.members();
-        let bases = self.machines.replicas().map(|replica| (replica.node_id(), replica.log().base().index));
+        let bases =
+            self.machines.replicas().map(|replica| (replica.node_id(), replica.log().base().index));
         let other_bases: Vec<(NodeId, Index)> = bases.filter(|(id, _)| *id != node).collect();
-        let has_same_config = self.machines.replicas().all(|replica| replica.log().config_index() <= last_index);
-        if nodes.len() != 3 || !has_same_config || other_bases.iter().any(|(_, base)| base.0 == 0 || *base > last_index)
+        let has_same_config =
+            self.machines.replicas().all(|replica| replica.log().config_index() <= last_index);
+        if nodes.len() != 3
+            || !has_same_config
+            || other_bases.iter().any(|(_, base)| base.0 == 0 || *base > last_index)
         {
             return false;
         }
-        self.log(|| format!("an old copy of node {node}'s disk is restored, and {other_bases:?} lose their snapshots"));
+        self.log(|| {
+            format!(
+                "an old copy of node {node}'s disk is restored, and {other_bases:?} \
+            lose their snapshots"
+            )
+        });
         nodes.iter().for_each(|&id| self.kill(id, true));
         self.oracles.forget(node);
         self.end_trace_check();
@@ -159,12 +181,13 @@ impl World {
         true
     }
 
-    /// Invariant 6: a leader must reject a node whose disk holds less than that node has acknowledged. The disk is then replaced.
+    /// Invariant 6: a leader must reject a node whose disk holds less than that node has
+    /// acknowledged. The disk is then replaced.
     pub(super) fn check_restored_disk(&mut self) {
         let Some((member, since)) = self.epilogue.restored_member else { return };
         let leader_process = self.leader().and_then(|id| self.machines[id].process.as_ref());
-        // If the leader has seen a higher boot count, its peer stage rejects the node before any message reaches the
-        // replica.
+        // If the leader has seen a higher boot count, its peer stage rejects the node before any
+        // message reaches the replica.
         let boot = self.machines[member.id].replica().map(|replica| replica.boot());
         let is_older_boot = |latest| boot.is_some_and(|boot| boot < latest);
         if leader_process.is_some_and(|process| {
@@ -182,12 +205,15 @@ impl World {
             self.pending_changes.push_back((node, Some(Role::Voter)));
             self.enter_phase(Phase::Converging); // Restart the timeout for convergence.
         } else if self.now.since(since) > DETECTION_TIME_MAX {
-            self.fail(format!("6: node {} was restored from an old disk and is not rejected", member.id));
+            self.fail(format!(
+                "6: node {} was restored from an old disk and is not rejected",
+                member.id
+            ));
         }
     }
 
-    /// Damages either all snapshots or every copy of one batch. The batch must be durable on all disks, and no snapshot may cover
-    /// it. Returns false if nothing could be damaged.
+    /// Damages either all snapshots or every copy of one batch. The batch must be durable on all
+    /// disks, and no snapshot may cover it. Returns false if nothing could be damaged.
     pub(super) fn lose_all_copies(&mut self) -> bool {
         let nodes = self.machines.members();
         let params = self.swarm.params;
@@ -197,16 +223,22 @@ impl World {
         let mut logs = Vec::new();
         for &node in &nodes {
             let disk = &mut self.machines[node].disk;
-            let Ok(recovery) = journal::examine(disk, &params, expected_owner(node)) else { return false };
+            let Ok(recovery) = journal::examine(disk, &params, expected_owner(node)) else {
+                return false;
+            };
             if !recovery.report.unknown_slots.is_empty() {
                 return false; // The node would have to resolve the unknown slot first.
             }
-            // The batch must come after the last membership change. Otherwise the nodes would wait for a former member's copy.
+            // The batch must come after the last membership change. Otherwise the nodes would wait
+            // for a former member's copy.
             let is_config_change = |header: &BatchHeader| header.flags & flag::CONFIG != 0;
-            let last_config = recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
+            let last_config =
+                recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
             let base = recovery.superblock.hard_state.base.index;
-            low_index = low_index.max(base).max(last_config.map_or(Index(0), |header| header.index));
-            // The batch must also come after the newest snapshot, which would make the batch unnecessary.
+            low_index =
+                low_index.max(base).max(last_config.map_or(Index(0), |header| header.index));
+            // The batch must also come after the newest snapshot, which would make the batch
+            // unnecessary.
             low_index = low_index.max(recovery.snapshots.last().copied().unwrap_or_default());
             high_index = high_index.min(recovery.report.watermark);
             logs.push((node, base, recovery.log));
@@ -240,7 +272,8 @@ impl World {
         for &node in nodes {
             let disk = &mut self.machines[node].disk;
             for file in disk.snapshot_files() {
-                // Flip bit 1, because an earlier fault may have flipped bit 0, and a second flip would repair it.
+                // Flip bit 1, because an earlier fault may have flipped bit 0, and a second flip
+                // would repair it.
                 disk.damage_root(file, 0, 1);
             }
             self.start_after(node, Nanos::from_millis(10));
@@ -249,14 +282,19 @@ impl World {
         self.stats.all_snapshots_lost += 1;
     }
 
-    /// Invariants 5 and 19: after every copy of a batch or snapshot is damaged, no node leads, no node drops the lost batch from
-    /// its log, and some node reports the loss.
+    /// Invariants 5 and 19: after every copy of a batch or snapshot is damaged, no node leads, no
+    /// node drops the lost batch from its log, and some node reports the loss.
     pub(super) fn check_loss_reported(&mut self, has_timed_out: bool) {
         let lost_index = self.epilogue.lost_index;
-        let lost_item = if lost_index.0 == 0 { "snapshot".into() } else { format!("batch {lost_index} ") };
+        let lost_item =
+            if lost_index.0 == 0 { "snapshot".into() } else { format!("batch {lost_index} ") };
         if let Some(message) = &self.epilogue.loss_report {
-            if !(message.contains(&lost_item) || lost_index.0 == 0 && message.contains("checkpoint")) {
-                let message = format!("19: every copy of {lost_item} is damaged, but the report is: {message}");
+            if !(message.contains(&lost_item)
+                || lost_index.0 == 0 && message.contains("checkpoint"))
+            {
+                let message = format!(
+                    "19: every copy of {lost_item} is damaged, but the report is: {message}"
+                );
                 return self.fail(message);
             }
             return self.enter_phase(Phase::Finished);
@@ -264,9 +302,11 @@ impl World {
         let violation = self.machines.processes().find_map(|(node, process)| {
             let replica = process.replica();
             let last_index = process.replica().last_index();
-            // A node that is still loading its state, or has not applied the log up to the batch, has not found the damage yet.
-            let is_leader =
-                replica.is_leader() && !replica.is_loading_state() && process.core.apply.applied() >= lost_index;
+            // A node that is still loading its state, or has not applied the log up to the batch,
+            // has not found the damage yet.
+            let is_leader = replica.is_leader()
+                && !replica.is_loading_state()
+                && process.core.apply.applied() >= lost_index;
             let role = if is_leader { "leads" } else { "does not lead" };
             (is_leader || last_index < lost_index)
                 .then(|| format!("node {node} {role}, and its log ends at {last_index}"))
@@ -278,9 +318,9 @@ impl World {
         }
     }
 
-    /// Ends the run if there is no leader and committed data is missing from all disks. For example, one disk has lost
-    /// a batch, another has lost the snapshot that covers it, and the third never had either. The run passes only if a
-    /// node reports the election deadlock.
+    /// Ends the run if there is no leader and committed data is missing from all disks. For
+    /// example, one disk has lost a batch, another has lost the snapshot that covers it, and the
+    /// third never had either. The run passes only if a node reports the election deadlock.
     pub(super) fn end_if_unrecoverable(&mut self) -> bool {
         // If only some leaves are lost, a node can lead, and the cluster waits for `quorate lost`.
         let reports_lost_keys = self
@@ -290,28 +330,36 @@ impl World {
         if self.leader().is_some() && !reports_lost_keys || self.is_recoverable() {
             return false;
         }
-        if reports_lost_keys || self.machines.replicas().any(|replica| replica.election_deadlock().is_some()) {
+        if reports_lost_keys
+            || self.machines.replicas().any(|replica| replica.election_deadlock().is_some())
+        {
             self.stats.election_deadlocks += 1;
             self.enter_phase(Phase::Finished);
         } else {
             let message = self.busy_reason();
-            self.fail(format!("19: committed data is lost and no node can lead, but none reports it: {message}"));
+            self.fail(format!(
+                "19: committed data is lost and no node can lead, but none reports it: {message}"
+            ));
         }
         true
     }
 
-    /// Whether the disks together hold all committed batches after the newest intact snapshot, or from index 1 on if there is no
-    /// such snapshot.
+    /// Whether the disks together hold all committed batches after the newest intact snapshot, or
+    /// from index 1 on if there is no such snapshot.
     fn is_recoverable(&mut self) -> bool {
         let params = self.swarm.params;
         let mut newest_snapshot = Index(0);
         let mut intact_indexes = BTreeSet::new();
         for machine in &mut self.machines.0 {
-            let Ok(recovery) = journal::examine(&mut machine.disk, &params, expected_owner(machine.id)) else {
+            let Ok(recovery) =
+                journal::examine(&mut machine.disk, &params, expected_owner(machine.id))
+            else {
                 continue;
             };
-            let base = recovery.superblock.hard_state.base.index; // Batches up to the base are no longer part of the log.
-            let present_slots = recovery.log.slots().filter(|slot| slot.is_present() && slot.index > base);
+            // Batches up to the base are no longer part of the log.
+            let base = recovery.superblock.hard_state.base.index;
+            let present_slots =
+                recovery.log.slots().filter(|slot| slot.is_present() && slot.index > base);
             intact_indexes.extend(present_slots.map(|slot| slot.index));
             let files: Vec<File> = machine.disk.contents().keys().copied().collect();
             for file in files {
@@ -319,17 +367,21 @@ impl World {
                 let disk = &mut machine.disk;
                 let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
                     let base = Base { index, ..Base::default() };
-                    quorate_storage::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
-                        .is_ok()
+                    quorate_storage::load(base, &root, |file, offset, buf| {
+                        BlockingDisk::read(disk, file, offset, buf)
+                    })
+                    .is_ok()
                 });
-                newest_snapshot = newest_snapshot.max(if is_intact { index } else { newest_snapshot });
+                newest_snapshot =
+                    newest_snapshot.max(if is_intact { index } else { newest_snapshot });
             }
         }
-        (newest_snapshot.0 + 1..=self.oracles.commit_index().0).all(|index| intact_indexes.contains(&Index(index)))
+        (newest_snapshot.0 + 1..=self.oracles.commit_index().0)
+            .all(|index| intact_indexes.contains(&Index(index)))
     }
 
-    /// Whether this node lacks an uncommitted batch that no node can recover. This happens when the only complete copy
-    /// is damaged, and any other copies were torn by a power loss.
+    /// Whether this node lacks an uncommitted batch that no node can recover. This happens when the
+    /// only complete copy is damaged, and any other copies were torn by a power loss.
     pub(super) fn has_unrecoverable_batch(&self, node: NodeId) -> bool {
         let Some(replica) = self.machines[node].replica() else { return false };
         let Some(lost_index) = replica.log().first_unknown() else { return false };
@@ -337,11 +389,18 @@ impl World {
         let epoch = replica.log().header(lost_index).map(|header| header.epoch);
         let has_batch = |machine: &Machine| match &machine.process {
             None => machine.disk.has_batch(lost_index, epoch),
-            // On a running node, look only at the batch's location in the log, so that leftovers in a reused segment do
-            // not count.
-            Some(process) => process.core.store.log().location(lost_index).is_some_and(|location| {
-                machine.disk.has_batch_at(File::Segment(location.file), location.page as usize, lost_index, epoch)
-            }),
+            // On a running node, look only at the batch's location in the log, so that leftovers in
+            // a reused segment do not count.
+            Some(process) => {
+                process.core.store.log().location(lost_index).is_some_and(|location| {
+                    machine.disk.has_batch_at(
+                        File::Segment(location.file),
+                        location.page as usize,
+                        lost_index,
+                        epoch,
+                    )
+                })
+            }
         };
         lost_index > self.oracles.commit_index() && !self.machines.iter().any(has_batch)
     }

@@ -1,7 +1,7 @@
 //! Derives the faults of one world, and their rates, from the seed.
 //!
-//! Some bugs appear only when other faults are absent, so each seed enables a random subset of the faults (swarm
-//! testing).
+//! Some bugs appear only when other faults are absent, so each seed enables a random subset of the
+//! faults (swarm testing).
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
@@ -57,7 +57,8 @@ fault_kinds! {
     StallLinks,
     /// The leader's connections are reset while it keeps running.
     CloseLeaderLinks,
-    /// Like `CloseLeaderLinks`, and new connections are refused. The leader appears dead but keeps running.
+    /// Like `CloseLeaderLinks`, and new connections are refused. The leader appears dead but keeps
+    /// running.
     RefuseConnections,
     /// All connections are reset several times, which forces retransmissions.
     ResetStorm,
@@ -85,40 +86,53 @@ fault_kinds! {
     Wipe,
     /// The leader receives a request to take a snapshot.
     Snapshot,
-    /// The newest committed batch on a disk is corrupted, and the machine loses power before the node has noticed the damage.
+    /// The newest committed batch on a disk is corrupted, and the machine loses power before the
+    /// node has noticed the damage.
     CorruptTail,
-    /// A snapshot is corrupted and its machine loses power. This fault waits until no other node has lost data.
+    /// A snapshot is corrupted and its machine loses power. This fault waits until no other node
+    /// has lost data.
     CorruptSnapshot,
-    /// The leader and its clients are partitioned from the other nodes, and its disk is slow. Its unreplicated writes are torn by
-    /// a power loss, or are still in flight when the partition heals.
+    /// The leader and its clients are partitioned from the other nodes, and its disk is slow. Its
+    /// unreplicated writes are torn by a power loss, or are still in flight when the partition
+    /// heals.
     IsolateLeaderSlowDisk,
     /// Both body and frame are corrupted in a batch that the superblock records as durable.
     CorruptBodyAndFrame,
-    /// A fault hits the next node that reaches a chosen `Trigger`, such as truncating its log or winning an election.
+    /// A fault hits the next node that reaches a chosen `Trigger`, such as truncating its log or
+    /// winning an election.
     AtTrigger,
     /// A fault hits each of the next few leaders right after its election.
     ShortEpochs,
-    /// The leader and its clients are partitioned from the other nodes, and its disk stalls. It rejoins with unreplicated writes
-    /// in flight.
+    /// The leader and its clients are partitioned from the other nodes, and its disk stalls. It
+    /// rejoins with unreplicated writes in flight.
     IsolateLeaderStalledDisk,
-    /// The leader starts a leadership transfer and is partitioned before it learns the result. For a while, two nodes act as
-    /// leader, and both have clients.
+    /// The leader starts a leadership transfer and is partitioned before it learns the result. For
+    /// a while, two nodes act as leader, and both have clients.
     TwoLeaders,
-    /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the
-    /// leader's lease, and the leader is partitioned.
+    /// One follower loses contact with the leader. Then the other followers restart, which erases
+    /// their memory of the leader's lease, and the leader is partitioned.
     ForgottenLease,
     /// A follower is isolated and its messages are delayed. They reach the leader in a later epoch.
     LateMessages,
-    /// The leader and its clients are partitioned from the other nodes. Half of its disk writes stay in flight until a new leader
-    /// has truncated those batches and sent their replacements.
+    /// The leader and its clients are partitioned from the other nodes. Half of its disk writes
+    /// stay in flight until a new leader has truncated those batches and sent their replacements.
     LateWrite,
-    /// A node loses the body and the frame of its last batch while there is no leader. Only `--consensus` enables this fault.
+    /// A node loses the body and the frame of its last batch while there is no leader. Only
+    /// `--consensus` enables this fault.
     LoseLastBatch,
 }
 
 const MULTI_VOTER_FAULTS: [Fault; 7] = {
     use Fault::*;
-    [ChangeMembers, TwoLeaders, LateMessages, ForgottenLease, CorruptSnapshot, IsolateLeaderSlowDisk, LateWrite]
+    [
+        ChangeMembers,
+        TwoLeaders,
+        LateMessages,
+        ForgottenLease,
+        CorruptSnapshot,
+        IsolateLeaderSlowDisk,
+        LateWrite,
+    ]
 };
 
 /// The faults and parameters of one world.
@@ -140,13 +154,15 @@ pub struct SwarmConfig {
     pub snapshot_bytes: u64,
     pub retained_batches: u64,
     pub edge_count: u8,
-    /// Whether nodes may restart with a newer build. They may return to the older build until the cluster raises its feature
-    /// level.
+    /// Whether nodes may restart with a newer build. They may return to the older build until the
+    /// cluster raises its feature level.
     pub has_upgrades: bool,
-    /// The newest feature level of the build that all nodes have at first. The newer build supports the next level.
+    /// The newest feature level of the build that all nodes have at first. The newer build supports
+    /// the next level.
     pub feature_level: u16,
     pub checkpoints: CheckpointLimits,
-    /// The only node that may lose its whole disk. `FaultAtlas` counts it among the nodes that may lose each piece of data.
+    /// The only node that may lose its whole disk. `FaultAtlas` counts it among the nodes that may
+    /// lose each piece of data.
     pub wipeable_node: Option<NodeId>,
     /// The number of faults to inject before healing starts.
     pub fault_count: u64,
@@ -161,14 +177,15 @@ pub struct SwarmConfig {
     pub restores_old_disk: bool,
     /// Whether every copy of one batch, or every snapshot, is damaged as the last step of the run.
     pub loses_all_copies: bool,
-    /// Whether non-members impersonate members. The configuration must then record each member's incarnation, or any disk would
-    /// be accepted.
+    /// Whether non-members impersonate members. The configuration must then record each member's
+    /// incarnation, or any disk would be accepted.
     pub has_outsiders: bool,
     /// Whether members authenticate each other with the cluster secret.
     pub has_secret: bool,
     /// Whether members sign their handshakes, which takes a fifth of a short world's time.
     pub has_signing_keys: bool,
-    /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then enforced.
+    /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then
+    /// enforced.
     pub has_zk_clients: bool,
     /// Whether the ZooKeeper clients also send the requests of ClickHouse Keeper.
     pub has_keeper_requests: bool,
@@ -179,10 +196,12 @@ pub struct SwarmConfig {
     pub has_elections: bool,
     /// Whether the world has no faults.
     pub is_calm: bool,
-    /// Whether the servers and the etcd clients compact the history. Otherwise deleted keys accumulate.
+    /// Whether the servers and the etcd clients compact the history. Otherwise deleted keys
+    /// accumulate.
     pub has_compactions: bool,
     pub page_sizes: PageSizes,
-    /// A factor for the time between the turns of a busy node. With slow turns, writes arrive between the pages of a read.
+    /// A factor for the time between the turns of a busy node. With slow turns, writes arrive
+    /// between the pages of a read.
     pub turn_time_factor: u64,
     /// See `OrderLimits::proposal_timeout`.
     pub proposal_timeout: Nanos,
@@ -198,7 +217,8 @@ pub struct SwarmConfig {
     pub cores: usize,
 }
 
-/// The seeds that always set the state's memory budget to zero. Other seeds do so about half of the time.
+/// The seeds that always set the state's memory budget to zero. Other seeds do so about half of the
+/// time.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
 
 /// Draws from an exponential distribution with the given mean.
@@ -207,7 +227,8 @@ pub fn exponential(rng: &mut Rng, mean: u64) -> u64 {
 }
 
 impl SwarmConfig {
-    /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the fault phase.
+    /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the
+    /// fault phase.
     fn maybe_shrink_disks(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(0.1) {
             self.params.segments_max = rng.between(6, 16) as u32;
@@ -242,11 +263,13 @@ impl SwarmConfig {
         }
     }
 
-    /// Chooses the initial feature level and the checkpoint limits. In most worlds the threshold for a large state is zero, so
-    /// checkpoints are frequent and nodes load table pages lazily at startup.
+    /// Chooses the initial feature level and the checkpoint limits. In most worlds the threshold
+    /// for a large state is zero, so checkpoints are frequent and nodes load table pages lazily at
+    /// startup.
     fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(if self.has_upgrades { 0.5 } else { 0.1 }) {
-            self.feature_level = rng.clone().between(OLDEST_LEVEL.into(), (FEATURE_LEVEL - 1).into()) as u16;
+            self.feature_level =
+                rng.clone().between(OLDEST_LEVEL.into(), (FEATURE_LEVEL - 1).into()) as u16;
         }
         if rng.chance(0.75) {
             let dirty_leaves_max = rng.between(4, 40);
@@ -256,7 +279,11 @@ impl SwarmConfig {
                 dirty_leaves_max,
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
                 log_allowance_bytes: allowance_bytes,
-                preload_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
+                preload_delay: Nanos::from_millis(if rng.chance(0.5) {
+                    rng.below(1000)
+                } else {
+                    0
+                }),
                 scrub_period: Nanos::from_millis(*rng.pick(&[300, 3_000, 600_000])),
                 repair_timeout: Nanos::from_millis(*rng.pick(&[100, 1_000])),
                 ..CheckpointLimits::default()
@@ -280,14 +307,18 @@ impl SwarmConfig {
     fn random_base(rng: &mut Rng) -> SwarmConfig {
         let voter_count = *rng.pick(&[1, 3, 3, 3, 5, 5]);
         let enabled_ratio = 0.15 + 0.5 * rng.next_f64();
-        // Some choices use a separate generator, so that they do not shift the random sequence of existing seeds.
+        // Some choices use a separate generator, so that they do not shift the random sequence of
+        // existing seeds.
         let mut side_rng = rng.clone();
         let is_enabled = |&kind: &Fault| match kind {
-            Fault::CorruptSnapshot | Fault::IsolateLeaderSlowDisk | Fault::LateWrite => side_rng.chance(0.2),
+            Fault::CorruptSnapshot | Fault::IsolateLeaderSlowDisk | Fault::LateWrite => {
+                side_rng.chance(0.2)
+            }
             Fault::LoseLastBatch => false,
             _ => rng.chance(enabled_ratio),
         };
-        let mut enabled_faults: Vec<Fault> = Fault::ALL.iter().copied().filter(is_enabled).collect();
+        let mut enabled_faults: Vec<Fault> =
+            Fault::ALL.iter().copied().filter(is_enabled).collect();
         // Enable at least one kind of crash in every world.
         if !enabled_faults.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
             enabled_faults.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
@@ -323,8 +354,8 @@ impl SwarmConfig {
         let batch_bytes = 1 << rng.between(8, 14);
         let in_flight_max = rng.between(1, 6);
         let window_batches = rng.between(2, 8) as u32;
-        // In some worlds the segments are tiny, so that the batches in flight or a few short epochs span several
-        // segments.
+        // In some worlds the segments are tiny, so that the batches in flight or a few short epochs
+        // span several segments.
         let slot_count = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
         let header_slots = 2 + slot_count as u32;
         let body_pages = (slot_count + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
@@ -362,8 +393,8 @@ impl SwarmConfig {
             client_count: None,
             disk_limit: None,
             restores_old_disk: voter_count > 1 && rng.chance(0.1),
-            // This fault is more likely in a world with one voter, because no earlier fault may damage that voter's only copy of
-            // the log.
+            // This fault is more likely in a world with one voter, because no earlier fault may
+            // damage that voter's only copy of the log.
             loses_all_copies: rng.chance(if voter_count == 1 { 0.5 } else { 0.1 }),
             uses_lease: rng.chance(0.3),
             has_outsiders: false,
@@ -400,7 +431,10 @@ mod tests {
         for seed in 0..500 {
             let swarm = SwarmConfig::random(&mut Rng::new(seed));
             assert_eq!(swarm.params.validate(), Ok(()));
-            assert!(swarm.enabled_faults.contains(&Fault::Crash) || swarm.enabled_faults.contains(&Fault::PowerLoss));
+            assert!(
+                swarm.enabled_faults.contains(&Fault::Crash)
+                    || swarm.enabled_faults.contains(&Fault::PowerLoss)
+            );
             assert!(!swarm.enabled_faults.contains(&Fault::Wipe) || swarm.voter_count > 1);
             seen_faults.extend(swarm.enabled_faults);
         }

@@ -15,7 +15,11 @@ const STATES_MAX: usize = 2_000_000;
 impl World {
     /// Describes a node's current activity.
     pub fn describe_node(&self, node: NodeId) -> String {
-        self.machines[node].process.as_ref().map(|process| process.core.describe_progress()).unwrap_or_default()
+        self.machines[node]
+            .process
+            .as_ref()
+            .map(|process| process.core.describe_progress())
+            .unwrap_or_default()
     }
 
     pub fn has_converged(&self) -> bool {
@@ -26,12 +30,16 @@ impl World {
 
     /// Describes why the cluster has not converged. Returns an empty string if it has.
     pub fn busy_reason(&self) -> String {
-        if let Some(machine) = self.machines.iter().find(|machine| machine.should_run && machine.process.is_none()) {
+        if let Some(machine) =
+            self.machines.iter().find(|machine| machine.should_run && machine.process.is_none())
+        {
             return format!("node {} does not run", machine.id);
         }
         let Some(leader) = self.leader() else {
-            let descriptions =
-                self.machines.replicas().map(|node| format!("\n  {}: {}", node.node_id(), node.describe(None)));
+            let descriptions = self
+                .machines
+                .replicas()
+                .map(|node| format!("\n  {}: {}", node.node_id(), node.describe(None)));
             return format!("there is no leader{}", descriptions.collect::<String>());
         };
         let commit_index = self.oracles.commit_index();
@@ -41,13 +49,18 @@ impl World {
             let commit = replica.commit();
             let durable = replica.durable();
             let last_index = replica.last_index();
-            if commit != commit_index || applied != commit_index || durable != last_index || last_index != commit_index
+            if commit != commit_index
+                || applied != commit_index
+                || durable != last_index
+                || last_index != commit_index
             {
                 return format!(
-                    "node {node} (leader {leader}) has last {last_index}, durable {durable}, commit {commit}, applied \
-                     {applied}, of {commit_index}; it {}, the leader {}",
+                    "node {node} (leader {leader}) has last {last_index}, durable {durable}, \
+                     commit {commit}, applied {applied}, of {commit_index}; it {}, the leader {}",
                     replica.describe(None) + "; " + &self.describe_node(node),
-                    self.machines[leader].replica().map_or(String::new(), |leader| leader.describe(Some(node))),
+                    self.machines[leader]
+                        .replica()
+                        .map_or(String::new(), |leader| leader.describe(Some(node))),
                 );
             }
             if let Some(lost_index) = replica.log().first_unknown() {
@@ -57,11 +70,16 @@ impl World {
         for (node, process) in self.machines.processes() {
             let unapplied_count = process.core.order.unapplied_count();
             if unapplied_count > 0 && self.machines[node].should_run {
-                return format!("{unapplied_count} proposals of node {node}'s clients have not been applied");
+                return format!(
+                    "{unapplied_count} proposals of node {node}'s clients have not been applied"
+                );
             }
         }
         match (0..self.clients.len()).filter(|&client| self.clients.is_waiting(client)).count() {
-            0 => self.sessions_busy_reason().or_else(|| self.callers_busy_reason()).unwrap_or_default(),
+            0 => self
+                .sessions_busy_reason()
+                .or_else(|| self.callers_busy_reason())
+                .unwrap_or_default(),
             count => format!("{count} clients are waiting"),
         }
     }
@@ -77,8 +95,8 @@ impl World {
         let history = &self.clients.history;
         check_revision_order(history).map_err(|violation| anyhow!("9, 12: {violation}"))?;
         match check_linearizable(history, STATES_MAX).map_err(|violation| *violation) {
-            // Operations with unknown outcomes made the search too long. The run does not fail, because `check_revision_order`
-            // has passed.
+            // Operations with unknown outcomes made the search too long. The run does not fail,
+            // because `check_revision_order` has passed.
             Err(CheckError::SearchLimitReached { .. }) => self.stats.searches_abandoned += 1,
             result => result.map_err(|violation| anyhow!("12: {violation}"))?,
         }
@@ -102,11 +120,12 @@ impl World {
         Ok(())
     }
 
-    /// Invariants 17, 18 and 21: after a final power loss, every disk recovers the committed log, and a second recovery
-    /// gives the same result.
+    /// Invariants 17, 18 and 21: after a final power loss, every disk recovers the committed log,
+    /// and a second recovery gives the same result.
     fn check_disks(&mut self) -> Result<()> {
         for node in self.machines.ids_where(|machine| machine.process.is_some()) {
-            let base = self.machines[node].replica().expect("the node is running").log().base().index;
+            let base =
+                self.machines[node].replica().expect("the node is running").log().base().index;
             self.kill(node, true);
             let params = self.swarm.params;
             let owner = expected_owner(node);
@@ -114,24 +133,27 @@ impl World {
             let disk = &mut self.machines[node].disk;
             disk.now = now;
             let examine_disk = |disk: &mut crate::disk::VirtualDisk| {
-                let recovery =
-                    journal::examine(disk, &params, owner).map_err(|error| anyhow!("17: node {node}: {error}"))?;
+                let recovery = journal::examine(disk, &params, owner)
+                    .map_err(|error| anyhow!("17: node {node}: {error}"))?;
                 let slots: Vec<Slot> = recovery.log.slots().copied().collect();
                 anyhow::Ok((recovery.superblock.hard_state, slots))
             };
             let (hard_state, slots) = examine_disk(disk)?;
-            let opened_log =
-                journal::open(disk, &params, owner, now.0).map_err(|error| anyhow!("21: node {node}: {error}"))?;
+            let opened_log = journal::open(disk, &params, owner, now.0)
+                .map_err(|error| anyhow!("21: node {node}: {error}"))?;
             let (hard_state_after, slots_after) = examine_disk(disk)?;
             if slots != slots_after
                 || hard_state_after.promised != hard_state.promised
                 || opened_log.hard_state.boot <= hard_state.boot
             {
-                let slots_differ = |position: &usize| slots.get(*position) != slots_after.get(*position);
+                let slots_differ =
+                    |position: &usize| slots.get(*position) != slots_after.get(*position);
                 let mismatch_position = (0..slots.len().max(slots_after.len())).find(slots_differ);
-                let [slot_before, slot_after] = [&slots, &slots_after].map(|slots| slots.get(mismatch_position?));
+                let [slot_before, slot_after] =
+                    [&slots, &slots_after].map(|slots| slots.get(mismatch_position?));
                 bail!(
-                    "21: two recoveries of node {node} differ: {} and {} slots, {slot_before:?} and {slot_after:?}",
+                    "21: two recoveries of node {node} differ: {} and {} slots, {slot_before:?} \
+                     and {slot_after:?}",
                     slots.len(),
                     slots_after.len()
                 );
@@ -142,8 +164,12 @@ impl World {
                     bail!("17: node {node} has lost the committed batch {index}");
                 };
                 // Tolerate injected damage that the node has not discovered yet.
-                if slot.is_present() && slot.header.map(|header| header.chain) != self.oracles.chain(index) {
-                    bail!("17: node {node} has a batch at {index} that differs from the committed one");
+                if slot.is_present()
+                    && slot.header.map(|header| header.chain) != self.oracles.chain(index)
+                {
+                    bail!(
+                        "17: node {node} has a batch at {index} that differs from the committed one"
+                    );
                 }
             }
         }
@@ -156,7 +182,8 @@ impl World {
         self.stats.unknown_outcomes = self.clients.unknown_count;
         self.stats.client_retries = self.clients.retry_count;
         self.stats.level_upgrades = u64::from(self.feature_level > self.swarm.feature_level);
-        self.stats.sessions_expired = self.session_clients.as_ref().map_or(0, |pool| pool.oracle.expired_count);
+        self.stats.sessions_expired =
+            self.session_clients.as_ref().map_or(0, |pool| pool.oracle.expired_count);
         if let Some(callers) = &self.callers {
             callers.export_stats(&mut self.stats);
         }
@@ -168,7 +195,8 @@ impl World {
             self.stats.lost_writes += disk.fault_stats.lost_writes;
             self.stats.misdirected_ops += disk.fault_stats.misdirected_ops;
             self.stats.bit_flips += disk.fault_stats.bit_flips;
-            self.stats.disk_errors += disk.fault_stats.errors + disk.fault_stats.out_of_space_errors;
+            self.stats.disk_errors +=
+                disk.fault_stats.errors + disk.fault_stats.out_of_space_errors;
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Attacks by removed members that still know the cluster secret (`--outsiders`). These impostors forward admin
-//! commands signed with their old directory keys, impersonate current members, and send forged configurations.
+//! Attacks by removed members that still know the cluster secret (`--outsiders`). These impostors
+//! forward admin commands signed with their old directory keys, impersonate current members, and
+//! send forged configurations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, NodeId, Role};
 use quorate_pipeline::peer::{
-    AdminQuery, Authenticator, CHALLENGE_PREFIX, DirKey, Mailbox, PeerQuery, Secrets, decode_response,
+    AdminQuery, Authenticator, CHALLENGE_PREFIX, DirKey, Mailbox, PeerQuery, Secrets,
+    decode_response,
 };
 use quorate_realms::machine::LIMITS_LEVEL;
 use quorate_replica::{Hello, Msg, Replica};
@@ -37,7 +39,8 @@ enum Attack {
 
 pub type Exchanges = BTreeMap<(usize, ConnId), Exchange>;
 
-/// Stands in for the node's admin server, and receives the admin commands that peers forward to the node.
+/// Stands in for the node's admin server, and receives the admin commands that peers forward to the
+/// node.
 pub struct FakeAdmin {
     queries: Rx<(ConnId, AdminQuery)>,
     _responses: Tx<(ConnId, Vec<u8>)>,
@@ -47,7 +50,10 @@ impl FakeAdmin {
     pub fn new() -> (FakeAdmin, Mailbox) {
         let (queries_tx, queries) = channel(64);
         let (_responses, responses_rx) = channel(1);
-        (FakeAdmin { queries, _responses }, Mailbox { requests: queries_tx, responses: responses_rx })
+        (
+            FakeAdmin { queries, _responses },
+            Mailbox { requests: queries_tx, responses: responses_rx },
+        )
     }
 }
 
@@ -78,11 +84,16 @@ impl World {
         (!member_ids.is_empty()).then(|| *self.fault_rng.pick(&member_ids))
     }
 
-    /// Forges the identity of a new voter, or of a learner whose incarnation is not recorded yet. Returns the identity and the
-    /// encoded message that claims its membership. The target `to` may be joining or partitioned. Returns `None` if the target is
-    /// down, or if it cannot detect the forgery because it runs an old build or the members' keys are not recorded. `disk_owner`
-    /// is the removed member whose key the impostor uses.
-    fn forge_membership(&mut self, to: NodeId, disk_owner: MemberId) -> Option<(MemberId, Vec<u8>)> {
+    /// Forges the identity of a new voter, or of a learner whose incarnation is not recorded yet.
+    /// Returns the identity and the encoded message that claims its membership. The target `to` may
+    /// be joining or partitioned. Returns `None` if the target is down, or if it cannot detect the
+    /// forgery because it runs an old build or the members' keys are not recorded. `disk_owner` is
+    /// the removed member whose key the impostor uses.
+    fn forge_membership(
+        &mut self,
+        to: NodeId,
+        disk_owner: MemberId,
+    ) -> Option<(MemberId, Vec<u8>)> {
         let target_replica = self.machines[to].replica()?;
         let has_keys = |node: &Replica| node.log().config_for(node.commit()).1.has_keys();
         let reports_keys = |machine: &Machine| match machine.replica() {
@@ -93,18 +104,37 @@ impl World {
             true => target_replica.verifies_keys() && self.machines.iter().all(reports_keys),
             false => has_keys(target_replica) && target_replica.feature_level >= LIMITS_LEVEL,
         };
-        let is_unclaimed = |member: &&Member| member.incarnation == Incarnation::UNKNOWN && member.id != disk_owner.id;
-        let id = target_replica.config().members().iter().find(is_unclaimed).map_or(NodeId(9), |member| member.id);
-        let forged_id = is_protected.then(|| MemberId { id, incarnation: Incarnation(self.fault_rng.next_u64()) })?;
-        let config = Membership::new(vec![Member::new(forged_id.id, forged_id.incarnation, Role::Voter, "")]);
+        let is_unclaimed = |member: &&Member| {
+            member.incarnation == Incarnation::UNKNOWN && member.id != disk_owner.id
+        };
+        let id = target_replica
+            .config()
+            .members()
+            .iter()
+            .find(is_unclaimed)
+            .map_or(NodeId(9), |member| member.id);
+        let forged_id = is_protected
+            .then(|| MemberId { id, incarnation: Incarnation(self.fault_rng.next_u64()) })?;
+        let config = Membership::new(vec![Member::new(
+            forged_id.id,
+            forged_id.incarnation,
+            Role::Voter,
+            "",
+        )]);
         let mut claim = Vec::new();
         Msg::Membership { epoch: Epoch(1 << 20), index: Index(1 << 40), config }.encode(&mut claim);
         Some((forged_id, claim))
     }
 
-    /// Starts an attack on the connection `conn` of the outsider at `index`: forwards an admin command or impersonates a member.
-    /// Returns false if no suitable identity exists.
-    pub(super) fn start_attack(&mut self, index: usize, conn: ConnId, hello: Hello, messages: &[u8]) -> bool {
+    /// Starts an attack on the connection `conn` of the outsider at `index`: forwards an admin
+    /// command or impersonates a member. Returns false if no suitable identity exists.
+    pub(super) fn start_attack(
+        &mut self,
+        index: usize,
+        conn: ConnId,
+        hello: Hello,
+        messages: &[u8],
+    ) -> bool {
         let Some(removed_member) = self.pick_removed_member() else { return false };
         let salt = std::array::from_fn(|_| self.fault_rng.next_u64() as u8);
         let mut auth = Authenticator::new(Some(dir_key(removed_member)), salt);
@@ -112,9 +142,12 @@ impl World {
         let target = hello.to;
         let mut outbox = Vec::new();
         let attack = if self.fault_rng.chance(0.5) {
-            // Include the real sender in the command, so that `check_admin_commands` can identify it.
-            let command =
-                format!("order DELETE /member/{} {} {}", hello.to, removed_member.id, removed_member.incarnation.0);
+            // Include the real sender in the command, so that `check_admin_commands` can identify
+            // it.
+            let command = format!(
+                "order DELETE /member/{} {} {}",
+                hello.to, removed_member.id, removed_member.incarnation.0
+            );
             let query = PeerQuery::Page(command);
             outbox = query.encode();
             Attack::AdminCommand(query)
@@ -123,7 +156,10 @@ impl World {
                 .pick_member_with_key(target)
                 .filter(|member| *member != removed_member)
                 .map(|member| (member, Vec::new()));
-            let Some((member, claim)) = self.forge_membership(target, removed_member).or(member) else { return false };
+            let Some((member, claim)) = self.forge_membership(target, removed_member).or(member)
+            else {
+                return false;
+            };
             let messages = [&claim, messages].concat();
             let hello = auth.sign_hello(Hello { from: member, ..hello });
             hello.encode(&mut outbox);
@@ -158,7 +194,11 @@ impl World {
                 conn
             }
             OwnedNetEvent::Sent { conn, .. } => {
-                outsiders.exchanges.get_mut(&(index, conn)).into_iter().for_each(|exchange| exchange.can_send = true);
+                outsiders
+                    .exchanges
+                    .get_mut(&(index, conn))
+                    .into_iter()
+                    .for_each(|exchange| exchange.can_send = true);
                 conn
             }
             OwnedNetEvent::Closed { conn, .. } => {
@@ -170,23 +210,26 @@ impl World {
         self.flush_exchange(index, conn);
     }
 
-    /// Checks the forwarded admin commands that a node has accepted. Only impostors send such commands. A node may
-    /// accept a command only if its log still lists the sender as a member, or if no keys are recorded yet.
+    /// Checks the forwarded admin commands that a node has accepted. Only impostors send such
+    /// commands. A node may accept a command only if its log still lists the sender as a member, or
+    /// if no keys are recorded yet.
     pub(super) fn check_admin_commands(&mut self, node: NodeId) {
         let Some(process) = &mut self.machines[node].process else { return };
         let Some(fake_admin) = &mut process.fake_admin else { return };
         while let Some((_, AdminQuery { signer, page, .. })) = fake_admin.queries.try_recv() {
             let mut id_parts = page.rsplit(' ').map(|word| word.parse::<u64>().unwrap_or(0));
             let incarnation = Incarnation(id_parts.next().unwrap_or(0));
-            let sender_id = MemberId { id: NodeId(id_parts.next().unwrap_or(0) as u8), incarnation };
+            let sender_id =
+                MemberId { id: NodeId(id_parts.next().unwrap_or(0) as u8), incarnation };
             let order = &process.core.order;
             let log = order.replica().log();
             let commit = order.replica().commit();
             let is_member = log.configs().iter().any(|(_, config)| config.contains(sender_id));
             let has_keys = log.config_for(commit).1.has_keys();
             if has_keys && !is_member || signer.is_some_and(|signer| signer != sender_id.id) {
-                return self
-                    .fail(format!("node {node} accepted a command from {sender_id} as one from {signer:?}: {page}"));
+                return self.fail(format!(
+                    "node {node} accepted a command from {sender_id} as one from {signer:?}: {page}"
+                ));
             }
         }
     }
@@ -196,11 +239,18 @@ impl Exchange {
     fn process_inbox(&mut self, rejected_count: &mut u64) {
         match &self.attack {
             Attack::AdminCommand(query) => {
-                if let Some(challenge) =
-                    self.inbox.strip_prefix(CHALLENGE_PREFIX).and_then(|challenge| challenge.first_chunk())
+                if let Some(challenge) = self
+                    .inbox
+                    .strip_prefix(CHALLENGE_PREFIX)
+                    .and_then(|challenge| challenge.first_chunk())
                 {
                     let Authenticator { secrets, key, .. } = &self.auth;
-                    self.outbox = query.challenge_response(self.target, challenge, secrets.as_ref(), key.as_deref());
+                    self.outbox = query.challenge_response(
+                        self.target,
+                        challenge,
+                        secrets.as_ref(),
+                        key.as_deref(),
+                    );
                     self.inbox.clear();
                 } else if let Ok(Some(response)) = decode_response(&self.inbox) {
                     *rejected_count += u64::from(response.starts_with(b"{\"error\""));

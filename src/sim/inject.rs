@@ -28,11 +28,13 @@ pub enum FaultStep {
     Flap(NodeId, NodeId, u32),
     /// Resets all connections this many more times.
     ResetConnections(u32),
-    /// Corrupts a snapshot as soon as no other node has lost data. The field is the number of attempts that remain.
+    /// Corrupts a snapshot as soon as no other node has lost data. The field is the number of
+    /// attempts that remain.
     CorruptSnapshot(u32),
     /// Requests a transfer of leadership to this node.
     TransferBack(NodeId),
-    /// The second step of `Fault::ForgottenLease`. The fields are the leader and the follower that loses contact with it.
+    /// The second step of `Fault::ForgottenLease`. The fields are the leader and the follower that
+    /// loses contact with it.
     PartitionFollower(NodeId, NodeId),
     /// The third step of `Fault::ForgottenLease`, with the same fields as `PartitionFollower`.
     RestartFollowers(NodeId, NodeId),
@@ -51,7 +53,9 @@ pub enum FaultStep {
 impl World {
     /// Makes a running node return its unused disk space.
     pub fn defragment(&mut self, node: NodeId) {
-        let to_order = &mut self.machines[node].process.as_mut().expect("the node is running").edges[0].to_order;
+        let to_order =
+            &mut self.machines[node].process.as_mut().expect("the node is running").edges[0]
+                .to_order;
         if to_order.free_slots() > 0 {
             to_order.send(EdgeIn::Defragment);
             self.wake(node, Nanos(0));
@@ -73,11 +77,14 @@ impl World {
         if self.swarm.fault_count % 3 == 1 && self.stats.faults.is_multiple_of(3) {
             running_nodes.iter().for_each(|node| self.defragment(*node));
         }
-        let duration = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 6));
+        let duration =
+            Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 6));
         match fault {
             Fault::Crash => self.crash(node, false, false),
             Fault::PowerLoss => self.crash(node, true, false),
-            Fault::CrashAll => running_nodes.into_iter().for_each(|node| self.crash(node, true, false)),
+            Fault::CrashAll => {
+                running_nodes.into_iter().for_each(|node| self.crash(node, true, false))
+            }
             Fault::CrashInRecovery => self.crash(node, true, true),
             Fault::Pause => self.pause(node, duration),
             Fault::SlowCore => {
@@ -97,7 +104,9 @@ impl World {
             }
             Fault::RingPartition => {
                 let node_count = running_nodes.len();
-                let should_cut = |a: usize, b: usize| a != b && (a + 1) % node_count != b && (b + 1) % node_count != a;
+                let should_cut = |a: usize, b: usize| {
+                    a != b && (a + 1) % node_count != b && (b + 1) % node_count != a
+                };
                 self.cut_links_where(&running_nodes, duration, should_cut);
             }
             Fault::BridgePartition => {
@@ -121,7 +130,9 @@ impl World {
                 self.schedule(duration, Event::FaultStep(FaultStep::AcceptConnections));
             }
             Fault::ResetStorm => self.run_fault_step(FaultStep::ResetConnections(5)),
-            Fault::FlipBit | Fault::BadSector | Fault::StalePage => self.corrupt_page(node, fault, duration),
+            Fault::FlipBit | Fault::BadSector | Fault::StalePage => {
+                self.corrupt_page(node, fault, duration)
+            }
             // Do not fail a disk that may hold the only copy of data that another disk has lost.
             Fault::DeadDisk if self.machines[node].disk.persists_all_writes => {}
             Fault::DeadDisk if self.corrupted_node.is_some_and(|other| other != node) => {}
@@ -142,7 +153,11 @@ impl World {
             }
             Fault::WallJump => {
                 let years = *self.fault_rng.pick(&[-10, -1, 1, 10]);
-                let jump_ms = if self.fault_rng.chance(0.5) { years * 31_557_600_000 } else { years * 360_000 };
+                let jump_ms = if self.fault_rng.chance(0.5) {
+                    years * 31_557_600_000
+                } else {
+                    years * 360_000
+                };
                 self.machines[node].clock.jump(jump_ms);
             }
             Fault::ClockDrift => {
@@ -192,11 +207,14 @@ impl World {
     pub fn run_fault_step(&mut self, step: FaultStep) {
         self.net.now = self.now;
         match step {
-            FaultStep::RestoreLinks(links) => links.into_iter().for_each(|(a, b)| self.net.set_cut(a, b, false)),
+            FaultStep::RestoreLinks(links) => {
+                links.into_iter().for_each(|(a, b)| self.net.set_cut(a, b, false))
+            }
             FaultStep::AcceptConnections => self.net.refusing_node = None,
             FaultStep::RestoreSpeed(node) => self.machines[node].slowdown_factor = 1,
             FaultStep::RestoreDisk(node) => {
-                let stall_chance = if self.is_fault_phase() { self.swarm.disk_options.stall_chance } else { 0.0 };
+                let stall_chance =
+                    if self.is_fault_phase() { self.swarm.disk_options.stall_chance } else { 0.0 };
                 let options = &mut self.machines[node].disk.options;
                 options.is_dead = false;
                 options.is_full = false;
@@ -209,27 +227,40 @@ impl World {
                 self.wake(node, Nanos(0));
             }
             FaultStep::Flap(a, b, remaining_count) => {
-                let is_cut = remaining_count > 0 && self.phase == Phase::Faults && !self.net.is_cut(a, b);
+                let is_cut =
+                    remaining_count > 0 && self.phase == Phase::Faults && !self.net.is_cut(a, b);
                 self.net.set_cut(a, b, is_cut);
                 self.net.set_cut(b, a, is_cut);
                 if remaining_count > 0 {
-                    let delay = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms));
-                    self.schedule(delay, Event::FaultStep(FaultStep::Flap(a, b, remaining_count - 1)));
+                    let delay = Nanos::from_millis(
+                        self.fault_rng.between(1, self.swarm.election_timeout_ms),
+                    );
+                    self.schedule(
+                        delay,
+                        Event::FaultStep(FaultStep::Flap(a, b, remaining_count - 1)),
+                    );
                 }
             }
             // The remaining steps continue a fault, which must not outlast the fault phase.
             _ if !self.is_fault_phase() => {}
             FaultStep::MaybeIsolate(node) => {
                 if self.fault_rng.chance(0.5) {
-                    let duration = Nanos::from_millis(self.fault_rng.between(1, 2 * self.swarm.election_timeout_ms));
+                    let duration = Nanos::from_millis(
+                        self.fault_rng.between(1, 2 * self.swarm.election_timeout_ms),
+                    );
                     self.isolate(&[node], duration);
                 }
             }
-            FaultStep::ResetConnections(0) | FaultStep::CorruptSnapshot(0) | FaultStep::LoseLastBatch(0) => {}
+            FaultStep::ResetConnections(0)
+            | FaultStep::CorruptSnapshot(0)
+            | FaultStep::LoseLastBatch(0) => {}
             FaultStep::ResetConnections(remaining_count) => {
                 self.reset_connections(&self.machines.ids());
                 let delay = Nanos::from_millis(self.fault_rng.between(1, 60));
-                self.schedule(delay, Event::FaultStep(FaultStep::ResetConnections(remaining_count - 1)));
+                self.schedule(
+                    delay,
+                    Event::FaultStep(FaultStep::ResetConnections(remaining_count - 1)),
+                );
             }
             FaultStep::CorruptSnapshot(remaining_count) => {
                 if !self.corrupt_snapshot() {
@@ -241,8 +272,12 @@ impl World {
             }
             FaultStep::TransferBack(node) => self.transfer_back(node),
             FaultStep::LoseLastBatch(remaining_count) => self.lose_last_batch(remaining_count - 1),
-            FaultStep::PartitionFollower(leader, follower) => self.partition_follower(leader, follower),
-            FaultStep::RestartFollowers(leader, follower) => self.restart_followers(leader, follower),
+            FaultStep::PartitionFollower(leader, follower) => {
+                self.partition_follower(leader, follower)
+            }
+            FaultStep::RestartFollowers(leader, follower) => {
+                self.restart_followers(leader, follower)
+            }
             FaultStep::Rollback { node, disk_serial, file, page, old_bytes } => {
                 let disk = &mut self.machines[node].disk;
                 if disk.serial == disk_serial
@@ -262,15 +297,17 @@ impl World {
         }
     }
 
-    /// Prevents torn writes on the other disks while a lost disk is being replaced. Those disks may hold the last
-    /// copies of a batch. If such a copy were torn, no node could determine whether the batch was acknowledged. With
-    /// five voters, one more disk may still tear writes.
+    /// Prevents torn writes on the other disks while a lost disk is being replaced. Those disks may
+    /// hold the last copies of a batch. If such a copy were torn, no node could determine whether
+    /// the batch was acknowledged. With five voters, one more disk may still tear writes.
     fn protect_last_copies(&mut self) {
-        let wiped_node =
-            self.swarm.wipeable_node.filter(|&node| self.pending_changes.contains(&(node, Some(Role::Voter))));
+        let wiped_node = self
+            .swarm
+            .wipeable_node
+            .filter(|&node| self.pending_changes.contains(&(node, Some(Role::Voter))));
         for machine in &mut self.machines.0 {
-            let can_tear =
-                self.swarm.voter_count > 3 && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
+            let can_tear = self.swarm.voter_count > 3
+                && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
             machine.disk.persists_all_writes =
                 wiped_node.is_some_and(|wiped_node| wiped_node != machine.id) && !can_tear;
         }
@@ -283,7 +320,8 @@ impl World {
             let write_count = self.fault_rng.below(8) as u32;
             self.machines[node].disk.writes_until_crash = Some(write_count);
         }
-        let delay = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 3));
+        let delay =
+            Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 3));
         self.start_after(node, delay);
     }
 
@@ -303,8 +341,14 @@ impl World {
         self.cut_links_where(&all_nodes, duration, |a, b| is_in_group(a) != is_in_group(b));
     }
 
-    /// Cuts links between `nodes` for `duration`. `should_cut` selects each link by the indexes of its two ends in `nodes`.
-    fn cut_links_where(&mut self, nodes: &[NodeId], duration: Nanos, should_cut: impl Fn(usize, usize) -> bool) {
+    /// Cuts links between `nodes` for `duration`. `should_cut` selects each link by the indexes of
+    /// its two ends in `nodes`.
+    fn cut_links_where(
+        &mut self,
+        nodes: &[NodeId],
+        duration: Nanos,
+        should_cut: impl Fn(usize, usize) -> bool,
+    ) {
         let mut links = Vec::new();
         for (from_index, a) in nodes.iter().enumerate() {
             links.extend(
@@ -322,7 +366,8 @@ impl World {
     fn stall_links(&mut self, nodes: &[NodeId], duration: Nanos) {
         for a in nodes {
             for b in nodes.iter().filter(|b| *b != a) {
-                let stalled_until = self.now.plus(Nanos(self.fault_rng.below(duration.0.max(1)) + 1));
+                let stalled_until =
+                    self.now.plus(Nanos(self.fault_rng.below(duration.0.max(1)) + 1));
                 self.net.stall(*a, *b, stalled_until);
             }
         }
@@ -362,14 +407,23 @@ impl World {
             self.log(|| format!("  {file}, page {page} of node {node}"));
             match fault {
                 Fault::StalePage => {
-                    let step =
-                        FaultStep::Rollback { node, disk_serial: disk.serial, file, page, old_bytes: image.to_vec() };
+                    let step = FaultStep::Rollback {
+                        node,
+                        disk_serial: disk.serial,
+                        file,
+                        page,
+                        old_bytes: image.to_vec(),
+                    };
                     return self.schedule(duration, Event::FaultStep(step));
                 }
                 Fault::BadSector => self.machines[node].disk.mark_unreadable(file, page),
                 _ => {
                     let bit = self.fault_rng.below(PAGE as u64 * 8) as usize;
-                    self.machines[node].disk.flip_bit(file, (page * PAGE * 8 + bit) as u64 / 8, bit % 8);
+                    self.machines[node].disk.flip_bit(
+                        file,
+                        (page * PAGE * 8 + bit) as u64 / 8,
+                        bit % 8,
+                    );
                 }
             }
             return;
@@ -395,8 +449,8 @@ impl World {
         self.pending_changes.push_back((node, Some(Role::Voter)));
         self.protect_last_copies();
         if self.fault_rng.chance(0.5) {
-            // Force an election, so that the node receives vote requests before any configuration lists its new
-            // incarnation.
+            // Force an election, so that the node receives vote requests before any configuration
+            // lists its new incarnation.
             let fault_delay = Nanos(delay.0 + self.fault_rng.below(50_000_000));
             self.schedule(fault_delay, Event::LeaderFault(FaultAction::PowerLoss));
         }
@@ -404,12 +458,17 @@ impl World {
 
     /// Whether all other members are running and have lost no data.
     pub(super) fn are_others_healthy(&self, node: NodeId) -> bool {
-        let mut other_members = self.machines.iter().filter(|machine| machine.should_run && machine.id != node);
-        // Bootstrap needs all initial members. Until it completes, a membership change cannot replace a lost member.
+        let mut other_members =
+            self.machines.iter().filter(|machine| machine.should_run && machine.id != node);
+        // Bootstrap needs all initial members. Until it completes, a membership change cannot
+        // replace a lost member.
         let is_healthy = |replica: &Replica| {
             let is_bootstrapped = !replica.config().has_unknown_incarnations();
             let is_config_committed = replica.log().config_index() <= replica.commit();
-            is_bootstrapped && is_config_committed && replica.log().first_missing().is_none() && !replica.is_stateless()
+            is_bootstrapped
+                && is_config_committed
+                && replica.log().first_missing().is_none()
+                && !replica.is_stateless()
         };
         other_members.all(|machine| machine.replica().is_some_and(is_healthy))
     }
@@ -426,16 +485,22 @@ impl World {
         }
     }
 
-    /// Plans to replace the highest-numbered initial member with a new node, or to undo an earlier replacement.
+    /// Plans to replace the highest-numbered initial member with a new node, or to undo an earlier
+    /// replacement.
     pub(super) fn plan_member_change(&mut self) {
         if !self.pending_changes.is_empty() {
             return;
         }
         let old_node = NodeId(self.swarm.voter_count);
         let new_node = NodeId(self.swarm.voter_count + 1);
-        let (leaving_node, joining_node) =
-            if self.machines[old_node].should_run { (old_node, new_node) } else { (new_node, old_node) };
-        if self.swarm.wipeable_node == Some(leaving_node) || self.swarm.wipeable_node == Some(joining_node) {
+        let (leaving_node, joining_node) = if self.machines[old_node].should_run {
+            (old_node, new_node)
+        } else {
+            (new_node, old_node)
+        };
+        if self.swarm.wipeable_node == Some(leaving_node)
+            || self.swarm.wipeable_node == Some(joining_node)
+        {
             return;
         }
         self.oracles.forget(joining_node);
@@ -450,8 +515,8 @@ impl World {
         self.pending_changes.push_back((leaving_node, None));
     }
 
-    /// Removes the committed membership changes from `pending_changes`. If there were none, sends the pending changes to the
-    /// leader: all at once or only the first, depending on the seed.
+    /// Removes the committed membership changes from `pending_changes`. If there were none, sends
+    /// the pending changes to the leader: all at once or only the first, depending on the seed.
     pub fn submit_member_changes(&mut self) {
         self.protect_last_copies();
         if self.pending_changes.is_empty() {
@@ -471,18 +536,21 @@ impl World {
                     || role == Some(Role::Learner) && !self.swarm.has_outsiders
                     || member.is_some_and(|member| member.incarnation == incarnation))
         };
-        // Several steps may have completed since the last call, so check only each node's last step.
+        // Several steps may have completed since the last call, so check only each node's last
+        // step.
         let changes: Vec<(NodeId, Option<Role>)> = self.pending_changes.iter().copied().collect();
         let is_done = |count: &usize| {
             let first_changes = &changes[..*count];
-            first_changes
-                .iter()
-                .all(|(node, _)| first_changes.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied))
+            first_changes.iter().all(|(node, _)| {
+                first_changes.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied)
+            })
         };
         if let Some(done_count) = (1..=changes.len()).rev().find(is_done) {
             for (node, role) in self.pending_changes.drain(..done_count).collect::<Vec<_>>() {
                 self.log(|| format!("member {node} is now {role:?}"));
-                if role.is_none() && !changes.iter().any(|(other, role)| *other == node && role.is_some()) {
+                if role.is_none()
+                    && !changes.iter().any(|(other, role)| *other == node && role.is_some())
+                {
                     self.machines[node].should_run = false;
                     self.kill(node, false);
                 }
@@ -491,8 +559,11 @@ impl World {
         }
         let to_step = |&(id, role): &(NodeId, Option<Role>)| match role {
             Some(Role::Learner) => {
-                let incarnation =
-                    if self.swarm.has_outsiders { self.machines[id].incarnation } else { Incarnation::UNKNOWN };
+                let incarnation = if self.swarm.has_outsiders {
+                    self.machines[id].incarnation
+                } else {
+                    Incarnation::UNKNOWN
+                };
                 Step::AddLearner { id, incarnation, address: address(id).to_string() }
             }
             Some(Role::Voter) => Step::Promote { id },
@@ -517,7 +588,8 @@ impl World {
             machine.clock.drift(self.now, 1000);
             machine.slowdown_factor = 1;
         }
-        let stopped_nodes = self.machines.ids_where(|machine| machine.should_run && machine.process.is_none());
+        let stopped_nodes =
+            self.machines.ids_where(|machine| machine.should_run && machine.process.is_none());
         stopped_nodes.into_iter().for_each(|node| self.start_after(node, Nanos::from_millis(10)));
     }
 }

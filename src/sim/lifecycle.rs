@@ -8,8 +8,8 @@ use crate::phases::Phase;
 use crate::world::{Event, World};
 
 impl World {
-    /// Sets `trusted-peers` on the members that need an operator's help. Such a member either knows none of the other
-    /// current members, or has lost a batch while the cluster has no leader.
+    /// Sets `trusted-peers` on the members that need an operator's help. Such a member either knows
+    /// none of the other current members, or has lost a batch while the cluster has no leader.
     pub(super) fn configure_trusted_peers(&mut self) {
         let latest_replica = self.machines.replicas().max_by_key(|node| node.commit());
         let Some(current_config) = latest_replica.map(|node| node.config().clone()) else { return };
@@ -18,12 +18,15 @@ impl World {
         for machine in &mut self.machines.0 {
             let Some(process) = &mut machine.process else { continue };
             let node = process.replica();
-            let other_members = || current_config.members().iter().filter(|member| member.id != node.node_id());
+            let other_members =
+                || current_config.members().iter().filter(|member| member.id != node.node_id());
             // A member whose disk was replaced can confirm nothing.
             let is_wiped = |member: &Member| {
-                member.incarnation != Incarnation::UNKNOWN && !incarnations.contains(&member.incarnation)
+                member.incarnation != Incarnation::UNKNOWN
+                    && !incarnations.contains(&member.incarnation)
             };
-            let is_known = |member: &Member| node.config().contains(member.member_id()) && !is_wiped(member);
+            let is_known =
+                |member: &Member| node.config().contains(member.member_id()) && !is_wiped(member);
             if !has_leader && node.log().first_unknown().is_some() {
                 process.core.peers.set_trusted_peers(machine.peer_addresses.clone());
             } else if !node.is_joining() && !other_members().any(is_known) {
@@ -42,9 +45,14 @@ impl World {
         let now = self.now;
         let swarm = self.swarm.clone();
         let seed = self.fault_rng.next_u64();
-        let has_doors = self.session_clients.is_some() || self.callers.is_some() || swarm.datacenter.is_some();
+        let has_doors =
+            self.session_clients.is_some() || self.callers.is_some() || swarm.datacenter.is_some();
         let max_level = self.pick_build_level(node);
-        let addresses = self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
+        let addresses = self
+            .machines
+            .iter()
+            .map(|machine| crate::net::address(machine.id).to_string())
+            .collect();
         let machine = &mut self.machines[node];
         machine.max_level = max_level;
         machine.peer_addresses = addresses;
@@ -59,11 +67,15 @@ impl World {
                 self.check_trace(node, true);
                 let machine = &self.machines[node];
                 let process = machine.process.as_ref().expect("the node has just started");
-                // Skip the check if an I/O operation was misdirected during startup, because it may have hit a frame that
-                // recovery repaired.
+                // Skip the check if an I/O operation was misdirected during startup, because it may
+                // have hit a frame that recovery repaired.
                 if machine.disk.fault_stats.misdirected_ops == misdirected_before
-                    && let Err(error) =
-                        self.oracles.check_recovery(node, process.core.store.log(), report.watermark, &machine.disk)
+                    && let Err(error) = self.oracles.check_recovery(
+                        node,
+                        process.core.store.log(),
+                        report.watermark,
+                        &machine.disk,
+                    )
                 {
                     return self.fail(error);
                 }
@@ -76,14 +88,15 @@ impl World {
         }
     }
 
-    /// Picks the feature level of the build with which a node starts. A node may switch between the old and the new build until
-    /// the cluster raises its feature level. Until then, both builds must behave alike. Afterwards some starts still use the old
-    /// build, which must halt.
+    /// Picks the feature level of the build with which a node starts. A node may switch between the
+    /// old and the new build until the cluster raises its feature level. Until then, both builds
+    /// must behave alike. Afterwards some starts still use the old build, which must halt.
     fn pick_build_level(&mut self, node: NodeId) -> u16 {
         let old_level = self.swarm.feature_level;
         let new_level = self.swarm.feature_level + 1;
         let previous_level = self.machines[node].max_level.clamp(old_level, new_level);
-        let is_late_downgrade = previous_level == new_level && self.machines[node].boot.is_multiple_of(3);
+        let is_late_downgrade =
+            previous_level == new_level && self.machines[node].boot.is_multiple_of(3);
         match self.swarm.has_upgrades {
             false => old_level,
             true if self.feature_level > old_level => new_level - u16::from(is_late_downgrade),
@@ -92,7 +105,8 @@ impl World {
         }
     }
 
-    /// Restarts the node later if an injected fault explains the error. An unexpected error fails the run.
+    /// Restarts the node later if an injected fault explains the error. An unexpected error fails
+    /// the run.
     fn on_open_error(&mut self, node: NodeId, error: OpenError) {
         let is_disk_dead = self.machines[node].disk.options.is_dead;
         let retry_delay = Nanos::from_millis(self.fault_rng.between(20, 200));
@@ -121,15 +135,21 @@ impl World {
         machine.disk.now = self.now;
         machine.disk.crash(is_power_loss);
         self.stats.add_process(&process.core);
-        let mut lost_requests: Vec<_> = process.in_flight.iter().flat_map(InFlight::pending_requests).collect();
+        let mut lost_requests: Vec<_> =
+            process.in_flight.iter().flat_map(InFlight::pending_requests).collect();
         lost_requests.retain(|&request| self.clients.on_unknown_outcome(request, &member_nodes));
         self.net.now = self.now;
         self.net.stop(node, is_power_loss);
         let now = self.now;
-        self.catalog_oracle().filter(|_| is_power_loss).into_iter().for_each(|oracle| oracle.power_lost_at = now);
+        self.catalog_oracle()
+            .filter(|_| is_power_loss)
+            .into_iter()
+            .for_each(|oracle| oracle.power_lost_at = now);
         for request in lost_requests {
             self.schedule(Nanos::from_millis(1), Event::Client(request.client));
         }
-        self.log(|| format!("node {node} is killed{}", if is_power_loss { ", and loses power" } else { "" }));
+        self.log(|| {
+            format!("node {node} is killed{}", if is_power_loss { ", and loses power" } else { "" })
+        });
     }
 }

@@ -1,4 +1,5 @@
-//! A simulated machine: a disk, clocks, and at most one process, which runs the production stages on virtual ports.
+//! A simulated machine: a disk, clocks, and at most one process, which runs the production stages
+//! on virtual ports.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -7,7 +8,9 @@ use std::sync::Arc;
 
 use quorate_base::channel::noop_waker;
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
-use quorate_base::{Block, ChangeOutcome, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng};
+use quorate_base::{
+    Block, ChangeOutcome, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng,
+};
 use quorate_checker::RegisterOp;
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
@@ -31,8 +34,8 @@ use crate::disk::VirtualDisk;
 use crate::faults::SwarmConfig;
 use crate::impostors::{self, FakeAdmin};
 use crate::net::{
-    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent, address, as_caller,
-    as_session_client, node_at,
+    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, NodeNet, OwnedNetEvent,
+    address, as_caller, as_session_client, node_at,
 };
 use crate::probes;
 use crate::targeted_faults::ObservedState;
@@ -74,12 +77,19 @@ impl Clock {
 
     /// Converts a reading of this clock to world time, rounded up. Saturates on overflow.
     pub fn global(&self, local: Nanos) -> Nanos {
-        let elapsed = (local.0.saturating_sub(self.reading_at_change.0) / self.rate_per_mille).saturating_mul(1000);
-        Nanos(self.changed_at.0.saturating_add(elapsed).saturating_add(1_000_000 / self.rate_per_mille + 1000))
+        let elapsed = (local.0.saturating_sub(self.reading_at_change.0) / self.rate_per_mille)
+            .saturating_mul(1000);
+        Nanos(
+            self.changed_at
+                .0
+                .saturating_add(elapsed)
+                .saturating_add(1_000_000 / self.rate_per_mille + 1000),
+        )
     }
 
     pub fn drift(&mut self, now: Nanos, rate_per_mille: u64) {
-        *self = Clock { reading_at_change: self.local(now), changed_at: now, rate_per_mille, ..*self };
+        *self =
+            Clock { reading_at_change: self.local(now), changed_at: now, rate_per_mille, ..*self };
     }
 
     pub fn jump(&mut self, ms: i64) {
@@ -102,7 +112,8 @@ pub struct Process {
     pub core: CoreStages,
     pub in_flight: Vec<InFlight>,
     pub edges: Vec<EdgeChannels>,
-    /// The production edge stages with their doors. Only worlds with clients that speak a real protocol have them.
+    /// The production edge stages with their doors. Only worlds with clients that speak a real
+    /// protocol have them.
     pub real_edges: Vec<Edge>,
     /// The number of accepted connections. The real edges get them in turn.
     accept_count: usize,
@@ -113,7 +124,8 @@ pub struct Process {
     pub fake_admin: Option<FakeAdmin>,
     /// Whether the node has reported to its edges that it serves clients.
     pub is_serving: bool,
-    /// The results of the membership changes that a test requested, each with the tag of its request.
+    /// The results of the membership changes that a test requested, each with the tag of its
+    /// request.
     pub change_results: Vec<(u64, ChangeOutcome)>,
 }
 
@@ -128,7 +140,8 @@ pub struct Machine {
     /// The same for the state.
     pub state_limit: Option<u64>,
     pub process: Option<Process>,
-    /// A counter that increases whenever a process starts or ends. Events that carry an older value are dropped.
+    /// A counter that increases whenever a process starts or ends. Events that carry an older value
+    /// are dropped.
     pub boot: u64,
     pub clock: Clock,
     pub paused_until: Nanos,
@@ -296,8 +309,8 @@ impl Machine {
         self.process.as_ref().map(Process::replica)
     }
 
-    /// Opens the data directory, connects the stages, and returns the recovery report. If `has_doors` is set, the node also gets
-    /// production edge stages with doors.
+    /// Opens the data directory, connects the stages, and returns the recovery report. If
+    /// `has_doors` is set, the node also gets production edge stages with doors.
     pub fn open(
         &mut self,
         now: Nanos,
@@ -307,20 +320,34 @@ impl Machine {
     ) -> Result<RecoveryReport, OpenError> {
         self.disk.now = now;
         self.disk_errors_at_start = self.disk.fault_stats.errors;
-        self.disk.roots_at_start = self.disk.contents().keys().filter_map(|file| file.snapshot_index()).collect();
-        let opened_log = journal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
+        self.disk.roots_at_start =
+            self.disk.contents().keys().filter_map(|file| file.snapshot_index()).collect();
+        let opened_log =
+            journal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
         let report = opened_log.report.clone();
         let boot = opened_log.hard_state.boot;
         let local_now = self.clock.local(now);
         let tuning = Tuning { max_level: self.max_level, ..tuning(swarm, seed) };
-        let threads = (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
-        let real_edge_count = threads.as_ref().map_or(usize::from(has_doors), SimThreads::real_edge_count);
+        let threads =
+            (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
+        let real_edge_count =
+            threads.as_ref().map_or(usize::from(has_doors), SimThreads::real_edge_count);
         let channel_count = usize::from(swarm.edge_count) + real_edge_count;
-        let waker = |from, to| threads.as_ref().map_or_else(noop_waker, |threads| threads.waker(from, to));
-        let (mut core, mut edges, admin) =
-            CoreStages::with_wakers(local_now, opened_log, &mut self.disk, &tuning, channel_count, waker)?;
+        let waker =
+            |from, to| threads.as_ref().map_or_else(noop_waker, |threads| threads.waker(from, to));
+        let (mut core, mut edges, admin) = CoreStages::with_wakers(
+            local_now,
+            opened_log,
+            &mut self.disk,
+            &tuning,
+            channel_count,
+            waker,
+        )?;
         let member_id = MemberId { id: self.id, incarnation: self.incarnation };
-        core.set_signing_key(swarm.has_signing_keys.then(|| impostors::dir_key(member_id)), [seed as u8; 32]);
+        core.set_signing_key(
+            swarm.has_signing_keys.then(|| impostors::dir_key(member_id)),
+            [seed as u8; 32],
+        );
         if swarm.has_secret {
             core.peers.set_secrets(impostors::secrets());
         }
@@ -332,14 +359,21 @@ impl Machine {
         core.peers.set_listen_port(address(self.id).port());
         // Pauses halve the number of checkpoints in a world, so only some processes make them.
         let is_paced = (boot.0 + u64::from(self.id.0)).is_multiple_of(3);
-        core.order.volume().pacer.is_disabled.store(!is_paced, std::sync::atomic::Ordering::Relaxed);
+        core.order
+            .volume()
+            .pacer
+            .is_disabled
+            .store(!is_paced, std::sync::atomic::Ordering::Relaxed);
         core.peers.set_join_peers(self.peer_addresses.clone());
         let zk_stats = Arc::new(ServerStats::new(channel_count as u8));
         let real_edges = (swarm.edge_count..)
             .zip(edges.split_off(swarm.edge_count.into()))
-            .map(|(id, channels)| build_edge(Origin::new(self.id, id, boot), channels, swarm, zk_stats.clone()))
+            .map(|(id, channels)| {
+                build_edge(Origin::new(self.id, id, boot), channels, swarm, zk_stats.clone())
+            })
             .collect();
-        let in_flight = (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
+        let in_flight =
+            (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
         let is_serving = false;
         let change_results = Vec::new();
         self.process = Some(Process {
@@ -366,7 +400,11 @@ impl Process {
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
         match io_event {
             IoEvent::Disk(event) => {
-                self.wake(&[if quorate_storage::Storage::owns(&event) { Stage::Storage } else { Stage::Store }]);
+                self.wake(&[if quorate_storage::Storage::owns(&event) {
+                    Stage::Storage
+                } else {
+                    Stage::Store
+                }]);
                 self.core.stages(None).on_disk(now, event, ports);
             }
             IoEvent::Net(io_event) => with_event(io_event, |event| {
@@ -378,13 +416,17 @@ impl Process {
         }
     }
 
-    /// Returns the index of the real edge that gets a network event, unless the peer stage takes it.
+    /// Returns the index of the real edge that gets a network event, unless the peer stage takes
+    /// it.
     fn edge_for(&mut self, event: &NetEvent<'_>) -> usize {
         if let NetEvent::Accepted { .. } = event {
             self.accept_count += 1;
             return self.accept_count % self.real_edges.len().max(1);
         }
-        event.conn().and_then(|conn| self.real_edges.iter().position(|edge| edge.has_connection(conn))).unwrap_or(0)
+        event
+            .conn()
+            .and_then(|conn| self.real_edges.iter().position(|edge| edge.has_connection(conn)))
+            .unwrap_or(0)
     }
 
     /// The number of sends to clients that the real edges have started.
@@ -394,7 +436,9 @@ impl Process {
 
     /// Wakes stages that have received an external event.
     pub fn wake(&self, stages: &[Stage]) {
-        self.threads.iter().for_each(|threads| stages.iter().for_each(|stage| threads.wake(*stage)));
+        self.threads
+            .iter()
+            .for_each(|threads| stages.iter().for_each(|stage| threads.wake(*stage)));
     }
 
     pub fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P, rng: &mut Rng) -> Turn {
@@ -404,7 +448,8 @@ impl Process {
         }
     }
 
-    /// Sends a client's request on the channel of a virtual edge. Returns false, without any effect, if the channel is full.
+    /// Sends a client's request on the channel of a virtual edge. Returns false, without any
+    /// effect, if the channel is full.
     pub fn submit(&mut self, request: &Request) -> bool {
         let edge_index = request.client % self.in_flight.len();
         let request_ref = RequestRef { client: request.client, request_id: request.request_id };
@@ -412,8 +457,11 @@ impl Process {
         let channels = &mut self.edges[edge_index];
         let (kind, payload) = match request.op {
             RegisterOp::Read => {
-                let free_slots =
-                    if request.is_local { channels.to_apply.free_slots() } else { channels.to_order.free_slots() };
+                let free_slots = if request.is_local {
+                    channels.to_apply.free_slots()
+                } else {
+                    channels.to_order.free_slots()
+                };
                 if free_slots == 0 {
                     return false;
                 }
@@ -424,15 +472,23 @@ impl Process {
                 let realm = RealmId::Register as u8;
                 let end = queries.len() as u32;
                 let item = ReadItem { tag, realm, end, ..ReadItem::default() };
-                let reads =
-                    Reads { edge_id: in_flight.origin.edge_id(), wants_views: false, items: vec![item], queries };
+                let reads = Reads {
+                    edge_id: in_flight.origin.edge_id(),
+                    wants_views: false,
+                    items: vec![item],
+                    queries,
+                };
                 match request.is_local {
                     true => channels.to_apply.send(reads),
-                    false => channels.to_order.send(EdgeIn::Reads { reads, keep_alives: Vec::new() }),
+                    false => {
+                        channels.to_order.send(EdgeIn::Reads { reads, keep_alives: Vec::new() })
+                    }
                 }
                 return true;
             }
-            RegisterOp::Write(value) => (register::WRITE, register::encode_write(request.register, value)),
+            RegisterOp::Write(value) => {
+                (register::WRITE, register::encode_write(request.register, value))
+            }
             RegisterOp::CompareAndSwap { from, to } => {
                 (register::SWAP, register::encode_swap(request.register, from, to))
             }
@@ -454,15 +510,23 @@ impl Process {
         };
         let mut commands = Vec::new();
         envelope.write(&payload, &mut commands);
-        let proposals = Proposals { origin: in_flight.origin, first_sequence: sequence, count: 1, commands };
+        let proposals =
+            Proposals { origin: in_flight.origin, first_sequence: sequence, count: 1, commands };
         channels.to_order.send(EdgeIn::Proposals(proposals));
         true
     }
 }
 
-fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_stats: Arc<ServerStats>) -> Edge {
-    let settings = swarm.has_zk_clients.then_some(Settings { enforce_quota: true, ..Settings::default() });
-    let config = Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
+fn build_edge(
+    origin: Origin,
+    channels: EdgeChannels,
+    swarm: &SwarmConfig,
+    zk_stats: Arc<ServerStats>,
+) -> Edge {
+    let settings =
+        swarm.has_zk_clients.then_some(Settings { enforce_quota: true, ..Settings::default() });
+    let config =
+        Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
     let zk = Zk::new(origin, Arc::new(config), zk_stats);
     let password_worker = JobQueue::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
@@ -470,7 +534,8 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_st
     let is_compacting = swarm.has_etcd_clients && swarm.has_compactions;
     let policy = is_compacting.then_some(StoragePolicy { retention, ..StoragePolicy::default() });
     let config = etcd::Config { storage_policy: policy, ..etcd::Config::default() };
-    let etcd = Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(password_worker));
+    let etcd =
+        Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(password_worker));
     let native = Some(native::Native::default());
     let hooks = consul::ProcessHooks {
         stop: || {},
@@ -486,10 +551,12 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_st
         datacenters: crate::datacenters::door_config(swarm),
         ..consul::Config::default()
     };
-    let consul = (swarm.has_consul_clients || swarm.has_lock_recipes)
-        .then(|| consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config())));
+    let consul = (swarm.has_consul_clients || swarm.has_lock_recipes).then(|| {
+        consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config()))
+    });
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
-    let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
+    let doors =
+        Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
     Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)
 }
 
@@ -509,8 +576,12 @@ pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) ->
             };
             handler(NetEvent::Accepted { conn, listener, from, identity: None })
         }
-        OwnedNetEvent::Dialled { token, conn } => handler(NetEvent::Dialled { token, conn, identity: None }),
-        OwnedNetEvent::DialFailed { token, reason } => handler(NetEvent::DialFailed { token, reason }),
+        OwnedNetEvent::Dialled { token, conn } => {
+            handler(NetEvent::Dialled { token, conn, identity: None })
+        }
+        OwnedNetEvent::DialFailed { token, reason } => {
+            handler(NetEvent::DialFailed { token, reason })
+        }
         OwnedNetEvent::Bytes { conn, bytes } => handler(NetEvent::Bytes { conn, bytes: &bytes }),
         OwnedNetEvent::Sent { conn, buffer } => handler(NetEvent::Sent { conn, buffer }),
         OwnedNetEvent::Closed { conn, reason } => handler(NetEvent::Closed { conn, reason }),

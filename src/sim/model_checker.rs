@@ -1,18 +1,22 @@
-//! A model checker for the production replica. It explores every order of message deliveries, disk flushes, timeouts
-//! and crashes within small bounds.
+//! A model checker for the production replica. It explores every order of message deliveries, disk
+//! flushes, timeouts and crashes within small bounds.
 //!
-//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and network. Here
-//! the state is the replica itself, whose timestamps must not distinguish states, and whose writes pass through a disk with
-//! pending flushes. A hand-written depth-first search takes less code than an adapter would.
+//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has
+//! its own actors and network. Here the state is the replica itself, whose timestamps must not
+//! distinguish states, and whose writes pass through a disk with pending flushes. A hand-written
+//! depth-first search takes less code than an adapter would.
 //!
-//! Before a state is hashed, each timestamp is reduced to past, recent (within the election timeout) or future. Every violation
-//! found is real, but the search is exhaustive only up to this abstraction.
+//! Before a state is hashed, each timestamp is reduced to past, recent (within the election
+//! timeout) or future. Every violation found is real, but the search is exhaustive only up to this
+//! abstraction.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Write as _;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use quorate_base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, checksum};
+use quorate_base::{
+    Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, checksum,
+};
 use quorate_journal::message::{HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder, SlotState, flag};
 use quorate_replica::{Effect, KeyReport, Msg, Options, RecoveredState, Replica, Timing};
@@ -29,8 +33,8 @@ pub struct Bounds {
     pub crashes: u8,
     /// How often a link may break and lose its messages.
     pub link_breaks: u8,
-    /// How often the disk of the highest-numbered member may be replaced by an empty disk. If this is above zero, that member's
-    /// election timeout never fires.
+    /// How often the disk of the highest-numbered member may be replaced by an empty disk. If this
+    /// is above zero, that member's election timeout never fires.
     pub wipes: u8,
     /// How often a leader may propose a membership change.
     pub changes: u8,
@@ -96,13 +100,15 @@ struct Model {
     /// The batches that any node has reported as committed.
     committed_chains: BTreeMap<Index, Chain>,
     leaders: BTreeMap<Epoch, NodeId>,
-    /// The batches that were on replaced disks, each with its node. Their acknowledgements were valid when they were sent.
+    /// The batches that were on replaced disks, each with its node. Their acknowledgements were
+    /// valid when they were sent.
     wiped_batches: Vec<(NodeId, Chain)>,
     /// Whether a disk may be replaced in this search.
     can_wipe: bool,
 }
 
-const TIMING: Timing = Timing { heartbeat: Nanos(100), election_timeout: Nanos(1_000), lease: false };
+const TIMING: Timing =
+    Timing { heartbeat: Nanos(100), election_timeout: Nanos(1_000), lease: false };
 
 fn options(index: usize) -> Options {
     Options {
@@ -119,7 +125,8 @@ fn options(index: usize) -> Options {
 }
 
 impl ModelNode {
-    /// Starts the node with this index from the contents of its disk, in a cluster that records no keys.
+    /// Starts the node with this index from the contents of its disk, in a cluster that records no
+    /// keys.
     fn start(index: usize, hard_state: HardState, log: Vec<Batch>, now: Nanos) -> ModelNode {
         let recovered = RecoveredState {
             hard_state: hard_state.clone(),
@@ -129,9 +136,20 @@ impl ModelNode {
         };
         let mut replica = Replica::new(options(index), recovered, now);
         let members = Membership::with_voters(1);
-        replica.on_key_report(Nanos(0), KeyReport::Trusted { address: String::new(), key: None, members });
+        replica.on_key_report(
+            Nanos(0),
+            KeyReport::Trusted { address: String::new(), key: None, members },
+        );
         let (pending_writes, pending_hard_states) = Default::default();
-        ModelNode { replica, now, pending_writes, pending_hard_states, log, hard_state, suspects_leader: false }
+        ModelNode {
+            replica,
+            now,
+            pending_writes,
+            pending_hard_states,
+            log,
+            hard_state,
+            suspects_leader: false,
+        }
     }
 
     /// Restarts the node from its disk. Pending writes are lost.
@@ -215,7 +233,8 @@ impl Model {
         let node_count = self.members.len();
         match action {
             Action::Deliver { from, to } => {
-                let msg = self.links[from * node_count + to].pop_front().expect("the action is enabled");
+                let msg =
+                    self.links[from * node_count + to].pop_front().expect("the action is enabled");
                 let from = self.members[from].replica.member_id();
                 let member = &mut self.members[to];
                 member.replica.on_message(member.now, from, msg);
@@ -227,7 +246,11 @@ impl Model {
                     StoreIn::Append { batch, .. } => {
                         let index = batch.index();
                         member.log.push(batch);
-                        assert_eq!(member.log.len() as u64, index.0, "the model's disk has no gaps");
+                        assert_eq!(
+                            member.log.len() as u64,
+                            index.0,
+                            "the model's disk has no gaps"
+                        );
                         member.replica.on_durable(member.now, index);
                     }
                     StoreIn::Truncate { after, .. } => {
@@ -240,7 +263,8 @@ impl Model {
             }
             Action::SaveHardState(node) => {
                 let member = &mut self.members[node];
-                member.hard_state = member.pending_hard_states.pop_front().expect("the action is enabled");
+                member.hard_state =
+                    member.pending_hard_states.pop_front().expect("the action is enabled");
                 member.replica.on_hard_state_saved(member.now, &member.hard_state);
                 self.process_effects(node)
             }
@@ -270,12 +294,16 @@ impl Model {
                 let member = &mut self.members[node];
                 let mut body = BatchBuilder::default();
                 body.push(&[self.remaining_actions.proposals; 64], 1);
-                member.replica.propose(member.now, 0, body, 0).map_err(|rejection| anyhow!("{rejection}"))?;
+                member
+                    .replica
+                    .propose(member.now, 0, body, 0)
+                    .map_err(|rejection| anyhow!("{rejection}"))?;
                 self.process_effects(node)
             }
             Action::ChangeMembers(node) => {
                 self.remaining_actions.changes -= 1;
-                // Toggle the highest-numbered other member between voter and learner, which changes the quorums.
+                // Toggle the highest-numbered other member between voter and learner, which changes
+                // the quorums.
                 let other = if node + 1 == node_count { node } else { node_count };
                 let other = NodeId(other as u8);
                 let config = self.members[node].replica.config();
@@ -283,7 +311,8 @@ impl Model {
                 let role = if other.role == Role::Voter { Role::Learner } else { Role::Voter };
                 // Use the incarnation of the member's current disk.
                 let incarnation = self.members[usize::from(other.id.0) - 1].replica.incarnation();
-                let config = config.with_member(quorate_base::Member { role, incarnation, ..other });
+                let config =
+                    config.with_member(quorate_base::Member { role, incarnation, ..other });
                 let member = &mut self.members[node];
                 let _ = member.replica.propose_config(member.now, 0, &config);
                 self.process_effects(node)
@@ -291,7 +320,9 @@ impl Model {
             Action::Crash { node, persisted_writes } => {
                 self.remaining_actions.crashes -= 1;
                 let member = &mut self.members[node];
-                for request in std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes) {
+                for request in
+                    std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes)
+                {
                     match request {
                         StoreIn::Append { batch, .. } => member.log.push(batch),
                         StoreIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
@@ -313,8 +344,10 @@ impl Model {
                 let id = NodeId(node as u8 + 1);
                 self.wiped_batches.extend(member.log.drain(..).map(|batch| (id, batch.chain())));
                 // A disk that is formatted for joining has a new incarnation and no configuration.
-                member.hard_state =
-                    HardState { incarnation: Incarnation(100 + node_count as u64), ..HardState::default() };
+                member.hard_state = HardState {
+                    incarnation: Incarnation(100 + node_count as u64),
+                    ..HardState::default()
+                };
                 member.restart(node);
                 for other in 0..node {
                     self.break_link(node, other)?;
@@ -354,21 +387,29 @@ impl Model {
                 Effect::Send { to, msg } => {
                     if let Msg::VoteResponse { epoch, .. } = msg {
                         let promised = member.hard_state.promised;
-                        ensure!(epoch <= promised, "{node_id} responds in epoch {epoch}, but has saved {promised}");
+                        ensure!(
+                            epoch <= promised,
+                            "{node_id} responds in epoch {epoch}, but has saved {promised}"
+                        );
                     }
                     self.links[node * node_count + usize::from(to.0) - 1].push_back(msg);
                 }
-                Effect::Store(StoreIn::SaveHardState(hard_state)) => member.pending_hard_states.push_back(hard_state),
+                Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+                    member.pending_hard_states.push_back(hard_state)
+                }
                 Effect::Store(request @ (StoreIn::Append { .. } | StoreIn::Truncate { .. })) => {
                     member.pending_writes.push_back(request);
                 }
                 Effect::Store(StoreIn::Fetch { request_id, from, .. }) => {
-                    let batches: Vec<Batch> = member.log.iter().skip(from.0 as usize - 1).cloned().collect();
+                    let batches: Vec<Batch> =
+                        member.log.iter().skip(from.0 as usize - 1).cloned().collect();
                     member.replica.on_fetched(member.now, request_id, &batches);
                     self.process_effects(node)?;
                 }
                 Effect::BecameLeader { epoch } => {
-                    if let Some(other) = self.leaders.insert(epoch, node_id).filter(|&other| other != node_id) {
+                    if let Some(other) =
+                        self.leaders.insert(epoch, node_id).filter(|&other| other != node_id)
+                    {
                         bail!("{node_id} and {other} both lead epoch {epoch}");
                     }
                     if !member.replica.config().is_voter(member.replica.member_id()) {
@@ -385,11 +426,12 @@ impl Model {
         member.replica.check_invariants().map_err(|error| anyhow!("{node_id}: {error}"))
     }
 
-    /// Checks that all nodes commit the same batches, and that a leader commits only batches that a majority has on
-    /// disk.
+    /// Checks that all nodes commit the same batches, and that a leader commits only batches that a
+    /// majority has on disk.
     fn check_commit(&mut self, node: usize, up_to: Index) -> Result<()> {
         let replica = &self.members[node].replica;
-        let first_uncommitted = self.committed_chains.keys().next_back().map_or(Index(1), |last| last.next());
+        let first_uncommitted =
+            self.committed_chains.keys().next_back().map_or(Index(1), |last| last.next());
         for index in (1..=up_to.0).map(Index) {
             let Some(chain) = replica.log().chain(index) else { continue };
             if index >= first_uncommitted && replica.is_leader() {
@@ -398,8 +440,10 @@ impl Model {
                     log.get(index.0 as usize - 1).is_some_and(|batch| batch.chain() == chain)
                         || self.wiped_batches.contains(&(id, chain))
                 };
-                // A later configuration may have committed the batch, so a majority of any configuration is enough.
-                let mut configs = replica.log().configs().iter().filter(|(index, _)| *index <= up_to);
+                // A later configuration may have committed the batch, so a majority of any
+                // configuration is enough.
+                let mut configs =
+                    replica.log().configs().iter().filter(|(index, _)| *index <= up_to);
                 let has_quorum = configs.any(|(_, config)| {
                     config.voters().filter(|voter| has_batch(voter.id)).count() >= config.majority()
                 });
@@ -428,14 +472,15 @@ impl Model {
             normalize(text, start, Nanos(0));
         }
         let start = text.len();
-        let _ = write!(text, "{:?}{:?}{:?}", self.links, self.remaining_actions, self.wiped_batches);
+        let _ =
+            write!(text, "{:?}{:?}{:?}", self.links, self.remaining_actions, self.wiped_batches);
         normalize(text, start, Nanos(0));
         checksum::hash128(text.as_bytes())
     }
 }
 
-/// Rewrites the debug output in `text` from the offset `start` on. Reduces timestamps to past, recent or future, and removes the
-/// state of random generators.
+/// Rewrites the debug output in `text` from the offset `start` on. Reduces timestamps to past,
+/// recent or future, and removes the state of random generators.
 fn normalize(text: &mut String, start: usize, now: Nanos) {
     let tail = text.split_off(start);
     let mut rest = tail.as_str();
@@ -460,7 +505,8 @@ fn normalize(text: &mut String, start: usize, now: Nanos) {
 pub fn explore(bounds: Bounds) -> Result<Outcome> {
     let mut seen_states = HashSet::new();
     let mut text = String::new();
-    let mut outcome = Outcome { states: 0, is_exhaustive: true, states_with_leader: 0, states_with_change: 0 };
+    let mut outcome =
+        Outcome { states: 0, is_exhaustive: true, states_with_leader: 0, states_with_change: 0 };
     let model = Model::new(bounds);
     seen_states.insert(model.fingerprint(&mut text));
     let actions = model.actions();
@@ -475,9 +521,12 @@ pub fn explore(bounds: Bounds) -> Result<Outcome> {
         let mut next_model = model.clone();
         path.push(action);
         next_model.apply(action).map_err(|error| anyhow!("{error}; after {path:?}"))?;
-        if seen_states.len() < bounds.max_states && seen_states.insert(next_model.fingerprint(&mut text)) {
-            outcome.states_with_leader +=
-                usize::from(next_model.members.iter().any(|member| member.replica.leader_epoch().is_some()));
+        if seen_states.len() < bounds.max_states
+            && seen_states.insert(next_model.fingerprint(&mut text))
+        {
+            outcome.states_with_leader += usize::from(
+                next_model.members.iter().any(|member| member.replica.leader_epoch().is_some()),
+            );
             outcome.states_with_change += usize::from(next_model.members.iter().any(|member| {
                 let index = member.replica.log().config_index();
                 index.0 > 0 && index <= member.replica.commit()

@@ -1,8 +1,10 @@
-//! A virtual network. A connection behaves like TCP: it delivers bytes in order and without loss until it breaks. The
-//! links between machines can delay or stall traffic, reset connections, or be cut in one or both directions.
+//! A virtual network. A connection behaves like TCP: it delivers bytes in order and without loss
+//! until it breaks. The links between machines can delay or stall traffic, reset connections, or be
+//! cut in one or both directions.
 //!
-//! A cut link holds back the bytes sent over it. If it stays cut, each side of a connection times out on its own, and
-//! the bytes in flight are lost. Messages are duplicated or reordered only when a sender reconnects and retransmits.
+//! A cut link holds back the bytes sent over it. If it stays cut, each side of a connection times
+//! out on its own, and the bytes in flight are lost. Messages are duplicated or reordered only when
+//! a sender reconnects and retransmits.
 
 mod addresses;
 mod client_socket;
@@ -12,8 +14,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 pub use addresses::{
-    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, address, as_caller, as_outsider,
-    as_session_client, caller_id, node_at, outsider_id, session_client_id,
+    DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, address, as_caller,
+    as_outsider, as_session_client, caller_id, node_at, outsider_id, session_client_id,
 };
 pub use client_socket::{ClientSocket, DialState, SocketEvent};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net};
@@ -27,7 +29,8 @@ pub struct NetOptions {
     pub delay_min_us: u64,
     /// The mean of an exponentially distributed delay that is added to the minimum.
     pub delay_mean_us: u64,
-    /// The probability of packet loss, which stalls the connection for a retransmission timeout of 200 to 1000 ms.
+    /// The probability of packet loss, which stalls the connection for a retransmission timeout of
+    /// 200 to 1000 ms.
     pub loss_chance: f64,
     /// The probability of a connection reset.
     pub reset_chance: f64,
@@ -37,12 +40,18 @@ pub struct NetOptions {
 
 impl Default for NetOptions {
     fn default() -> Self {
-        NetOptions { delay_min_us: 20, delay_mean_us: 100, loss_chance: 0.0, reset_chance: 0.0, bit_flip_chance: 0.0 }
+        NetOptions {
+            delay_min_us: 20,
+            delay_mean_us: 100,
+            loss_chance: 0.0,
+            reset_chance: 0.0,
+            bit_flip_chance: 0.0,
+        }
     }
 }
 
-/// A scheduled network event. `pair_id` identifies a connection, which is a pair of endpoints. `side` is 0 for the end that
-/// dialled, and 1 for the end that accepted.
+/// A scheduled network event. `pair_id` identifies a connection, which is a pair of endpoints.
+/// `side` is 0 for the end that dialled, and 1 for the end that accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetTask {
     /// The first buffer in flight to `side` arrives.
@@ -111,9 +120,11 @@ struct Endpoint {
     send_buffer: Option<Vec<u8>>,
     is_paused: bool,
     is_open: bool,
-    /// Whether this end was closed gracefully. The other end then sees the close after the last byte.
+    /// Whether this end was closed gracefully. The other end then sees the close after the last
+    /// byte.
     is_closing: bool,
-    /// Whether the connection was reset. Bytes in flight and later sends are then lost, and a `Disconnected` task is scheduled.
+    /// Whether the connection was reset. Bytes in flight and later sends are then lost, and a
+    /// `Disconnected` task is scheduled.
     is_broken: bool,
     /// Whether an `Arrive` task is already scheduled for this end.
     is_arrival_scheduled: bool,
@@ -124,14 +135,16 @@ struct Link {
     is_cut: bool,
     /// The link delays all bytes until this time.
     stalled_until: Nanos,
-    /// Counts how often the link was cut or restored, so that the timeout of an earlier cut does not end a connection.
+    /// Counts how often the link was cut or restored, so that the timeout of an earlier cut does
+    /// not end a connection.
     generation: u64,
 }
 
 #[derive(Debug, Default)]
 struct Host {
     is_up: bool,
-    /// Whether the machine has power. If so, it refuses connections while no process listens, instead of staying silent.
+    /// Whether the machine has power. If so, it refuses connections while no process listens,
+    /// instead of staying silent.
     has_power: bool,
     boot: u64,
     /// The current generation of each connection slot.
@@ -162,7 +175,8 @@ pub struct VirtualNet {
     pub outbox: Vec<(Nanos, NetTask)>,
 }
 
-/// If more than this many bytes are in flight to one end, a further send to that end completes only after its delivery.
+/// If more than this many bytes are in flight to one end, a further send to that end completes only
+/// after its delivery.
 const WINDOW_BYTES: usize = 256 << 10;
 
 /// The timeout of a connection attempt.
@@ -173,7 +187,8 @@ impl VirtualNet {
         VirtualNet { rng, ..VirtualNet::default() }
     }
 
-    /// Records a disturbance: an event, such as a restart, a pause or a link fault, that delays this machine or its traffic.
+    /// Records a disturbance: an event, such as a restart, a pause or a link fault, that delays
+    /// this machine or its traffic.
     pub fn record_disturbance(&mut self, node: NodeId) {
         *self.disturbance_counts.entry(node).or_default() += 1;
         self.disturbed_at = self.now;
@@ -189,8 +204,8 @@ impl VirtualNet {
         [(a, b), (b, a)].iter().any(|direction| self.links.get(direction).is_some_and(is_blocked))
     }
 
-    /// Returns the index of the session client at the other end of a node's connection, and whether that end is still
-    /// open.
+    /// Returns the index of the session client at the other end of a node's connection, and whether
+    /// that end is still open.
     pub fn session_client_of(&self, node: NodeId, conn: ConnId) -> Option<(usize, bool)> {
         let &(pair_id, side) = self.ends_by_conn.get(&(node, conn))?;
         let remote_end = &self.connections.get(&pair_id)?[1 - side];
@@ -200,8 +215,9 @@ impl VirtualNet {
     /// The sender, the receiver, the arrival time and the bytes of each buffer in flight.
     pub fn in_flight(&self) -> impl Iterator<Item = (NodeId, NodeId, Nanos, &[u8])> {
         let directions = self.connections.values().flat_map(|[a, b]| [(a, b), (b, a)]);
-        directions
-            .flat_map(|(from, to)| to.inbound.iter().map(|(due_at, bytes)| (from.node, to.node, *due_at, &bytes[..])))
+        directions.flat_map(|(from, to)| {
+            to.inbound.iter().map(|(due_at, bytes)| (from.node, to.node, *due_at, &bytes[..]))
+        })
     }
 
     /// The sockets of one node.
@@ -218,14 +234,19 @@ impl VirtualNet {
         host.boot += 1;
     }
 
-    /// Closes the sockets of a dead process. If `is_power_loss` is set, the other ends notice that only through a timeout.
+    /// Closes the sockets of a dead process. If `is_power_loss` is set, the other ends notice that
+    /// only through a timeout.
     pub fn stop(&mut self, node: NodeId, is_power_loss: bool) {
         self.record_disturbance(node);
         let host = self.hosts.entry(node).or_default();
         host.is_up = false;
         host.has_power = !is_power_loss;
-        let node_ends: Vec<(u64, usize)> =
-            self.ends_by_conn.iter().filter(|((owner, _), _)| *owner == node).map(|(_, &end_id)| end_id).collect();
+        let node_ends: Vec<(u64, usize)> = self
+            .ends_by_conn
+            .iter()
+            .filter(|((owner, _), _)| *owner == node)
+            .map(|(_, &end_id)| end_id)
+            .collect();
         for (pair_id, side) in node_ends {
             self.release(pair_id, side);
             if !self.connections.contains_key(&pair_id) {
@@ -314,10 +335,14 @@ impl VirtualNet {
 
     /// For each connection between `from` and `to`, its id and the side that belongs to `to`.
     fn ends_between(&self, from: NodeId, to: NodeId) -> Vec<(u64, usize)> {
-        let is_between = |pair: &[Endpoint; 2], side: usize| pair[side].node == to && pair[1 - side].node == from;
+        let is_between = |pair: &[Endpoint; 2], side: usize| {
+            pair[side].node == to && pair[1 - side].node == from
+        };
         self.connections
             .iter()
-            .flat_map(|(&id, pair)| (0..2).filter(move |&side| is_between(pair, side)).map(move |side| (id, side)))
+            .flat_map(|(&id, pair)| {
+                (0..2).filter(move |&side| is_between(pair, side)).map(move |side| (id, side))
+            })
             .collect()
     }
 
@@ -326,13 +351,18 @@ impl VirtualNet {
     }
 
     fn random_delay(&mut self) -> Nanos {
-        Nanos(1000 * (self.options.delay_min_us + exponential(&mut self.rng, self.options.delay_mean_us)))
+        Nanos(
+            1000 * (self.options.delay_min_us
+                + exponential(&mut self.rng, self.options.delay_mean_us)),
+        )
     }
 
-    /// How long this side waits on a silent connection before it times out. Between nodes, the side that dialled
-    /// notices sooner because it usually has data in flight. The other side relies on keepalives.
+    /// How long this side waits on a silent connection before it times out. Between nodes, the side
+    /// that dialled notices sooner because it usually has data in flight. The other side relies on
+    /// keepalives.
     fn random_timeout(&mut self, pair_id: u64, side: usize) -> Nanos {
-        let is_client = |end: &Endpoint| as_session_client(end.node).or(as_caller(end.node)).is_some();
+        let is_client =
+            |end: &Endpoint| as_session_client(end.node).or(as_caller(end.node)).is_some();
         let (min_ms, max_ms) = match side {
             _ if self.connections[&pair_id].iter().any(is_client) => (800, 4000),
             0 => (1200, 2500),
@@ -341,7 +371,13 @@ impl VirtualNet {
         Nanos::from_millis(self.rng.between(min_ms, max_ms))
     }
 
-    fn schedule_disconnect(&mut self, pair_id: u64, side: usize, reason: CloseReason, delay: Nanos) {
+    fn schedule_disconnect(
+        &mut self,
+        pair_id: u64,
+        side: usize,
+        reason: CloseReason,
+        delay: Nanos,
+    ) {
         self.outbox.push((self.now.plus(delay), NetTask::Disconnected { pair_id, side, reason }));
     }
 
@@ -394,7 +430,8 @@ impl VirtualNet {
         }
         let Some((due_at, _)) = end.inbound.front() else { return };
         end.is_arrival_scheduled = true;
-        self.outbox.push((now.max(*due_at).max(link.stalled_until), NetTask::Arrive { pair_id, side }));
+        self.outbox
+            .push((now.max(*due_at).max(link.stalled_until), NetTask::Arrive { pair_id, side }));
     }
 
     /// Handles a scheduled event. Returns the event to deliver to a node, if any.
@@ -421,7 +458,9 @@ impl VirtualNet {
                 let a = ends[side].node;
                 let b = ends[1 - side].node;
                 let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
-                    self.links.get(direction).is_some_and(|link| link.is_cut && link.generation == cut_generation)
+                    self.links
+                        .get(direction)
+                        .is_some_and(|link| link.is_cut && link.generation == cut_generation)
                 });
                 if is_still_cut && self.connections[&pair_id][side].is_open {
                     self.record_disturbance(a);
@@ -429,7 +468,11 @@ impl VirtualNet {
                     self.end_mut(pair_id, 1 - side).inbound.clear();
                     let timeout = self.random_timeout(pair_id, 1 - side);
                     self.schedule_disconnect(pair_id, 1 - side, CloseReason::Broken, timeout);
-                    return self.run_task(NetTask::Disconnected { pair_id, side, reason: CloseReason::Broken });
+                    return self.run_task(NetTask::Disconnected {
+                        pair_id,
+                        side,
+                        reason: CloseReason::Broken,
+                    });
                 }
                 None
             }
@@ -442,7 +485,8 @@ impl VirtualNet {
             }
             NetTask::DialFailed { from, token, reason, boot } => {
                 let host = self.hosts.get(&from)?;
-                (host.is_up && host.boot == boot).then_some((from, OwnedNetEvent::DialFailed { token, reason }))
+                (host.is_up && host.boot == boot)
+                    .then_some((from, OwnedNetEvent::DialFailed { token, reason }))
             }
         }
     }
@@ -454,8 +498,8 @@ impl VirtualNet {
         let from = ends[1 - side].node;
         let to = ends[side].node;
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
-        // Client protocols have no checksums, so the bits of client traffic are never flipped. The buffers of session clients are
-        // also never split.
+        // Client protocols have no checksums, so the bits of client traffic are never flipped. The
+        // buffers of session clients are also never split.
         let is_session_client = as_session_client(from).or(as_session_client(to)).is_some();
         let is_client_traffic = is_session_client || as_caller(from).or(as_caller(to)).is_some();
         let end = &mut ends[side];
@@ -480,21 +524,34 @@ impl VirtualNet {
         Some(event)
     }
 
-    fn handle_syn(&mut self, from: NodeId, token: u64, to: SocketAddr, boot: u64) -> Option<(NodeId, OwnedNetEvent)> {
+    fn handle_syn(
+        &mut self,
+        from: NodeId,
+        token: u64,
+        to: SocketAddr,
+        boot: u64,
+    ) -> Option<(NodeId, OwnedNetEvent)> {
         if !self.hosts.get(&from).is_some_and(|host| host.is_up && host.boot == boot) {
             return None;
         }
         let target = node_at(to)?;
         let is_reachable = !self.is_cut(from, target) && !self.is_cut(target, from);
-        let (is_up, has_power) = self.hosts.get(&target).map_or((false, false), |host| (host.is_up, host.has_power));
+        let (is_up, has_power) =
+            self.hosts.get(&target).map_or((false, false), |host| (host.is_up, host.has_power));
         if !is_reachable || !has_power {
             let timeout_at = self.now.plus(DIAL_TIMEOUT);
-            self.outbox.push((timeout_at, NetTask::DialFailed { from, token, reason: CloseReason::Broken, boot }));
+            self.outbox.push((
+                timeout_at,
+                NetTask::DialFailed { from, token, reason: CloseReason::Broken, boot },
+            ));
             return None;
         }
         let reply_at = self.now.plus(self.random_delay());
         if !is_up || self.refusing_node == Some(target) {
-            self.outbox.push((reply_at, NetTask::DialFailed { from, token, reason: CloseReason::Refused, boot }));
+            self.outbox.push((
+                reply_at,
+                NetTask::DialFailed { from, token, reason: CloseReason::Refused, boot },
+            ));
             return None;
         }
         self.last_id += 1;
@@ -532,11 +589,20 @@ impl Net for NodeNet<'_> {
         let delay = self.net.random_delay();
         let is_lost = self.net.rng.chance(self.net.options.loss_chance);
         let is_reset = self.net.rng.chance(self.net.options.reset_chance);
-        let stall = if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
+        let stall =
+            if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
         let now = self.net.now;
-        let ends = self.net.connections.get_mut(&pair_id).expect("`ends_by_conn` lists only existing connections");
+        let ends = self
+            .net
+            .connections
+            .get_mut(&pair_id)
+            .expect("`ends_by_conn` lists only existing connections");
         let local_end = &mut ends[side];
-        assert!(local_end.send_buffer.is_none(), "{}: a second send before the first has completed", self.node);
+        assert!(
+            local_end.send_buffer.is_none(),
+            "{}: a second send before the first has completed",
+            self.node
+        );
         assert!(!buffer.is_empty(), "{}: an empty send", self.node);
         let bytes = buffer.clone();
         local_end.send_buffer = Some(buffer);
@@ -549,7 +615,8 @@ impl Net for NodeNet<'_> {
         let queued_bytes: usize = remote_end.inbound.iter().map(|(_, bytes)| bytes.len()).sum();
         remote_end.inbound.push_back((due_at, bytes));
         // If the window is full, the send completes only after delivery.
-        let sent_at = if queued_bytes > WINDOW_BYTES { due_at.plus(delay) } else { now.plus(Nanos(2_000)) };
+        let sent_at =
+            if queued_bytes > WINDOW_BYTES { due_at.plus(delay) } else { now.plus(Nanos(2_000)) };
         self.net.outbox.push((sent_at, NetTask::SendComplete { pair_id, side }));
         if is_reset {
             self.net.break_pair(pair_id);

@@ -1,5 +1,5 @@
-//! Invariants that are checked after every turn by inspecting the nodes and their disks. `README.md` lists the
-//! invariants by number, and the planted bug that each check detects.
+//! Invariants that are checked after every turn by inspecting the nodes and their disks.
+//! `README.md` lists the invariants by number, and the planted bug that each check detects.
 
 mod checkpoints;
 mod elections;
@@ -10,7 +10,9 @@ use anyhow::{Result, bail, ensure};
 pub use checkpoints::decode_root;
 use elections::Elections;
 use quorate_base::ports::File;
-use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum};
+use quorate_base::{
+    Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum,
+};
 use quorate_journal::pages::Root;
 use quorate_journal::snapshot::Trailer;
 use quorate_journal::{Batch, BatchHeader, Log};
@@ -38,13 +40,14 @@ struct NodeView {
     announced_snapshot: Index,
     /// The index of the newest checkpoint that `check_checkpoints` has examined.
     checkpoint_index: Index,
-    /// The completely written snapshot files that the node must keep until its state machine is loaded. `None` once the state
-    /// machine is loaded.
+    /// The completely written snapshot files that the node must keep until its state machine is
+    /// loaded. `None` once the state machine is loaded.
     required_snapshots: Option<Vec<File>>,
     has_had_state: bool,
     /// The furthest durable log position since the last truncation.
     highest_durable: LastEntry,
-    /// The total number of truncations, snapshot installations and replaced slots at the last check.
+    /// The total number of truncations, snapshot installations and replaced slots at the last
+    /// check.
     log_reset_count: u64,
     vote: Option<(Epoch, MemberId)>,
     /// On a leader, the epoch and match index of each other member at the last check.
@@ -63,14 +66,17 @@ pub struct Oracles {
     /// The batches that were appended by the leader of the batch's epoch.
     proposed_batches: BTreeSet<(Index, Chain)>,
     views: BTreeMap<NodeId, NodeView>,
-    /// For each node whose disk was replaced, the last base of the old disk's log. Delayed messages may still refer to that base.
+    /// For each node whose disk was replaced, the last base of the old disk's log. Delayed messages
+    /// may still refer to that base.
     replaced_bases: BTreeMap<NodeId, Index>,
-    /// The index of the newest snapshot that each node has had. The snapshot still counts after the disk is replaced.
+    /// The index of the newest snapshot that each node has had. The snapshot still counts after the
+    /// disk is replaced.
     newest_snapshots: BTreeMap<NodeId, Index>,
     /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
-    /// For each node, a read-only view of its table of registers, and the number of checkpoints since the view was taken. The
-    /// view is taken while some of the table's pages are evicted from memory.
+    /// For each node, a read-only view of its table of registers, and the number of checkpoints
+    /// since the view was taken. The view is taken while some of the table's pages are evicted from
+    /// memory.
     read_views: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
     /// The first state digest that was seen at each index, and the node that reported it.
     digests: BTreeMap<Index, (NodeId, u128)>,
@@ -89,7 +95,8 @@ impl Oracles {
         self.committed_batches.get((index.0 as usize).checked_sub(1)?).map(|(chain, _)| *chain)
     }
 
-    /// Forgets a node whose disk the world replaces. The resulting data loss is not the node's fault.
+    /// Forgets a node whose disk the world replaces. The resulting data loss is not the node's
+    /// fault.
     pub fn forget(&mut self, node: NodeId) {
         if let Some(view) = self.views.remove(&node) {
             self.replaced_bases.insert(node, view.base);
@@ -130,8 +137,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node considers durable.
-    /// Also records the leaders' proposals for invariant 3.
+    /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node
+    /// considers durable. Also records the leaders' proposals for invariant 3.
     fn check_durability(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
@@ -142,7 +149,10 @@ impl Oracles {
                 bail!("7: node {node_id} reports the unknown batch {index} as durable");
             };
             if let Some(part) = own_disk.durability.missing_part(index, chain) {
-                bail!("16: node {node_id} reports batch {index} as durable before its {part} is written");
+                bail!(
+                    "16: node {node_id} reports batch {index} as durable before its {part} is \
+                     written"
+                );
             }
         }
         view.durable_index = replica.durable();
@@ -164,8 +174,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is durable on a
-    /// majority of the configuration in force at its index.
+    /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is
+    /// durable on a majority of the configuration in force at its index.
     fn check_commit(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
@@ -174,16 +184,22 @@ impl Oracles {
         if replica.is_leader() && replica.commit() > prev_commit {
             let epoch = replica.promised();
             let commit_index = replica.commit();
-            // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
+            // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of
+            // its own epoch.
             if commit_index > log.base().index && log.epoch(commit_index) != Some(epoch) {
-                bail!("4: node {node_id} leads epoch {epoch} and commits batch {commit_index} of an older epoch");
+                bail!(
+                    "4: node {node_id} leads epoch {epoch} and commits batch {commit_index} of an \
+                     older epoch"
+                );
             }
         }
         for index in (checked_index.0 + 1..=replica.commit().0).map(Index) {
             let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
                 bail!("2: node {node_id} commits the unknown batch {index}");
             };
-            if let Some(&(committed_chain, committed_epoch)) = self.committed_batches.get(index.0 as usize - 1) {
+            if let Some(&(committed_chain, committed_epoch)) =
+                self.committed_batches.get(index.0 as usize - 1)
+            {
                 if committed_chain != chain {
                     bail!(
                         "2: at {index} node {node_id} commits a batch of epoch {epoch}, \
@@ -193,10 +209,16 @@ impl Oracles {
                 continue;
             }
             if self.commit_index().next() != index {
-                bail!("2: node {node_id} commits {index}, but no node has committed {}", self.commit_index().next());
+                bail!(
+                    "2: node {node_id} commits {index}, but no node has committed {}",
+                    self.commit_index().next()
+                );
             }
             if !self.proposed_batches.contains(&(index, chain)) {
-                bail!("3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} proposed");
+                bail!(
+                    "3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} \
+                     proposed"
+                );
             }
             let (_, config) = log.config_for(index);
             let has_batch = |member: &&Member| {
@@ -206,14 +228,17 @@ impl Oracles {
             };
             let copy_count = config.voters().filter(has_batch).count();
             // A majority of a later configuration may have committed the batch.
-            let mut later_configs =
-                log.configs().iter().filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
-            let has_later_quorum =
-                later_configs.any(|(_, config)| config.voters().filter(has_batch).count() >= config.majority());
+            let mut later_configs = log
+                .configs()
+                .iter()
+                .filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
+            let has_later_quorum = later_configs
+                .any(|(_, config)| config.voters().filter(has_batch).count() >= config.majority());
             if copy_count < config.majority() && !has_later_quorum {
                 let voter_count = config.voters().count();
                 bail!(
-                    "8: node {node_id} commits {index} of epoch {epoch}; {copy_count} of {voter_count} voters have it on disk"
+                    "8: node {node_id} commits {index} of epoch {epoch}; {copy_count} of \
+                     {voter_count} voters have it on disk"
                 );
             }
             self.committed_batches.push((chain, epoch));
@@ -223,15 +248,18 @@ impl Oracles {
             && let Some(chain) = self.chain(log.base().index)
             && chain != log.base().chain
         {
-            bail!("20: node {node_id} has a base at {} that belongs to another log", log.base().index);
+            bail!(
+                "20: node {node_id} has a base at {} that belongs to another log",
+                log.base().index
+            );
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
         view.commit_index = view.commit_index.max(replica.commit());
         Ok(())
     }
 
-    /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership
-    /// change.
+    /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one
+    /// pending membership change.
     fn check_config(&mut self, replica: &Replica) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
@@ -239,22 +267,35 @@ impl Oracles {
         let last_index = log.last_index();
         // A committed configuration from a snapshot or superblock may be ahead of the log.
         if config_index > last_index && config_index > self.commit_index() {
-            bail!("8: node {node_id} uses the configuration at {config_index}, but its log ends at {last_index}");
+            bail!(
+                "8: node {node_id} uses the configuration at {config_index}, but its log ends at \
+                 {last_index}"
+            );
         }
         if replica.is_leader()
-            && self.configs.last_key_value().is_none_or(|(recorded_index, _)| *recorded_index != config_index)
+            && self
+                .configs
+                .last_key_value()
+                .is_none_or(|(recorded_index, _)| *recorded_index != config_index)
         {
             self.configs.insert(config_index, log.config().clone());
         }
-        let pending_count = log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
-        if replica.is_leader() && log.epoch(config_index) == Some(replica.promised()) && pending_count > 1 {
+        let pending_count = log
+            .configs()
+            .iter()
+            .filter(|(config_index, _)| *config_index > replica.commit())
+            .count();
+        if replica.is_leader()
+            && log.epoch(config_index) == Some(replica.promised())
+            && pending_count > 1
+        {
             bail!("8: node {node_id} leads with {pending_count} uncommitted membership changes");
         }
         Ok(())
     }
 
-    /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that the batch is
-    /// damaged.
+    /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that
+    /// the batch is damaged.
     fn check_committed_retained(&mut self, replica: &Replica) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
@@ -263,7 +304,8 @@ impl Oracles {
         let last_index = log.last_index();
         ensure!(
             last_index >= retained_index,
-            "5: node {node_id} held the committed batch {retained_index}, but its log now ends at {last_index}"
+            "5: node {node_id} held the committed batch {retained_index}, but its log now ends at \
+             {last_index}"
         );
         if let Some(chain) = log.chain(view.retained_commit)
             && view.retained_commit > log.base().index
@@ -271,9 +313,11 @@ impl Oracles {
         {
             bail!("5: node {node_id} replaced the committed batch {}", view.retained_commit);
         }
-        // A base replaces the batches below it only after the superblock records that base (seed 333 of `--native`).
-        view.retained_commit =
-            view.retained_commit.max(replica.durable_base().min(Index(self.committed_batches.len() as u64)));
+        // A base replaces the batches below it only after the superblock records that base (seed
+        // 333 of `--native`).
+        view.retained_commit = view
+            .retained_commit
+            .max(replica.durable_base().min(Index(self.committed_batches.len() as u64)));
         while let Some(&(chain, _)) = self.committed_batches.get(view.retained_commit.0 as usize)
             && view.retained_commit < replica.durable()
             && log.chain(view.retained_commit.next()) == Some(chain)
@@ -289,15 +333,20 @@ impl Oracles {
         let base = replica.log().base().index;
         // Snapshot files sort last, so search the files in reverse order.
         let disk = &machines[node_id].disk;
-        if let Some(newest) = disk.contents().keys().rev().map_while(|file| file.snapshot_index()).max() {
+        if let Some(newest) =
+            disk.contents().keys().rev().map_while(|file| file.snapshot_index()).max()
+        {
             let recorded_index = self.newest_snapshots.entry(node_id).or_default();
             *recorded_index = newest.max(*recorded_index);
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
         let contents = disk.contents();
         let corrupted_files = &disk.corrupted_files;
-        if let Some(verified_index) =
-            replica.snapshots().last().map(|base| base.index).filter(|&index| index > view.snapshot_index)
+        if let Some(verified_index) = replica
+            .snapshots()
+            .last()
+            .map(|base| base.index)
+            .filter(|&index| index > view.snapshot_index)
         {
             view.snapshot_index = verified_index;
             // A crash may have torn the last footer of a root that an earlier process wrote.
@@ -305,41 +354,60 @@ impl Oracles {
             let files = [File::Snapshot(verified_index), File::AltSnapshot(verified_index)];
             let is_present = |file| {
                 corrupted_files.contains(file)
-                    || contents
-                        .get(file)
-                        .is_some_and(|image| is_intact(image) || may_use_half && has_intact_half(image))
+                    || contents.get(file).is_some_and(|image| {
+                        is_intact(image) || may_use_half && has_intact_half(image)
+                    })
             };
             if !files.iter().any(is_present) {
-                bail!("20: node {node_id} reports the incomplete snapshot at {verified_index} as verified");
+                bail!(
+                    "20: node {node_id} reports the incomplete snapshot at {verified_index} as \
+                     verified"
+                );
             }
         }
-        // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted
-        // this snapshot may have discarded the log below it.
+        // After a restart, the log must still reach the snapshot that the node has announced. A
+        // leader that counted this snapshot may have discarded the log below it.
         let last_index = replica.last_index();
         let announced_index = view.announced_snapshot;
         if view.is_first_check && last_index < announced_index {
-            bail!("20: node {node_id} announced a snapshot at {announced_index}, but its log now ends at {last_index}");
+            bail!(
+                "20: node {node_id} announced a snapshot at {announced_index}, but its log now \
+                 ends at {last_index}"
+            );
         }
         if !replica.is_log_full() {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
-        let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_resetting_log();
+        let awaits_state =
+            (replica.is_loading_state() || replica.is_stateless()) && !replica.is_resetting_log();
         // Only completely written snapshots are required. The node may delete partly fetched ones.
-        let snapshots = contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
-        // A node that has dropped its state to fetch a peer's state needs to keep only its newest snapshot.
+        let snapshots =
+            contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
+        // A node that has dropped its state to fetch a peer's state needs to keep only its newest
+        // snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
         let newest_index = view.snapshot_index;
         let has_dropped_state = view.has_had_state;
-        let is_required = |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest_index);
-        let sealed_files =
-            || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(is_required).collect();
-        view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(sealed_files));
+        let is_required =
+            |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest_index);
+        let sealed_files = || {
+            snapshots
+                .filter(|(_, image)| is_sealed(image))
+                .map(|(file, _)| *file)
+                .filter(is_required)
+                .collect()
+        };
+        view.required_snapshots =
+            awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(sealed_files));
         let mut required_snapshots = view.required_snapshots.iter().flatten();
         if let Some(deleted_file) = required_snapshots.find(|file| !contents.contains_key(file)) {
             bail!("20: node {node_id} removed {deleted_file} before it had loaded a state");
         }
-        let has_file =
-            |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| contents.contains_key(file));
+        let has_file = |index| {
+            [File::Snapshot(index), File::AltSnapshot(index)]
+                .iter()
+                .any(|file| contents.contains_key(file))
+        };
         if base.0 > 0 && !replica.is_stateless() && !has_file(base) {
             bail!("20: node {node_id} has its base at {base}, but no snapshot file for it");
         }
@@ -350,51 +418,80 @@ impl Oracles {
         if base > replica.commit() || base > Index(self.committed_batches.len() as u64) {
             bail!("20: node {node_id} has its base at {base}, which is not committed");
         }
-        let has_snapshot =
-            |member: &&Member| self.newest_snapshots.get(&member.id).is_some_and(|newest_index| *newest_index >= base);
+        let has_snapshot = |member: &&Member| {
+            self.newest_snapshots.get(&member.id).is_some_and(|newest_index| *newest_index >= base)
+        };
         // The leader may have used a configuration that this node has not received yet.
         let local_configs = replica.log().configs().iter().map(|(_, config)| config);
         let config_index = replica.log().config_for(base).0;
-        let mut configs = local_configs.chain(self.configs.range(config_index..).map(|(_, config)| config));
-        let has_quorum = |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
-        // A node may discard a damaged log that its own snapshot covers, because such a log is useless and prevents the node from
-        // leading.
+        let mut configs =
+            local_configs.chain(self.configs.range(config_index..).map(|(_, config)| config));
+        let has_quorum =
+            |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
+        // A node may discard a damaged log that its own snapshot covers, because such a log is
+        // useless and prevents the node from leading.
         let was_damaged = view.damaged_slots.range(..=base).next().is_some();
-        // Check only voters. A learner or a new node may not know the other members yet, and relies on the leader.
-        if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
+        // Check only voters. A learner or a new node may not know the other members yet, and relies
+        // on the leader.
+        if replica.config().is_voter(replica.member_id())
+            && !was_damaged
+            && !configs.any(has_quorum)
+        {
             let snapshots = &self.newest_snapshots;
-            bail!("20: node {node_id} discards the log up to {base}, but no majority has a snapshot: {snapshots:?}");
+            bail!(
+                "20: node {node_id} discards the log up to {base}, but no majority has a snapshot: \
+                 {snapshots:?}"
+            );
         }
         Ok(())
     }
 
-    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark`, the index that
-    /// the disk had recorded as durable, are exempt. Recovery trusts their frames, and the node detects damage only when it reads
-    /// them.
-    pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<()> {
+    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to
+    /// `watermark`, the index that the disk had recorded as durable, are exempt. Recovery trusts
+    /// their frames, and the node detects damage only when it reads them.
+    pub fn check_recovery(
+        &self,
+        node: NodeId,
+        log: &Log,
+        watermark: Index,
+        disk: &VirtualDisk,
+    ) -> Result<()> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
             if slot.header.is_some_and(|header| is_corrupt(disk, log, slot.index, &header)) {
-                bail!("19: node {node} reports batch {} as present, but it is not intact on disk", slot.index);
+                bail!(
+                    "19: node {node} reports batch {} as present, but it is not intact on disk",
+                    slot.index
+                );
             }
         }
         Ok(())
     }
 
-    /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk has had another fault
-    /// since.
-    pub fn check_repairs(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<()> {
+    /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk
+    /// has had another fault since.
+    pub fn check_repairs(
+        &mut self,
+        replica: &Replica,
+        log: &Log,
+        disk: &VirtualDisk,
+    ) -> Result<()> {
         let node_id = replica.node_id();
         let fault_count = disk.fault_stats.total();
         let view = self.views.entry(node_id).or_default();
-        let is_missing = |index: Index| replica.log().is_unknown(index) || replica.log().is_repairing(index);
-        let repaired_slots: Vec<_> = view.damaged_slots.extract_if(.., |index, _| !is_missing(*index)).collect();
+        let is_missing =
+            |index: Index| replica.log().is_unknown(index) || replica.log().is_repairing(index);
+        let repaired_slots: Vec<_> =
+            view.damaged_slots.extract_if(.., |index, _| !is_missing(*index)).collect();
         for index in replica.log().all_missing() {
             view.damaged_slots.entry(index).or_insert(fault_count);
         }
         for (index, faults_before) in repaired_slots {
             let header = replica.log().header(index).filter(|_| faults_before == fault_count);
             if header.is_some_and(|header| is_corrupt(disk, log, index, header)) {
-                bail!("18: node {node_id} reports batch {index} as repaired, but it is not intact on disk");
+                bail!(
+                    "18: node {node_id} reports batch {index} as repaired, but it is not intact on \
+                     disk"
+                );
             }
         }
         Ok(())
@@ -403,13 +500,16 @@ impl Oracles {
     /// Invariant 10: all nodes have the same state at the same index.
     pub fn check_digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<()> {
         let (other_node, first_digest) = *self.digests.entry(index).or_insert((node, digest));
-        ensure!(digest == first_digest, "10: at {index} the states of nodes {other_node} and {node} differ");
+        ensure!(
+            digest == first_digest,
+            "10: at {index} the states of nodes {other_node} and {node} differ"
+        );
         Ok(())
     }
 }
 
-/// Whether the disk holds anything other than the intact batch with `header` at the location that `log` gives for `index`. False
-/// if `log` has no such location.
+/// Whether the disk holds anything other than the intact batch with `header` at the location that
+/// `log` gives for `index`. False if `log` has no such location.
 fn is_corrupt(disk: &VirtualDisk, log: &Log, index: Index, header: &BatchHeader) -> bool {
     let Some(location) = log.location(index) else { return false };
     let image = disk.contents().get(&File::Segment(location.file));
@@ -422,8 +522,8 @@ fn decode_trailer(image: &[u8]) -> Option<Result<Option<Trailer>, (u16, Build)>>
     image.len().checked_sub(PAGE).map(|offset| Trailer::decode(&image[offset..]))
 }
 
-/// Whether a snapshot file was completely written. The file may have been damaged since, or may come from another
-/// build.
+/// Whether a snapshot file was completely written. The file may have been damaged since, or may
+/// come from another build.
 fn is_sealed(image: &[u8]) -> bool {
     !matches!(decode_trailer(image), None | Some(Ok(None)))
 }
@@ -431,7 +531,9 @@ fn is_sealed(image: &[u8]) -> bool {
 /// Whether a snapshot file's contents match the hash in its trailer.
 fn is_intact(image: &[u8]) -> bool {
     let Some(Ok(Some(trailer))) = decode_trailer(image) else { return false };
-    image.get(..trailer.length as usize).is_some_and(|data| checksum::hash128(data) == trailer.data_hash)
+    image
+        .get(..trailer.length as usize)
+        .is_some_and(|data| checksum::hash128(data) == trailer.data_hash)
 }
 
 fn has_intact_half(image: &[u8]) -> bool {

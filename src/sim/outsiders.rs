@@ -1,18 +1,22 @@
-//! Outsiders are non-members that connect to the peer ports and pose as members (`--outsiders`). Some are former
-//! members, and some use a member's id with another incarnation. They send random replica messages with arbitrary
-//! epochs. For outsiders that know the cluster secret, see `impostors`.
+//! Outsiders are non-members that connect to the peer ports and pose as members (`--outsiders`).
+//! Some are former members, and some use a member's id with another incarnation. They send random
+//! replica messages with arbitrary epochs. For outsiders that know the cluster secret, see
+//! `impostors`.
 //!
-//! These worlds also partition a voter during several membership changes and then require its vote for an election. The
-//! rules that reject outsiders must not lock out such a voter.
+//! These worlds also partition a voter during several membership changes and then require its vote
+//! for an election. The rules that reject outsiders must not lock out such a voter.
 
 use std::sync::Arc;
 
 use quorate_base::ports::Net;
 use quorate_base::{
-    BootCount, Chain, ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
+    BootCount, Chain, ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos,
+    NodeId, Origin, Rng, Role,
 };
 use quorate_journal::message::Base;
-use quorate_replica::{Append, Hello, LastEntry, LogPosition, LogReport, Msg, PeerState, SlotReport, Vote};
+use quorate_replica::{
+    Append, Hello, LastEntry, LogPosition, LogReport, Msg, PeerState, SlotReport, Vote,
+};
 
 use crate::faults::{Fault, SwarmConfig};
 use crate::impostors::Exchanges;
@@ -23,8 +27,8 @@ use crate::targeted_faults::FaultAction;
 use crate::world::{Event, World};
 
 const OUTSIDER_COUNT: usize = 3;
-/// The lowest of the very high epochs that outsiders send. Real elections never reach it, so a node that promises such an epoch
-/// has accepted an outsider's message.
+/// The lowest of the very high epochs that outsiders send. Real elections never reach it, so a node
+/// that promises such an epoch has accepted an outsider's message.
 pub const FORGED_EPOCH_MIN: u64 = 1 << 31;
 
 #[derive(Default)]
@@ -38,7 +42,8 @@ pub struct Outsiders {
 }
 
 impl World {
-    /// Creates a world with outsiders and membership changes. It has a cluster secret with probability 0.3.
+    /// Creates a world with outsiders and membership changes. It has a cluster secret with
+    /// probability 0.3.
     pub fn with_outsiders(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0x5712 << 32);
         let mut swarm = SwarmConfig::random_replicated(&mut rng);
@@ -56,9 +61,12 @@ impl World {
         world
     }
 
-    /// Records that the disk with this member id no longer belongs to a member, so that outsiders may pose as it.
+    /// Records that the disk with this member id no longer belongs to a member, so that outsiders
+    /// may pose as it.
     pub(super) fn record_former_member(&mut self, member_id: MemberId) {
-        if let Some(outsiders) = self.outsiders.as_mut().filter(|_| member_id.incarnation != Incarnation::UNKNOWN) {
+        if let Some(outsiders) =
+            self.outsiders.as_mut().filter(|_| member_id.incarnation != Incarnation::UNKNOWN)
+        {
             outsiders.former_members.push(member_id);
         }
     }
@@ -84,14 +92,27 @@ impl World {
         let to = NodeId(token as u8);
         let from = self.pick_identity(to);
         let promised = self.machines[to].replica().map_or(Epoch(0), |node| node.promised());
-        let target_last_index = self.machines[to].replica().map_or(Index(0), |node| node.last_index());
+        let target_last_index =
+            self.machines[to].replica().map_or(Index(0), |node| node.last_index());
         let rng = &mut self.fault_rng;
-        let peer_state =
-            PeerState { boot: BootCount(rng.next_u64() >> 16), promised, last_index: target_last_index, max_level: 9 };
+        let peer_state = PeerState {
+            boot: BootCount(rng.next_u64() >> 16),
+            promised,
+            last_index: target_last_index,
+            max_level: 9,
+        };
         let address = rng.chance(0.5).then(|| address(outsider_id(index)));
         let nonce = rng.chance(0.5).then_some([7; 32]);
-        let hello =
-            Hello { cluster: CLUSTER, from, to, peer_state, connection_seq: token, address, nonce, signature: None };
+        let hello = Hello {
+            cluster: CLUSTER,
+            from,
+            to,
+            peer_state,
+            connection_seq: token,
+            address,
+            nonce,
+            signature: None,
+        };
         let mut messages = Vec::new();
         for _ in 0..rng.between(1, 8) {
             random_message(rng, from, promised, target_last_index).encode(&mut messages);
@@ -109,15 +130,21 @@ impl World {
     pub(super) fn disconnect_outsider(&mut self, index: usize, conn: ConnId) {
         self.net.now = self.now;
         self.net.for_node(outsider_id(index)).close(conn);
-        self.outsiders.iter_mut().for_each(|outsiders| drop(outsiders.exchanges.remove(&(index, conn))));
+        self.outsiders
+            .iter_mut()
+            .for_each(|outsiders| drop(outsiders.exchanges.remove(&(index, conn))));
     }
 
-    /// Picks the identity that an outsider presents to node `to`. Avoids identities that the node may still consider members and
-    /// therefore cannot reject. That includes all former members while the node lags, because it may yet replay their addition.
+    /// Picks the identity that an outsider presents to node `to`. Avoids identities that the node
+    /// may still consider members and therefore cannot reject. That includes all former members
+    /// while the node lags, because it may yet replay their addition.
     fn pick_identity(&mut self, to: NodeId) -> MemberId {
-        let unknown_id = MemberId { id: NodeId(9), incarnation: Incarnation(self.fault_rng.next_u64()) };
-        let wrong_incarnation = MemberId { id: NodeId(to.0 % self.swarm.voter_count + 1), ..unknown_id };
-        let former_members = self.outsiders.as_ref().map_or(&[][..], |outsiders| &outsiders.former_members);
+        let unknown_id =
+            MemberId { id: NodeId(9), incarnation: Incarnation(self.fault_rng.next_u64()) };
+        let wrong_incarnation =
+            MemberId { id: NodeId(to.0 % self.swarm.voter_count + 1), ..unknown_id };
+        let former_members =
+            self.outsiders.as_ref().map_or(&[][..], |outsiders| &outsiders.former_members);
         let member_id = match self.fault_rng.below(3) {
             0 if !former_members.is_empty() => *self.fault_rng.pick(former_members),
             1 => unknown_id,
@@ -125,13 +152,14 @@ impl World {
         };
         let replica = self.machines[to].replica();
         let newest_config = self.machines.replicas().map(|node| node.log().config_index()).max();
-        let could_be_member = replica
-            .is_none_or(|node| node.is_possible_member(member_id) || Some(node.log().config_index()) < newest_config);
+        let could_be_member = replica.is_none_or(|node| {
+            node.is_possible_member(member_id) || Some(node.log().config_index()) < newest_config
+        });
         if could_be_member { unknown_id } else { member_id }
     }
 
-    /// Occasionally partitions node 1, changes the membership repeatedly in its absence, and kills the leader when node 1
-    /// returns.
+    /// Occasionally partitions node 1, changes the membership repeatedly in its absence, and kills
+    /// the leader when node 1 returns.
     fn isolate_during_changes(&mut self) {
         let Some(outsiders) = &self.outsiders else { return };
         if self.phase != Phase::Faults || self.swarm.voter_count < 3 {
@@ -140,10 +168,14 @@ impl World {
         if self.now < outsiders.isolated_until {
             self.plan_member_change();
         } else if self.pending_changes.is_empty() && self.fault_rng.chance(0.01) {
-            let duration = Nanos::from_millis(self.fault_rng.between(8, 20) * self.swarm.election_timeout_ms);
+            let duration =
+                Nanos::from_millis(self.fault_rng.between(8, 20) * self.swarm.election_timeout_ms);
             self.log(|| "node 1 is partitioned during membership changes".into());
             self.isolate(&[NodeId(1)], duration);
-            self.schedule(duration.plus(Nanos::from_millis(5)), Event::LeaderFault(FaultAction::PowerLoss));
+            self.schedule(
+                duration.plus(Nanos::from_millis(5)),
+                Event::LeaderFault(FaultAction::PowerLoss),
+            );
             let heals_at = self.now.plus(duration);
             self.outsiders.iter_mut().for_each(|outsiders| outsiders.isolated_until = heals_at);
         }
@@ -169,12 +201,22 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
         2 | 3 => {
             let is_resolve_only = !granted;
             let is_transfer = rng.chance(0.5);
-            Msg::Vote(Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index: Some(index) })
+            Msg::Vote(Vote {
+                epoch,
+                last_entry,
+                is_resolve_only,
+                is_transfer,
+                lost_index: Some(index),
+            })
         }
         4 => Msg::VoteResponse {
             epoch,
             granted,
-            report: LogReport { last_entry, slot: Some((index, SlotReport::Absent)), ..LogReport::default() },
+            report: LogReport {
+                last_entry,
+                slot: Some((index, SlotReport::Absent)),
+                ..LogReport::default()
+            },
         },
         5 | 6 => Msg::Append(Append {
             epoch,
@@ -190,7 +232,15 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
             let received = last_index;
             let durable = last_index;
             let snapshot = last_index;
-            Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms: 900, capacity: 0 }
+            Msg::AppendResponse {
+                epoch,
+                read_round,
+                received,
+                durable,
+                snapshot,
+                lease_ms: 900,
+                capacity: 0,
+            }
         }
         8 => Msg::AppendRejected { epoch, read_round, hint: index, hint_epoch: promised },
         9 => Msg::SnapshotOffer {
@@ -214,9 +264,11 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
             count: 1,
             commands: Arc::new(vec![0; 48]),
         },
-        // Claim membership as a removed member would, with an old configuration that includes the sender.
+        // Claim membership as a removed member would, with an old configuration that includes the
+        // sender.
         _ => {
-            let config = Membership::new(vec![Member::new(sender.id, sender.incarnation, Role::Voter, "")]);
+            let config =
+                Membership::new(vec![Member::new(sender.id, sender.incarnation, Role::Voter, "")]);
             Msg::Membership { epoch: Epoch(0), index: Index(0), config }
         }
     }

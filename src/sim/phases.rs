@@ -19,7 +19,8 @@ pub enum Phase {
     Healing,
     /// The clients have stopped, and all members must reach the same state.
     Converging,
-    /// Every copy of one batch, or every snapshot, is damaged. A node must report the loss, and no node may lead.
+    /// Every copy of one batch, or every snapshot, is damaged. A node must report the loss, and no
+    /// node may lead.
     DataLoss,
     Finished,
 }
@@ -50,8 +51,8 @@ impl World {
                 } else if elapsed > RECOVERY_TIMEOUT && !self.end_if_unrecoverable() {
                     let leader = self.leader().map(|leader| self.describe_node(leader));
                     self.fail(format!(
-                        "32: {served_ops} operations served in {} s without faults; pending membership changes: {:?}; {}; the \
-                         leader: {}",
+                        "32: {served_ops} operations served in {} s without faults; pending \
+                         membership changes: {:?}; {}; the leader: {}",
                         elapsed.0 / 1_000_000_000,
                         self.pending_changes,
                         self.busy_reason(),
@@ -62,12 +63,20 @@ impl World {
             Phase::Converging => {
                 self.check_restored_disk();
                 self.stop_one_server(elapsed);
-                if self.stats.events.is_multiple_of(16) && self.has_converged() && !self.step_epilogue() {
+                if self.stats.events.is_multiple_of(16)
+                    && self.has_converged()
+                    && !self.step_epilogue()
+                {
                     self.finish();
-                    let has_data_loss = self.swarm.loses_all_copies && self.failure.is_none() && self.lose_all_copies();
+                    let has_data_loss = self.swarm.loses_all_copies
+                        && self.failure.is_none()
+                        && self.lose_all_copies();
                     self.enter_phase(if has_data_loss { Phase::DataLoss } else { Phase::Finished });
                 } else if elapsed > self.convergence_timeout() && !self.end_if_unrecoverable() {
-                    self.fail(format!("32: the members have not converged: {}", self.busy_reason()));
+                    self.fail(format!(
+                        "32: the members have not converged: {}",
+                        self.busy_reason()
+                    ));
                 }
             }
             Phase::DataLoss => self.check_loss_reported(elapsed > RECOVERY_TIMEOUT),
@@ -77,7 +86,11 @@ impl World {
 
     fn convergence_timeout(&self) -> Nanos {
         let has_consul_sessions = self.swarm.has_consul_clients || self.swarm.has_lock_recipes;
-        if has_consul_sessions { RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE) } else { RECOVERY_TIMEOUT }
+        if has_consul_sessions {
+            RECOVERY_TIMEOUT.plus(CONSUL_EXPIRY_GRACE)
+        } else {
+            RECOVERY_TIMEOUT
+        }
     }
 
     pub(super) fn has_enough_acks(&self) -> bool {

@@ -1,4 +1,5 @@
-//! A slow world whose clients and faults are the reader of the page in `web`. All oracles and the trace check stay on.
+//! A slow world whose clients and faults are the reader of the page in `web`. All oracles and the
+//! trace check stay on.
 
 use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId, Rng};
@@ -33,7 +34,12 @@ impl Playground {
         let mut rng = Rng::new(seed);
         let swarm = SwarmConfig {
             voter_count,
-            params: Params { segment_bytes: 128 << 10, header_slots: 16, segments_max: 64, ..Params::tiny() },
+            params: Params {
+                segment_bytes: 128 << 10,
+                header_slots: 16,
+                segments_max: 64,
+                ..Params::tiny()
+            },
             disk_options: DiskOptions { latency_min_us: 10_000, ..DiskOptions::default() },
             net_options: NetOptions {
                 delay_min_us: 1_000 * LINK_DELAY_MS,
@@ -65,7 +71,15 @@ impl Playground {
         self.write_count += 1;
         let op = RegisterOp::Write(self.write_count);
         let register = key % KEY_COUNT;
-        process.submit(&Request { client: 0, request_id: 0, node, register, op, is_local: false, sequence: 0 });
+        process.submit(&Request {
+            client: 0,
+            request_id: 0,
+            node,
+            register,
+            op,
+            is_local: false,
+            sequence: 0,
+        });
         self.world.wake(node, Nanos(0));
     }
 
@@ -82,7 +96,8 @@ impl Playground {
         self.world.net.set_cut(b, a, is_cut);
     }
 
-    /// Flips a bit of the node's newest committed batch. Restarts the node, so that it has no copy in memory.
+    /// Flips a bit of the node's newest committed batch. Restarts the node, so that it has no copy
+    /// in memory.
     pub fn damage(&mut self, node: NodeId) {
         let machine = &mut self.world.machines[node];
         let Some(process) = &machine.process else { return };
@@ -96,12 +111,16 @@ impl Playground {
     pub fn view(&self) -> Value {
         let world = &self.world;
         let ids = self.world.machines.members();
-        let end = world.machines.replicas().map(|replica| replica.last_index().0).max().unwrap_or(0);
+        let end =
+            world.machines.replicas().map(|replica| replica.last_index().0).max().unwrap_or(0);
         let first_index = end.saturating_sub(SHOWN_BATCHES) + 1;
-        let nodes =
-            ids.iter().map(|id| world.machines[*id].process.as_ref().map(|process| node_view(process, first_index)));
+        let nodes = ids.iter().map(|id| {
+            world.machines[*id].process.as_ref().map(|process| node_view(process, first_index))
+        });
         let links = ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b)));
-        let cuts = links.filter(|(a, b)| a < b && world.net.is_cut(*a, *b)).map(|(a, b)| format!("{a}{b}"));
+        let cuts = links
+            .filter(|(a, b)| a < b && world.net.is_cut(*a, *b))
+            .map(|(a, b)| format!("{a}{b}"));
         let messages = world.net.in_flight().filter(|(from, to, ..)| !world.net.is_cut(*from, *to)).map(
             |(from, to, due_at, bytes)| {
                 let rest = due_at.since(world.now).as_millis().min(LINK_DELAY_MS) as f64 / LINK_DELAY_MS as f64;
@@ -125,14 +144,25 @@ fn node_view(process: &Process, first_index: u64) -> Value {
             (index > replica.durable(), "unwritten"),
             (index > replica.commit(), "durable"),
         ];
-        let state = states.iter().find(|(applies, _)| *applies).map_or("committed", |(_, name)| name);
+        let state =
+            states.iter().find(|(applies, _)| *applies).map_or("committed", |(_, name)| name);
         json!({"index": index.0, "epoch": log.epoch(index).map(|epoch| epoch.0), "state": state})
     });
-    let values = (0..KEY_COUNT).filter(|_| !replica.is_loading_state() && !replica.is_stateless()).map(|key| {
-        let mut reply = Vec::new();
-        process.core.apply.machine().read(RealmId::Register as u8, &register::encode_query(key), &mut reply);
-        if let Some(Reply::Done { previous, .. }) = Reply::decode(&reply) { previous } else { 0 }
-    });
+    let values = (0..KEY_COUNT)
+        .filter(|_| !replica.is_loading_state() && !replica.is_stateless())
+        .map(|key| {
+            let mut reply = Vec::new();
+            process.core.apply.machine().read(
+                RealmId::Register as u8,
+                &register::encode_query(key),
+                &mut reply,
+            );
+            if let Some(Reply::Done { previous, .. }) = Reply::decode(&reply) {
+                previous
+            } else {
+                0
+            }
+        });
     let role = match replica.is_leader() {
         true => "leader",
         false if replica.is_campaigning() => "candidate",
@@ -158,7 +188,8 @@ fn message_kind(mut bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// The page advances in steps that depend on the frame rate, but its address must replay the same run.
+    /// The page advances in steps that depend on the frame rate, but its address must replay the
+    /// same run.
     #[test]
     fn a_run_does_not_depend_on_the_size_of_its_steps() {
         let [fine, coarse] = [10, 4_000].map(|step_ms| {
@@ -175,6 +206,9 @@ mod tests {
             playground.view()
         });
         assert_eq!(fine, coarse);
-        assert_eq!((&fine["failure"], &fine["nodes"][1]["values"]), (&Value::Null, &json!([0, 1, 0])));
+        assert_eq!(
+            (&fine["failure"], &fine["nodes"][1]["values"]),
+            (&Value::Null, &json!([0, 1, 0]))
+        );
     }
 }

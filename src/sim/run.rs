@@ -53,7 +53,8 @@ pub struct RunResult {
     pub summary: String,
 }
 
-/// Runs the world of this seed. If `prints_trace` is set, prints the world's parameters and every event.
+/// Runs the world of this seed. If `prints_trace` is set, prints the world's parameters and every
+/// event.
 pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut world = match scenario {
         Scenario::Plain => World::new(seed),
@@ -96,7 +97,8 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
 mod tests {
     use super::*;
 
-    /// Checks that a seed gives the same trace twice, which is what allows a failure to be replayed.
+    /// Checks that a seed gives the same trace twice, which is what allows a failure to be
+    /// replayed.
     #[test]
     fn a_seed_gives_the_same_run_twice() {
         assert_deterministic(1..=1);
@@ -111,9 +113,21 @@ mod tests {
 
     fn assert_deterministic(seeds: std::ops::RangeInclusive<u64>) {
         use Scenario::*;
-        let scenarios = [Plain, Sessions, Native, Etcd, Consul, Datacenters, Cores, Storage, Outsiders, FirstSeconds];
-        for (scenario, seed) in
-            scenarios.into_iter().flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
+        let scenarios = [
+            Plain,
+            Sessions,
+            Native,
+            Etcd,
+            Consul,
+            Datacenters,
+            Cores,
+            Storage,
+            Outsiders,
+            FirstSeconds,
+        ];
+        for (scenario, seed) in scenarios
+            .into_iter()
+            .flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
         {
             let first_run = run(scenario, seed, false);
             let second_run = run(scenario, seed, false);

@@ -1,7 +1,8 @@
-//! Invariant 14: a write that has waited too long for a leader is never applied. Its client has probably timed out, and may have
-//! written a newer value through another member.
+//! Invariant 14: a write that has waited too long for a leader is never applied. Its client has
+//! probably timed out, and may have written a newer value through another member.
 //!
-//! The check covers only writes that cannot have left their node, because it knew no leader from their arrival until their timeout.
+//! The check covers only writes that cannot have left their node, because it knew no leader from
+//! their arrival until their timeout.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,9 +12,11 @@ use quorate_base::Nanos;
 /// Finds the stale writes of one virtual edge.
 #[derive(Debug, Default)]
 pub struct StaleWrites {
-    /// The sequence number of the first write that has arrived without a leader. It is `None` while the node knows a leader.
+    /// The sequence number of the first write that has arrived without a leader. It is `None` while
+    /// the node knows a leader.
     first_unsent: Option<u64>,
-    /// Times since the leader was lost, each with the sequence number below which all writes had arrived by then.
+    /// Times since the leader was lost, each with the sequence number below which all writes had
+    /// arrived by then.
     arrivals: VecDeque<(Nanos, u64)>,
     stale_sequences: Vec<Range<u64>>,
 }
@@ -24,7 +27,8 @@ impl StaleWrites {
         self.arrivals.clear();
     }
 
-    /// Records that the node knows no leader at its local time `now`, and has received all writes below `next_sequence`.
+    /// Records that the node knows no leader at its local time `now`, and has received all writes
+    /// below `next_sequence`.
     pub fn on_idle_without_leader(&mut self, now: Nanos, next_sequence: u64, timeout: Nanos) {
         let first_unsent = *self.first_unsent.get_or_insert(next_sequence);
         if self.arrivals.back().is_none_or(|(_, end)| *end < next_sequence) {

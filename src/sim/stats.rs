@@ -74,7 +74,8 @@ stats! {
     /// Completed checkpoints.
     checkpoints,
     checkpoints_abandoned,
-    /// Restarts caused by a damaged table page that was found after the node had begun to serve requests.
+    /// Restarts caused by a damaged table page that was found after the node had begun to serve
+    /// requests.
     damaged_leaf_restarts,
     /// Table pages that were read with a blocking call.
     blocking_reads,
@@ -89,7 +90,8 @@ segment_reuses,
     /// Reads that failed because the leader stepped down before it had confirmed them.
     unconfirmed_reads,
     lease_reads,
-    /// Histories that passed `check_revision_order`, but were too complex for the linearizability search.
+    /// Histories that passed `check_revision_order`, but were too complex for the linearizability
+    /// search.
     searches_abandoned,
     rejected_frames,
     torn_writes,
@@ -111,15 +113,15 @@ segment_reuses,
     states_lost,
     /// Worlds in which every snapshot was damaged at the end.
     all_snapshots_lost,
-    /// The five `session` counters are for `--sessions`: responses, watch events, events delivered after a reconnection, resumed
-    /// sessions and expired sessions.
+    /// The five `session` counters are for `--sessions`: responses, watch events, events delivered
+    /// after a reconnection, resumed sessions and expired sessions.
     session_replies,
     session_events,
     session_catch_up_events,
     session_reconnects,
     sessions_expired,
-    /// This counter and the next four are for native clients: responses, watch events, retried requests, watches cancelled by
-    /// compaction, and expired leases and sessions.
+    /// This counter and the next four are for native clients: responses, watch events, retried
+    /// requests, watches cancelled by compaction, and expired leases and sessions.
     native_replies,
     native_events,
     native_retries,
@@ -128,24 +130,26 @@ segment_reuses,
     /// Rejected messages from non-members.
     outsider_messages,
     admin_commands_rejected,
-    /// This counter and the next three are for etcd clients: responses, watch events, progress notifications and lease renewals.
+    /// This counter and the next three are for etcd clients: responses, watch events, progress
+    /// notifications and lease renewals.
     etcd_replies,
     etcd_events,
     etcd_progress_notifications,
     leases_renewed,
-    /// The `consul` counters are for Consul clients: responses, results of blocking queries, expired sessions and checks, and
-    /// probes.
+    /// The `consul` counters are for Consul clients: responses, results of blocking queries,
+    /// expired sessions and checks, and probes.
     consul_replies,
     consul_blocking_replies,
     consul_expiries,
     consul_probes,
-    /// This counter and the next three are for ZooKeeper clients in `--native`: responses, watch events, removed container and
-    /// TTL znodes, and failed `multi` requests.
+    /// This counter and the next three are for ZooKeeper clients in `--native`: responses, watch
+    /// events, removed container and TTL znodes, and failed `multi` requests.
     zk_replies,
     zk_events,
     znodes_reaped,
     multis_failed,
-    /// Worlds that correctly halted because damage and power loss left no copy of an uncommitted batch.
+    /// Worlds that correctly halted because damage and power loss left no copy of an uncommitted
+    /// batch.
     uncommitted_batches_lost,
     /// Worlds in which damage to several disks destroyed committed data, and a node reported it.
     election_deadlocks,
@@ -153,8 +157,8 @@ segment_reuses,
     alarms,
     /// How often all members were killed and one returned alone.
     outages,
-    /// The `leaderless` counters, one per door, count local reads that a node served shortly after startup while it had no
-    /// leader.
+    /// The `leaderless` counters, one per door, count local reads that a node served shortly after
+    /// startup while it had no leader.
     leaderless_native_reads,
     leaderless_etcd_reads,
     leaderless_consul_reads,
@@ -366,7 +370,10 @@ impl fmt::Display for Stats {
             ("batches sent again", self.resends),
             ("requests sent again by clients", self.client_retries),
             ("lost batches settled by vote", self.lost_slots_replaced),
-            ("worlds that ended without a copy of an uncommitted batch", self.uncommitted_batches_lost),
+            (
+                "worlds that ended without a copy of an uncommitted batch",
+                self.uncommitted_batches_lost,
+            ),
             ("worlds in which no node could lead", self.election_deadlocks),
             ("reports that no node can lead", self.alarms),
             ("worlds in which all complete logs lost their snapshots", self.states_lost),

@@ -1,5 +1,6 @@
-//! Worlds that check the promises of storage (`--storage`): damage stays local, memory stays within the budget, and disk space comes
-//! back. A script runs random episodes. Unlike other faults, these affect all members at once.
+//! Worlds that check the promises of storage (`--storage`): damage stays local, memory stays within
+//! the budget, and disk space comes back. A script runs random episodes. Unlike other faults, these
+//! affect all members at once.
 
 mod client;
 pub mod damage;
@@ -29,7 +30,8 @@ const MEMORY_BUDGET: u64 = 3 << 20;
 const MEMORY_TOLERANCE: u64 = 1 << 20;
 const LARGE_STATE_BYTES: u64 = 6 << 20;
 const DISK_LIMIT: u64 = 24 << 20;
-/// What a directory may take after everything is deleted: the smallest log, and two copies of the history's last block.
+/// What a directory may take after everything is deleted: the smallest log, and two copies of the
+/// history's last block.
 const EMPTY_DIRECTORY_BYTES: u64 = 5 << 19;
 const STEP_TIMEOUT: Nanos = Nanos(60_000_000_000);
 
@@ -47,7 +49,8 @@ struct MemorySample {
 }
 
 impl MemorySample {
-    /// The real allocator's counter rises within a turn, so this adds the batches that the turn has applied.
+    /// The real allocator's counter rises within a turn, so this adds the batches that the turn has
+    /// applied.
     fn used_bytes(&self) -> u64 {
         self.resident_bytes + self.volume.log_bytes.read() - self.log_bytes
     }
@@ -85,10 +88,13 @@ impl World {
         World::from_swarm(seed, swarm, rng)
     }
 
-    /// Reports the use of memory and disk space to a node, as the runtime does. Invariant 46: the memory stays within the budget.
+    /// Reports the use of memory and disk space to a node, as the runtime does. Invariant 46: the
+    /// memory stays within the budget.
     pub(super) fn measure_resources(&mut self, node: NodeId) {
         let machine = &self.machines[node];
-        let (Some(disk_limit), Some(process)) = (self.swarm.disk_limit, &machine.process) else { return };
+        let (Some(disk_limit), Some(process)) = (self.swarm.disk_limit, &machine.process) else {
+            return;
+        };
         let volume = process.core.order.volume();
         volume.disk_limit.set(disk_limit);
         volume.state_limit.set(machine.state_limit.unwrap_or(disk_limit / 5 * 2));
@@ -98,7 +104,10 @@ impl World {
             let resident_bytes = process.core.apply.machine().resident_bytes();
             MEMORY.set(MemorySample { resident_bytes, log_bytes: volume.log_bytes.read(), volume });
             if resident_bytes > MEMORY_BUDGET + MEMORY_TOLERANCE {
-                self.fail(format!("46: node {node} holds {resident_bytes} bytes, and its budget is {MEMORY_BUDGET}"));
+                self.fail(format!(
+                    "46: node {node} holds {resident_bytes} bytes, and its budget is \
+                    {MEMORY_BUDGET}"
+                ));
             }
         }
     }
@@ -109,8 +118,10 @@ impl World {
         let mut rng = self.fault_rng.fork();
         let is_large = self.swarm.checkpoints.memory_budget == MEMORY_BUDGET;
         let value_bytes = if is_large { 16 << 10 } else { *rng.pick(&[100, 4_200]) };
-        let key_count = if is_large { LARGE_STATE_BYTES / value_bytes } else { rng.between(10, 60) } as u16;
-        let mut script = Script { world: self, rng, value_bytes, key_count, values: BTreeMap::new() };
+        let key_count =
+            if is_large { LARGE_STATE_BYTES / value_bytes } else { rng.between(10, 60) } as u16;
+        let mut script =
+            Script { world: self, rng, value_bytes, key_count, values: BTreeMap::new() };
         match script.run(is_large) {
             Ok(()) => self.enter_phase(Phase::Healing),
             Err(error) => self.fail(error),
@@ -129,7 +140,9 @@ struct Script<'a> {
 
 impl Script<'_> {
     fn run(&mut self, is_large: bool) -> Result<()> {
-        self.await_all("the feature level is raised", |process| process.core.order.level() == FEATURE_LEVEL)?;
+        self.await_all("the feature level is raised", |process| {
+            process.core.order.level() == FEATURE_LEVEL
+        })?;
         if self.world.swarm.work_limits.is_some() {
             return self.send_long_commands();
         }
@@ -174,28 +187,36 @@ impl Script<'_> {
         (0..self.key_count).try_for_each(|key| self.put(key))
     }
 
-    /// One follower's log has room, but its checkpoints have none. Either its file system is full, or it has reached `--disk`.
+    /// One follower's log has room, but its checkpoints have none. Either its file system is full,
+    /// or it has reached `--disk`.
     fn fill_beside_full_disk(&mut self) -> Result<()> {
         let follower = self.follower()?;
         let has_limit = self.rng.chance(0.5);
-        let page_bytes = |script: &Self| script.process(follower).core.order.volume().page_bytes.read();
+        let page_bytes =
+            |script: &Self| script.process(follower).core.order.volume().page_bytes.read();
         // Stop the growth first, because the counter omits the extents of the last turn.
         self.world.machines[follower].page_limit = Some(1);
         self.sleep(200)?;
-        let limit = page_bytes(self) + self.rng.between(1, self.value_bytes * u64::from(self.key_count));
+        let limit =
+            page_bytes(self) + self.rng.between(1, self.value_bytes * u64::from(self.key_count));
         self.world.machines[follower].page_limit = has_limit.then_some(limit);
         self.world.machines[follower].disk.options.are_pages_full = !has_limit;
         self.fill()?;
         if has_limit {
             self.sleep(6_000)?; // Several checkpoints fail.
-            ensure!(page_bytes(self) <= limit, "47: the page files take {} of {limit} bytes", page_bytes(self));
+            ensure!(
+                page_bytes(self) <= limit,
+                "47: the page files take {} of {limit} bytes",
+                page_bytes(self)
+            );
         }
         self.world.machines[follower].page_limit = None;
         self.world.machines[follower].disk.options.are_pages_full = false;
         self.check_keys(None)
     }
 
-    /// Invariant 47: with a state near its limit, each member can still write a checkpoint, even after it has fallen behind.
+    /// Invariant 47: with a state near its limit, each member can still write a checkpoint, even
+    /// after it has fallen behind.
     fn overwrite_on_tight_disks(&mut self) -> Result<()> {
         self.compact()?;
         self.recycle_logs()?;
@@ -218,7 +239,8 @@ impl Script<'_> {
         self.check_keys(None)
     }
 
-    /// Gives the page files of all members the space that `DiskSpace::dense_state_limit` plans for this limit.
+    /// Gives the page files of all members the space that `DiskSpace::dense_state_limit` plans for
+    /// this limit.
     fn limit_states(&mut self, state_limit: Option<u64>) {
         for node in self.world.machines.members() {
             self.world.machines[node].state_limit = state_limit;
@@ -238,7 +260,9 @@ impl Script<'_> {
 
     fn compact(&mut self) -> Result<()> {
         let leader = self.leader()?;
-        self.write(Op::Compact { revision: self.process(leader).core.apply.machine().kv().revision() })
+        self.write(Op::Compact {
+            revision: self.process(leader).core.apply.machine().kv().revision(),
+        })
     }
 
     /// Invariant 47: disk space comes back.
@@ -247,7 +271,10 @@ impl Script<'_> {
         self.put(0)?;
         self.compact()?;
         self.wait("47: the directories shrink", |world| {
-            world.machines.iter().all(|machine| machine.disk.allocated_bytes() <= EMPTY_DIRECTORY_BYTES)
+            world
+                .machines
+                .iter()
+                .all(|machine| machine.disk.allocated_bytes() <= EMPTY_DIRECTORY_BYTES)
         })
         .map_err(|error| {
             let sizes = self.world.machines.processes().map(|(node, process)| {
@@ -268,7 +295,11 @@ impl Script<'_> {
         self.world.log(|| format!("waiting until {goal}"));
         let deadline = self.world.now.plus(STEP_TIMEOUT);
         while !condition(self.world) {
-            ensure!(self.world.step() && self.world.now < deadline, "{goal}: timed out; {}", self.world.busy_reason());
+            ensure!(
+                self.world.step() && self.world.now < deadline,
+                "{goal}: timed out; {}",
+                self.world.busy_reason()
+            );
         }
         Ok(())
     }
@@ -281,7 +312,9 @@ impl Script<'_> {
     /// Waits until `condition` holds on all members that the script has not stopped.
     fn await_all(&mut self, goal: &str, condition: impl Fn(&Process) -> bool) -> Result<()> {
         self.wait(goal, |world| {
-            world.machines.iter().all(|machine| !machine.should_run || machine.process.as_ref().is_some_and(&condition))
+            world.machines.iter().all(|machine| {
+                !machine.should_run || machine.process.as_ref().is_some_and(&condition)
+            })
         })
     }
 

@@ -1,4 +1,5 @@
-//! Faults that hit a node at a critical moment. Randomly timed faults would rarely hit such moments.
+//! Faults that hit a node at a critical moment. Randomly timed faults would rarely hit such
+//! moments.
 
 use quorate_base::ports::File;
 use quorate_base::{Epoch, Index, Nanos, NodeId, PAGE};
@@ -36,7 +37,8 @@ pub enum Trigger {
     TimeoutNowSent,
 }
 
-/// The triggers that `Fault::AtTrigger` chooses from. A trigger that is listed twice is twice as likely.
+/// The triggers that `Fault::AtTrigger` chooses from. A trigger that is listed twice is twice as
+/// likely.
 const TRIGGERS: [Trigger; 8] = [
     Trigger::Truncated,
     Trigger::DurableAfterTruncation,
@@ -76,8 +78,8 @@ pub struct Trap {
 pub struct ObservedState {
     boot: u64,
     truncations: u64,
-    /// The index of the first batch that the last truncation removed. `Trigger::DurableAfterTruncation` occurs when the log is
-    /// durable up to this index again.
+    /// The index of the first batch that the last truncation removed.
+    /// `Trigger::DurableAfterTruncation` occurs when the log is durable up to this index again.
     truncated_at: Option<Index>,
     installs: u64,
     promised: Epoch,
@@ -91,8 +93,8 @@ pub struct ObservedState {
 
 impl ObservedState {
     fn new(boot: u64, replica: &Replica) -> ObservedState {
-        let pending_config =
-            Some(replica.log().config_index()).filter(|index| replica.is_leader() && *index > replica.commit());
+        let pending_config = Some(replica.log().config_index())
+            .filter(|index| replica.is_leader() && *index > replica.commit());
         ObservedState {
             boot,
             truncations: replica.stats.truncations,
@@ -110,7 +112,8 @@ impl ObservedState {
 
     /// Stores the new state and returns the triggers reached since the last check.
     fn update(&mut self, current_state: ObservedState, replica: &Replica) -> Vec<Trigger> {
-        let mut truncated_at = self.truncated_at.filter(|index| *index <= replica.last_index().next());
+        let mut truncated_at =
+            self.truncated_at.filter(|index| *index <= replica.last_index().next());
         let is_durable_again = truncated_at.is_some_and(|index| replica.durable() >= index);
         if current_state.truncations > self.truncations {
             truncated_at = Some(replica.last_index().next());
@@ -131,7 +134,11 @@ impl ObservedState {
         ];
         let is_same_boot = current_state.boot == self.boot;
         *self = ObservedState { truncated_at, ..current_state };
-        conditions.into_iter().filter(|(_, has_fired)| *has_fired && is_same_boot).map(|(trigger, _)| trigger).collect()
+        conditions
+            .into_iter()
+            .filter(|(_, has_fired)| *has_fired && is_same_boot)
+            .map(|(trigger, _)| trigger)
+            .collect()
     }
 }
 
@@ -146,10 +153,13 @@ impl World {
         let machine = &mut self.machines[node];
         let Some(process) = &machine.process else { return };
         let replica = process.replica();
-        let triggers = machine.observed_state.update(ObservedState::new(machine.boot, replica), replica);
+        let triggers =
+            machine.observed_state.update(ObservedState::new(machine.boot, replica), replica);
         let boot = machine.boot;
         for trigger in triggers {
-            let Some(index) = self.traps.iter().position(|trap| trap.trigger == trigger) else { continue };
+            let Some(index) = self.traps.iter().position(|trap| trap.trigger == trigger) else {
+                continue;
+            };
             let Trap { action, max_delay_us, .. } = self.traps[index];
             self.traps[index].remaining_count -= 1;
             if self.traps[index].remaining_count == 0 {
@@ -158,7 +168,8 @@ impl World {
             self.log(|| format!("node {node} has reached {trigger:?}: {action:?}"));
             let delay = Nanos(1_000 * self.fault_rng.below(max_delay_us));
             if matches!(action, FaultAction::IsolateOldLeaders | FaultAction::Pause(_)) {
-                self.apply_fault(node, boot, action); // Inject the fault before the node's message is delivered.
+                // Inject the fault before the node's message is delivered.
+                self.apply_fault(node, boot, action);
             } else {
                 self.schedule(delay, Event::TargetedFault { node, boot, action });
             }
@@ -166,7 +177,10 @@ impl World {
     }
 
     pub(super) fn apply_fault(&mut self, node: NodeId, boot: u64, action: FaultAction) {
-        if self.machines[node].boot != boot || self.machines[node].process.is_none() || !self.is_fault_phase() {
+        if self.machines[node].boot != boot
+            || self.machines[node].process.is_none()
+            || !self.is_fault_phase()
+        {
             return;
         }
         let duration = self.random_election_window();
@@ -176,12 +190,15 @@ impl World {
             FaultAction::Isolate => self.isolate(&[node], duration),
             FaultAction::Pause(transferee) => {
                 let SwarmConfig { heartbeat_ms, election_timeout_ms, .. } = self.swarm;
-                let pause_ms = self.fault_rng.between(heartbeat_ms, (election_timeout_ms / 2).max(heartbeat_ms));
+                let pause_ms = self
+                    .fault_rng
+                    .between(heartbeat_ms, (election_timeout_ms / 2).max(heartbeat_ms));
                 self.pause(transferee, Nanos::from_millis(pause_ms));
             }
             FaultAction::IsolateOldLeaders => {
-                let is_old_leader =
-                    |machine: &Machine| machine.id != node && machine.replica().is_some_and(Replica::is_leader);
+                let is_old_leader = |machine: &Machine| {
+                    machine.id != node && machine.replica().is_some_and(Replica::is_leader)
+                };
                 let old_leaders = self.machines.ids_where(is_old_leader);
                 self.isolate(&old_leaders, duration);
             }
@@ -196,7 +213,11 @@ impl World {
 
     pub(super) fn set_random_trap(&mut self) {
         let trigger = *self.fault_rng.pick(&TRIGGERS);
-        let action = *self.fault_rng.pick(&[FaultAction::PowerLoss, FaultAction::Crash, FaultAction::Isolate]);
+        let action = *self.fault_rng.pick(&[
+            FaultAction::PowerLoss,
+            FaultAction::Crash,
+            FaultAction::Isolate,
+        ]);
         self.set_trap(trigger, action, 1);
     }
 
@@ -207,9 +228,14 @@ impl World {
         self.set_trap(trigger, action, remaining_count);
     }
 
-    /// Sets a trap that may partition a leader, or cut its power, before it commits a membership change.
+    /// Sets a trap that may partition a leader, or cut its power, before it commits a membership
+    /// change.
     pub(super) fn trap_member_change(&mut self) {
-        let action = *self.fault_rng.pick(&[FaultAction::Isolate, FaultAction::Isolate, FaultAction::PowerLoss]);
+        let action = *self.fault_rng.pick(&[
+            FaultAction::Isolate,
+            FaultAction::Isolate,
+            FaultAction::PowerLoss,
+        ]);
         self.set_trap(Trigger::ChangeProposed, action, 1);
     }
 
@@ -218,7 +244,10 @@ impl World {
         let disk = &mut self.machines[leader].disk;
         disk.options.stall_chance = disk.options.stall_chance.max(0.3);
         self.isolate(&[leader], duration);
-        self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
+        self.schedule(
+            duration.plus(Nanos::from_millis(20)),
+            Event::FaultStep(FaultStep::RestoreDisk(leader)),
+        );
         if self.fault_rng.chance(0.5) {
             self.trap_new_leaders();
         }
@@ -230,7 +259,8 @@ impl World {
 
     pub(super) fn isolate_with_unsynced_tail(&mut self, leader: NodeId) {
         let timeout_ms = self.swarm.election_timeout_ms;
-        let duration = Nanos::from_millis(self.fault_rng.between(timeout_ms * 3 / 2, timeout_ms * 3));
+        let duration =
+            Nanos::from_millis(self.fault_rng.between(timeout_ms * 3 / 2, timeout_ms * 3));
         let tears_writes = self.fault_rng.chance(0.5);
         let options = &mut self.machines[leader].disk.options;
         if tears_writes {
@@ -240,27 +270,36 @@ impl World {
             options.stall_chance = 1.0;
         }
         self.isolate(&[leader], duration);
-        self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
+        self.schedule(
+            duration.plus(Nanos::from_millis(20)),
+            Event::FaultStep(FaultStep::RestoreDisk(leader)),
+        );
         if tears_writes {
             let boot = self.machines[leader].boot;
             let delay = Nanos(1_000 * self.fault_rng.between(500, 8_000));
-            self.schedule(delay, Event::TargetedFault { node: leader, boot, action: FaultAction::PowerLoss });
+            self.schedule(
+                delay,
+                Event::TargetedFault { node: leader, boot, action: FaultAction::PowerLoss },
+            );
         }
     }
 
     pub(super) fn inject_late_write(&mut self) {
         let Some(leader) = self.leader() else { return };
         let timeout_ms = self.swarm.election_timeout_ms;
-        let duration = Nanos::from_millis(self.fault_rng.between(timeout_ms * 5 / 2, timeout_ms * 4));
+        let duration =
+            Nanos::from_millis(self.fault_rng.between(timeout_ms * 5 / 2, timeout_ms * 4));
         let delay = Nanos::from_millis(self.fault_rng.between(timeout_ms / 2, timeout_ms * 2));
-        self.machines[leader].disk.options.delay_writes_until = Some(self.now.plus(duration).plus(delay));
+        self.machines[leader].disk.options.delay_writes_until =
+            Some(self.now.plus(duration).plus(delay));
         self.isolate(&[leader], duration);
         self.schedule(duration, Event::FaultStep(FaultStep::RestoreDisk(leader)));
     }
 
     pub(super) fn inject_two_leaders(&mut self, leader: NodeId) {
         self.set_trap(Trigger::Campaigning, FaultAction::IsolateOldLeaders, 1);
-        let other_voters: Vec<NodeId> = (1..=self.swarm.voter_count).map(NodeId).filter(|&id| id != leader).collect();
+        let other_voters: Vec<NodeId> =
+            (1..=self.swarm.voter_count).map(NodeId).filter(|&id| id != leader).collect();
         let transferee = self.fault_rng.pick(&other_voters);
         // In half of the cases, pause the transferee before it can take over.
         let transferee = Some(*transferee).filter(|_| self.fault_rng.chance(0.5));
@@ -288,21 +327,30 @@ impl World {
 
     /// Step 1 of `Fault::ForgottenLease`: pauses the clients, so that all logs become equal.
     pub(super) fn begin_lease_fault(&mut self, leader: NodeId) {
-        let is_running_follower = |id: &NodeId| *id != leader && self.machines[*id].process.is_some();
-        let followers: Vec<NodeId> = (1..=self.swarm.voter_count).map(NodeId).filter(is_running_follower).collect();
+        let is_running_follower =
+            |id: &NodeId| *id != leader && self.machines[*id].process.is_some();
+        let followers: Vec<NodeId> =
+            (1..=self.swarm.voter_count).map(NodeId).filter(is_running_follower).collect();
         if followers.len() + 1 < usize::from(self.swarm.voter_count) {
             return;
         }
         let follower = *self.fault_rng.pick(&followers);
-        self.clients_paused_until = self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
-        self.schedule(Nanos::from_millis(50), Event::FaultStep(FaultStep::PartitionFollower(leader, follower)));
+        self.clients_paused_until =
+            self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
+        self.schedule(
+            Nanos::from_millis(50),
+            Event::FaultStep(FaultStep::PartitionFollower(leader, follower)),
+        );
     }
 
-    /// Step 2 of `Fault::ForgottenLease`: partitions one follower from the leader. That follower will campaign, and the other
-    /// followers will reject its vote requests.
+    /// Step 2 of `Fault::ForgottenLease`: partitions one follower from the leader. That follower
+    /// will campaign, and the other followers will reject its vote requests.
     pub(super) fn partition_follower(&mut self, leader: NodeId, follower: NodeId) {
         let timeout_ms = self.swarm.election_timeout_ms;
-        self.cut_links(vec![(leader, follower), (follower, leader)], Nanos::from_millis(4 * timeout_ms));
+        self.cut_links(
+            vec![(leader, follower), (follower, leader)],
+            Nanos::from_millis(4 * timeout_ms),
+        );
         let step = FaultStep::RestartFollowers(leader, follower);
         self.schedule(Nanos::from_millis(5 * timeout_ms / 2), Event::FaultStep(step));
     }
@@ -312,9 +360,9 @@ impl World {
         if self.leader() != Some(leader) {
             return;
         }
-        for node in
-            self.machines.ids_where(|machine| machine.process.is_some() && ![leader, follower].contains(&machine.id))
-        {
+        for node in self.machines.ids_where(|machine| {
+            machine.process.is_some() && ![leader, follower].contains(&machine.id)
+        }) {
             self.stats.crashes += 1;
             self.kill(node, false);
             let delay = Nanos(1_000 * self.fault_rng.between(100, 3_000));
@@ -332,10 +380,11 @@ impl World {
     // Disk faults.
 
     pub(super) fn corrupt_tail(&mut self, node: NodeId) {
-        // Damage only a committed batch. An uncommitted batch may have no other copy, and the cluster could then never determine
-        // whether it was committed.
+        // Damage only a committed batch. An uncommitted batch may have no other copy, and the
+        // cluster could then never determine whether it was committed.
         let commit_index = self.oracles.commit_index();
-        let index = self.machines[node].replica().map(|replica| replica.durable().min(commit_index));
+        let index =
+            self.machines[node].replica().map(|replica| replica.durable().min(commit_index));
         if index.is_some_and(|index| self.corrupt_batch(node, index, false)) {
             self.corrupted_node = Some(node);
             self.crash(node, true, false);
@@ -358,11 +407,12 @@ impl World {
         }
     }
 
-    /// Corrupts a node's base snapshot, if the disk's `FaultAtlas` allows that damage and all other nodes are healthy.
-    /// Returns false if no node qualifies.
+    /// Corrupts a node's base snapshot, if the disk's `FaultAtlas` allows that damage and all other
+    /// nodes are healthy. Returns false if no node qualifies.
     pub(super) fn corrupt_snapshot(&mut self) -> bool {
-        let base_of =
-            |node: NodeId| Some(self.machines[node].replica()?.log().base().index).filter(|index| index.0 > 0);
+        let base_of = |node: NodeId| {
+            Some(self.machines[node].replica()?.log().base().index).filter(|index| index.0 > 0)
+        };
         let is_eligible = |&(node, index): &(NodeId, Index)| {
             let disk = &self.machines[node].disk;
             disk.can_damage(File::Snapshot(index), 0, PAGE) && self.are_others_healthy(node)
@@ -381,11 +431,17 @@ impl World {
         true
     }
 
-    /// Flips a bit in a batch's body, and optionally in its frame, if the disk's `FaultAtlas` allows that damage.
-    /// Returns whether the batch was corrupted.
-    pub(super) fn corrupt_batch(&mut self, node: NodeId, index: Index, include_frame: bool) -> bool {
+    /// Flips a bit in a batch's body, and optionally in its frame, if the disk's `FaultAtlas`
+    /// allows that damage. Returns whether the batch was corrupted.
+    pub(super) fn corrupt_batch(
+        &mut self,
+        node: NodeId,
+        index: Index,
+        include_frame: bool,
+    ) -> bool {
         let machine = &mut self.machines[node];
-        let location = machine.process.as_ref().and_then(|process| process.core.store.log().location(index));
+        let location =
+            machine.process.as_ref().and_then(|process| process.core.store.log().location(index));
         let Some(location) = location else { return false };
         let atlas = &machine.disk.atlas;
         let is_allowed = atlas.allows_region(Region::Body(index.0))

@@ -1,4 +1,5 @@
-//! Invariant 50: the specification allows each step of each replica, and both then have the same state.
+//! Invariant 50: the specification allows each step of each replica, and both then have the same
+//! state.
 //!
 //! This file only translates. All rules are in `quorate-spec`.
 
@@ -9,7 +10,8 @@ use quorate_base::{Chain, Incarnation, Index, MemberId, Membership, NodeId};
 use quorate_journal::BatchHeader;
 use quorate_replica::{LastEntry, Msg, Replica, SlotReport, TraceEvent};
 use quorate_spec::{
-    ANY_INCARNATION, Cluster, Disk, Entry, Log, Loss, Message, PROPERTIES, Promise, Role, Step, Voters,
+    ANY_INCARNATION, Cluster, Disk, Entry, Log, Loss, Message, PROPERTIES, Promise, Role, Step,
+    Voters,
 };
 
 use crate::world::World;
@@ -35,7 +37,12 @@ impl TraceCheck {
                 if member.incarnation == Incarnation::UNKNOWN { ANY_INCARNATION } else { 1 };
         }
         let (incarnations, entries, step_count) = Default::default();
-        TraceCheck { cluster: Cluster::new(voters.len(), voters), incarnations, entries, step_count }
+        TraceCheck {
+            cluster: Cluster::new(voters.len(), voters),
+            incarnations,
+            entries,
+            step_count,
+        }
     }
 
     pub fn on_format(&mut self, member: MemberId) {
@@ -48,13 +55,18 @@ impl TraceCheck {
 
     fn disk(&self, member: MemberId) -> Disk {
         let mut numbered = (1..).zip(self.incarnations.get(&member.id).into_iter().flatten());
-        let number = numbered.find(|(_, incarnation)| **incarnation == member.incarnation).map(|(number, _)| number);
+        let number = numbered
+            .find(|(_, incarnation)| **incarnation == member.incarnation)
+            .map(|(number, _)| number);
         (member.id.0.into(), number.unwrap_or(ANY_INCARNATION))
     }
 
     fn voters(&self, config: &Membership) -> Voters {
         let mut voters = Voters::default();
-        config.voters().map(|member| self.disk(member.member_id())).for_each(|(id, number)| voters[id] = number);
+        config
+            .voters()
+            .map(|member| self.disk(member.member_id()))
+            .for_each(|(id, number)| voters[id] = number);
         voters
     }
 
@@ -63,7 +75,10 @@ impl TraceCheck {
     }
 
     fn promise(&self, replica: &Replica) -> Promise {
-        Promise { epoch: replica.promised().0 as u32, vote: replica.vote().map(|vote| self.disk(vote)) }
+        Promise {
+            epoch: replica.promised().0 as u32,
+            vote: replica.vote().map(|vote| self.disk(vote)),
+        }
     }
 
     fn take(&mut self, id: usize, step: Step) -> Result<()> {
@@ -71,7 +86,10 @@ impl TraceCheck {
             let node = &self.cluster.nodes[id];
             let step = format!("{step:?}");
             let state = (node.role, node.promise, node.durable, node.log.last(0), &node.log.lost);
-            anyhow!("breaks the rule {rule:?} with {step:.200}; its role, promise, durable index, end and losses are {state:?}")
+            anyhow!(
+                "breaks the rule {rule:?} with {step:.200}; its role, promise, durable index, \
+                end and losses are {state:?}"
+            )
         })?;
         self.step_count += 1;
         self.cluster.apply(id, step);
@@ -85,16 +103,21 @@ impl TraceCheck {
         let base_index = base.index.0 as usize;
         if base_index > 0 {
             // The previous process may have died before it learnt that its log was reset.
-            let keeps_suffix = self.cluster.nodes[id].log.continues(base_index, self.entry(base.chain)?);
+            let keeps_suffix =
+                self.cluster.nodes[id].log.continues(base_index, self.entry(base.chain)?);
             self.on_event(id, TraceEvent::Rebased { base, keeps_suffix })?;
         }
         let old_entries = &self.cluster.nodes[id].log.entries;
         let mut log = Log { entries: old_entries[..=base_index].into(), ..Log::default() };
         for index in (base.index.0 + 1..=found.last_index().0).map(Index) {
             let entry = found.chain(index).map(|chain| self.entry(chain)).transpose()?;
-            log.entries.push(entry.or(old_entries.get(index.0 as usize).copied()).unwrap_or_default());
+            log.entries
+                .push(entry.or(old_entries.get(index.0 as usize).copied()).unwrap_or_default());
             if found.is_unknown(index) {
-                let loss = Loss { is_torn: found.slot_report(index) == SlotReport::Torn, has_header: entry.is_some() };
+                let loss = Loss {
+                    is_torn: found.slot_report(index) == SlotReport::Torn,
+                    has_header: entry.is_some(),
+                };
                 log.lost.insert(index.0 as usize, loss);
             }
         }
@@ -108,12 +131,16 @@ impl TraceCheck {
         while let [event, later @ ..] = rest {
             let queued_count = self.cluster.nodes[id].outbox.len();
             // The specification raises the epoch as a part of the campaign.
-            let is_campaign =
-                matches!(later, [TraceEvent::Campaigned, ..] | [TraceEvent::Followed, TraceEvent::Campaigned, ..]);
+            let is_campaign = matches!(
+                later,
+                [TraceEvent::Campaigned, ..] | [TraceEvent::Followed, TraceEvent::Campaigned, ..]
+            );
             if !(is_campaign && matches!(event, TraceEvent::Promised(_))) {
                 self.on_event(id, event.clone())?;
             }
-            if matches!(later, [TraceEvent::Sent, ..]) && self.cluster.nodes[id].outbox.len() > queued_count {
+            if matches!(later, [TraceEvent::Sent, ..])
+                && self.cluster.nodes[id].outbox.len() > queued_count
+            {
                 self.take(id, Step::Release)?;
             }
             rest = later;
@@ -124,8 +151,12 @@ impl TraceCheck {
     fn on_event(&mut self, id: usize, event: TraceEvent) -> Result<()> {
         let node = &self.cluster.nodes[id];
         let step = match event {
-            TraceEvent::Promised(epoch) => Step::Promise(Promise { epoch: epoch.0 as u32, vote: None }),
-            TraceEvent::Voted(member) => Step::Promise(Promise { vote: Some(self.disk(member)), ..node.promise }),
+            TraceEvent::Promised(epoch) => {
+                Step::Promise(Promise { epoch: epoch.0 as u32, vote: None })
+            }
+            TraceEvent::Voted(member) => {
+                Step::Promise(Promise { vote: Some(self.disk(member)), ..node.promise })
+            }
             TraceEvent::PromiseSaved => Step::Save,
             TraceEvent::Queued(to, msg) => return self.on_message(id, to, msg),
             TraceEvent::Sent => return Ok(()),
@@ -133,21 +164,32 @@ impl TraceCheck {
             TraceEvent::Campaigned => Step::Campaign,
             TraceEvent::Followed => Step::Follow,
             TraceEvent::Appended(header, config) => return self.on_append(id, header, config),
-            TraceEvent::Truncated(end) if node.role == Role::Candidate => Step::Resolve(end.0 as usize + 1, None),
+            TraceEvent::Truncated(end) if node.role == Role::Candidate => {
+                Step::Resolve(end.0 as usize + 1, None)
+            }
             TraceEvent::Truncated(end) => Step::Truncate(end.0 as usize + 1),
-            TraceEvent::Damaged(index) => Step::Damage(index.0 as usize, Loss { is_torn: false, has_header: true }),
-            TraceEvent::Repaired(header) => match (header.index.0 as usize, self.entry(header.chain)?) {
-                (index, entry) if self.cluster.check(id, &Step::Repair(index, entry)).is_ok() => {
-                    Step::Repair(index, entry)
+            TraceEvent::Damaged(index) => {
+                Step::Damage(index.0 as usize, Loss { is_torn: false, has_header: true })
+            }
+            TraceEvent::Repaired(header) => {
+                match (header.index.0 as usize, self.entry(header.chain)?) {
+                    (index, entry)
+                        if self.cluster.check(id, &Step::Repair(index, entry)).is_ok() =>
+                    {
+                        Step::Repair(index, entry)
+                    }
+                    (index, entry) if node.role == Role::Candidate => {
+                        Step::Resolve(index, Some(entry))
+                    }
+                    (index, entry) => Step::Accept(index, entry),
                 }
-                (index, entry) if node.role == Role::Candidate => Step::Resolve(index, Some(entry)),
-                (index, entry) => Step::Accept(index, entry),
-            },
+            }
             TraceEvent::Durable(index) => Step::Flush(index.0 as usize),
             TraceEvent::Committed(index) => match index.0 as usize {
                 // A checkpoint can tell a leader what an earlier leader has committed.
                 index
-                    if index < self.cluster.committed().len() && node.log.entries[index].epoch < node.promise.epoch =>
+                    if index < self.cluster.committed().len()
+                        && node.log.entries[index].epoch < node.promise.epoch =>
                 {
                     Step::Learn(index)
                 }
@@ -156,31 +198,48 @@ impl TraceCheck {
             },
             TraceEvent::Rebased { base, keeps_suffix } => {
                 let index = base.index.0 as usize;
-                let is_committed = self.cluster.committed().get(index) == Some(&self.entry(base.chain)?);
+                let is_committed =
+                    self.cluster.committed().get(index) == Some(&self.entry(base.chain)?);
                 ensure!(is_committed, "has an uncommitted checkpoint at {index}");
                 Step::Checkpoint(index, keeps_suffix)
             }
             TraceEvent::ReadBegan(read_id) => Step::BeginRead(read_id),
             TraceEvent::ReadConfirmed { reader, id: read_id, index, has_lease } => {
                 let reader = usize::from(reader.id.0);
-                if !self.cluster.nodes.get(reader).is_some_and(|reader| reader.reads.contains_key(&read_id)) {
+                if !self
+                    .cluster
+                    .nodes
+                    .get(reader)
+                    .is_some_and(|reader| reader.reads.contains_key(&read_id))
+                {
                     return Ok(()); // The reader has restarted, so it cannot serve this read.
                 }
                 Step::ConfirmRead((reader, read_id), index.0 as usize, has_lease)
             }
-            TraceEvent::ReadServed { id: read_id, index } => Step::ServeRead(read_id, index.0 as usize),
+            TraceEvent::ReadServed { id: read_id, index } => {
+                Step::ServeRead(read_id, index.0 as usize)
+            }
         };
         self.take(id, step)
     }
 
-    fn on_append(&mut self, id: usize, header: BatchHeader, config: Option<Membership>) -> Result<()> {
+    fn on_append(
+        &mut self,
+        id: usize,
+        header: BatchHeader,
+        config: Option<Membership>,
+    ) -> Result<()> {
         let step = match self.cluster.nodes[id].role {
-            Role::Follower => return self.take(id, Step::Accept(header.index.0 as usize, self.entry(header.chain)?)),
+            Role::Follower => {
+                return self
+                    .take(id, Step::Accept(header.index.0 as usize, self.entry(header.chain)?));
+            }
             Role::Candidate => Step::Lead,
             Role::Leader => Step::Propose(config.map(|config| self.voters(&config))),
         };
         self.take(id, step)?;
-        self.entries.insert(header.chain, self.cluster.nodes[id].log.entries[header.index.0 as usize]);
+        self.entries
+            .insert(header.chain, self.cluster.nodes[id].log.entries[header.index.0 as usize]);
         Ok(())
     }
 
@@ -189,16 +248,27 @@ impl TraceCheck {
         let is_current = msg.epoch().is_some_and(|epoch| epoch.0 as u32 == node.promise.epoch);
         let messages = match msg {
             Msg::Append(append) => return self.take(id, Step::Heartbeat(append.read_round)),
-            Msg::Vote(vote) if !vote.is_resolve_only => vec![Message::VoteRequest(position(vote.last_entry))],
+            Msg::Vote(vote) if !vote.is_resolve_only => {
+                vec![Message::VoteRequest(position(vote.last_entry))]
+            }
             Msg::VoteResponse { granted, report, .. } => {
-                let vote = node.promise.vote.filter(|vote| vote.0 == usize::from(to.0)).unwrap_or_default();
-                ensure!(position(report.last_entry) == node.log.last(node.promise.epoch), "sends the false {report:?}");
+                let vote = node
+                    .promise
+                    .vote
+                    .filter(|vote| vote.0 == usize::from(to.0))
+                    .unwrap_or_default();
+                ensure!(
+                    position(report.last_entry) == node.log.last(node.promise.epoch),
+                    "sends the false {report:?}"
+                );
                 vec![if granted { Message::Vote(vote) } else { Message::Report(node.log.clone()) }]
             }
             Msg::AppendResponse { durable, read_round, .. } => {
                 vec![Message::Ack(durable.0 as usize), Message::Echo(read_round)]
             }
-            Msg::AppendRejected { read_round, .. } | Msg::HeartbeatResponse { read_round, .. } if read_round > 0 => {
+            Msg::AppendRejected { read_round, .. } | Msg::HeartbeatResponse { read_round, .. }
+                if read_round > 0 =>
+            {
                 vec![Message::Echo(read_round)]
             }
             _ => return Ok(()),
@@ -212,7 +282,12 @@ impl TraceCheck {
         let node = &self.cluster.nodes[usize::from(replica.node_id().0)];
         let log = replica.log();
         let first_lost = log.first_unknown().map(|index| index.0 as usize);
-        let actual = (self.promise(replica), replica.is_leader(), position(replica.last_entry()), first_lost);
+        let actual = (
+            self.promise(replica),
+            replica.is_leader(),
+            position(replica.last_entry()),
+            first_lost,
+        );
         let expected = (
             node.promise,
             node.role == Role::Leader,
@@ -229,11 +304,13 @@ impl TraceCheck {
         );
         // A joining node does not know the founders.
         if first_lost.is_none() && !replica.config().members().is_empty() {
-            // A snapshot offer can bring a committed configuration that the log has not reached. Quorums never rely on it here.
+            // A snapshot offer can bring a committed configuration that the log has not reached.
+            // Quorums never rely on it here.
             let committed = self.cluster.committed();
             let index = log.config_index().0 as usize;
-            let offered =
-                committed.get(index).filter(|_| log.configs().len() == 1 && !node.log.matches(committed, index));
+            let offered = committed
+                .get(index)
+                .filter(|_| log.configs().len() == 1 && !node.log.matches(committed, index));
             let actual = self.voters(replica.config());
             let expected = offered.map_or(node.log.voters(), |entry| entry.voters);
             ensure!(actual == expected, "has the voters {actual:?} instead of {expected:?}");
@@ -259,7 +336,8 @@ impl World {
         }
     }
 
-    /// Evaluates the safety properties, and checks no further steps. The specification excludes disks that go back in time.
+    /// Evaluates the safety properties, and checks no further steps. The specification excludes
+    /// disks that go back in time.
     pub(super) fn end_trace_check(&mut self) {
         let Some(check) = self.trace_check.take() else { return };
         if let Some((name, _)) = PROPERTIES.iter().find(|(_, holds)| !holds(&check.cluster)) {

@@ -1,14 +1,17 @@
 //! The simulator's event loop: a queue of events ordered by virtual time, and their handlers.
 //!
-//! A run has three main phases. In the fault phase, faults are injected, and no acknowledged write may be lost. In the
-//! healing phase, the faults have ended, and the cluster must serve clients again within a time limit. In the
-//! converging phase, the clients stop, and all members must reach the same state.
+//! A run has three main phases. In the fault phase, faults are injected, and no acknowledged write
+//! may be lost. In the healing phase, the faults have ended, and the cluster must serve clients
+//! again within a time limit. In the converging phase, the clients stop, and all members must reach
+//! the same state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
+use quorate_base::{
+    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role,
+};
 use quorate_journal as journal;
 
 use crate::atlas::FaultAtlas;
@@ -23,8 +26,8 @@ use crate::final_checks::describe;
 use crate::inject::FaultStep;
 use crate::machine::{CLUSTER, IoEvent, Machine, Machines, VirtualPorts};
 use crate::net::{
-    NetTask, OwnedNetEvent, VirtualNet, address, as_caller, as_outsider, as_session_client, caller_id,
-    session_client_id,
+    NetTask, OwnedNetEvent, VirtualNet, address, as_caller, as_outsider, as_session_client,
+    caller_id, session_client_id,
 };
 use crate::oracles::Oracles;
 use crate::outsiders::{FORGED_EPOCH_MIN, Outsiders};
@@ -38,7 +41,8 @@ use crate::trace_check::TraceCheck;
 
 /// A node that runs more than this many turns without sleeping counts as being in a busy loop.
 const BUSY_TURNS_MAX: u32 = 20_000;
-/// The salt for the seeds of worlds with session clients, which makes them differ from plain worlds.
+/// The salt for the seeds of worlds with session clients, which makes them differ from plain
+/// worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
 /// The salt for the seeds of worlds with `Callers`, the simulated clients of the doors.
 const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
@@ -88,7 +92,8 @@ pub struct World {
     /// The scheduled events, ordered by time, then by a random tie-breaker, then by insertion.
     events: BTreeMap<(Nanos, u32, u64), Event>,
     event_sequence: u64,
-    /// The generator for the tie-breakers between simultaneous events, and for the duration of turns.
+    /// The generator for the tie-breakers between simultaneous events, and for the duration of
+    /// turns.
     pub(super) rng: Rng,
     /// The generator for faults and their timing.
     pub fault_rng: Rng,
@@ -110,10 +115,11 @@ pub struct World {
     pub(super) acked_before_phase: u64,
     /// The highest feature level that any node has reached.
     pub feature_level: u16,
-    /// Pending membership changes, in order. Each entry gives a node's new role, or `None` to remove the node.
+    /// Pending membership changes, in order. Each entry gives a node's new role, or `None` to
+    /// remove the node.
     pub pending_changes: VecDeque<(NodeId, Option<Role>)>,
-    /// The node whose last batch was corrupted. The other disks must not fail, because one of them may hold the only
-    /// copy of that batch (seed 9313).
+    /// The node whose last batch was corrupted. The other disks must not fail, because one of them
+    /// may hold the only copy of that batch (seed 9313).
     pub(super) corrupted_node: Option<NodeId>,
     /// Clients start no operations before this time.
     pub clients_paused_until: Nanos,
@@ -144,7 +150,8 @@ impl World {
         world
     }
 
-    /// Creates a world with callers: native clients and, depending on `scenario`, clients of other doors.
+    /// Creates a world with callers: native clients and, depending on `scenario`, clients of other
+    /// doors.
     pub fn with_callers(seed: u64, scenario: Scenario) -> World {
         let mut rng = Rng::new(seed ^ CALLERS_SEED_SALT);
         let mut swarm = Callers::random_swarm(&mut rng);
@@ -193,7 +200,10 @@ impl World {
             let atlas = FaultAtlas::new(NodeId(id), voter_count, seed, swarm.wipeable_node);
             let mut disk = VirtualDisk::new(rng.fork(), atlas);
             disk.options = swarm.disk_options.clone();
-            Machine { should_run: id <= voter_count, ..Machine::new(NodeId(id), disk, Nanos(rng.below(1 << 40))) }
+            Machine {
+                should_run: id <= voter_count,
+                ..Machine::new(NodeId(id), disk, Nanos(rng.below(1 << 40)))
+            }
         };
         let machines = Machines((1..=voter_count + SPARE_MACHINES).map(new_machine).collect());
 
@@ -233,16 +243,19 @@ impl World {
         world
     }
 
-    /// Formats the initial members' disks, and schedules the start of the nodes, the clients and the faults.
+    /// Formats the initial members' disks, and schedules the start of the nodes, the clients and
+    /// the faults.
     fn bootstrap(&mut self) {
-        // In half of the worlds, the initial configuration lists the members' incarnations. In the others, the members must learn
-        // them from each other before the first election.
+        // In half of the worlds, the initial configuration lists the members' incarnations. In the
+        // others, the members must learn them from each other before the first election.
         let pins_incarnations = self.seed % 4 < 2 || self.swarm.has_outsiders;
         let initial_member = |id: NodeId| {
-            let incarnation = if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
+            let incarnation =
+                if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
             Member::new(id, incarnation, Role::Voter, address(id).to_string())
         };
-        let config = Membership::new((1..=self.swarm.voter_count).map(NodeId).map(initial_member).collect());
+        let config =
+            Membership::new((1..=self.swarm.voter_count).map(NodeId).map(initial_member).collect());
         self.trace_check = Some(TraceCheck::new(&config));
         for id in (1..=self.swarm.voter_count).map(NodeId) {
             self.format(id, config.clone());
@@ -261,10 +274,11 @@ impl World {
     pub fn format(&mut self, node: NodeId, config: Membership) {
         let params = self.swarm.params;
         let incarnation = self.next_incarnation(node);
-        // Derive the first boot count from the random incarnation. It may thus be lower than that of the previous disk, as if the
-        // wall clock had gone back.
+        // Derive the first boot count from the random incarnation. It may thus be lower than that
+        // of the previous disk, as if the wall clock had gone back.
         let boot = BootCount(incarnation.0 >> 20);
-        let previous_incarnation = std::mem::replace(&mut self.machines[node].incarnation, incarnation);
+        let previous_incarnation =
+            std::mem::replace(&mut self.machines[node].incarnation, incarnation);
         self.record_former_member(MemberId { id: node, incarnation: previous_incarnation });
         let disk = &mut self.machines[node].disk;
         disk.wipe();
@@ -273,7 +287,9 @@ impl World {
             .expect("formatting an empty disk without faults succeeds");
         disk.options = options;
         disk.durability.incarnation = incarnation;
-        self.trace_check.iter_mut().for_each(|check| check.on_format(MemberId { id: node, incarnation }));
+        self.trace_check
+            .iter_mut()
+            .for_each(|check| check.on_format(MemberId { id: node, incarnation }));
     }
 
     /// The incarnation that a disk gets if it is formatted now.
@@ -316,7 +332,9 @@ impl World {
     /// Handles the events up to `time`, unless the run has ended.
     pub fn advance_to(&mut self, time: Nanos) {
         self.schedule_io();
-        let is_due = |world: &World| world.events.first_key_value().is_some_and(|((due_at, ..), _)| *due_at <= time);
+        let is_due = |world: &World| {
+            world.events.first_key_value().is_some_and(|((due_at, ..), _)| *due_at <= time)
+        };
         while self.phase != Phase::Finished && self.failure.is_none() && is_due(self) {
             self.step();
         }
@@ -376,7 +394,9 @@ impl World {
             Event::Caller(index) => self.step_caller(index),
             Event::FirstSeconds => self.step_first_seconds(),
             Event::Outsider(index) => self.step_outsider(index),
-            Event::Probe { node, boot, probe } if self.machines[node].boot == boot => self.complete_probe(node, *probe),
+            Event::Probe { node, boot, probe } if self.machines[node].boot == boot => {
+                self.complete_probe(node, *probe)
+            }
             Event::Probe { .. } => {}
             Event::Disconnect(index, conn) => self.disconnect_outsider(index, conn),
             Event::Fault => {
@@ -429,7 +449,10 @@ impl World {
             let node = machine.id;
             let boot = machine.boot;
             for (due_at, op_id) in std::mem::take(&mut machine.disk.outbox) {
-                self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Disk { node, boot, op_id });
+                self.schedule(
+                    Nanos(due_at.0.saturating_sub(self.now.0)),
+                    Event::Disk { node, boot, op_id },
+                );
             }
         }
         for (due_at, task) in std::mem::take(&mut self.net.outbox) {
@@ -455,9 +478,11 @@ impl World {
         let local_now = machine.clock.local(now);
         machine.disk.now = now;
         let wall_ms = machine.clock.wall_ms(now);
-        let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
+        let mut ports =
+            VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
         process.on_event(local_now, io_event, &mut ports);
-        let processing_time = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown_factor);
+        let processing_time =
+            Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown_factor);
         self.wake(node, processing_time);
     }
 
@@ -487,7 +512,8 @@ impl World {
         machine.disk.now = now;
         self.net.now = now;
         let wall_ms = machine.clock.wall_ms(now);
-        let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
+        let mut ports =
+            VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
         let sends_before = process.send_count();
         let turn = process.turn(local_now, &mut ports, &mut self.rng);
         let has_sent_bytes = process.send_count() > sends_before;
@@ -503,8 +529,11 @@ impl World {
                 self.trace.last_printed_states[usize::from(node.0)] = text;
             }
         }
-        machine.busy_turn_count =
-            if turn.has_more_work || turn.deadline <= local_now { machine.busy_turn_count + 1 } else { 0 };
+        machine.busy_turn_count = if turn.has_more_work || turn.deadline <= local_now {
+            machine.busy_turn_count + 1
+        } else {
+            0
+        };
         if machine.busy_turn_count > BUSY_TURNS_MAX {
             let error = format!("36: node {node} is in a busy loop: {}", self.describe_node(node));
             return self.fail(error);
@@ -534,7 +563,8 @@ impl World {
         }
     }
 
-    /// Finds an old leader whose lease is still valid although `node` has committed in a later epoch.
+    /// Finds an old leader whose lease is still valid although `node` has committed in a later
+    /// epoch.
     fn find_stale_leaseholder(&self, node: NodeId) -> Option<NodeId> {
         let epoch = self.machines[node].replica()?.leader_epoch()?;
         let has_stale_lease = |machine: &&Machine| {
@@ -546,7 +576,9 @@ impl World {
 
     /// Checks the invariants after a turn of `node`.
     fn check_invariants(&mut self, node: NodeId) -> Result<()> {
-        let Machine { process: Some(process), disk, .. } = &self.machines[node] else { return Ok(()) };
+        let Machine { process: Some(process), disk, .. } = &self.machines[node] else {
+            return Ok(());
+        };
         let replica = process.replica();
         self.oracles.check_node(replica, &self.machines)?;
         self.oracles.check_repairs(replica, process.core.store.log(), disk)?;
@@ -559,21 +591,30 @@ impl World {
             bail!("9: node {node} leads, but node {old_leader} still has a valid lease");
         }
         let epoch = replica.promised();
-        ensure!(epoch.0 < FORGED_EPOCH_MIN, "6: node {node} has promised epoch {epoch}, which came from a non-member");
+        ensure!(
+            epoch.0 < FORGED_EPOCH_MIN,
+            "6: node {node} has promised epoch {epoch}, which came from a non-member"
+        );
         Ok(())
     }
 
-    /// Restarts a node that has halted for a valid reason. Any other halt fails the run, and so does an outdated build that goes on.
+    /// Restarts a node that has halted for a valid reason. Any other halt fails the run, and so
+    /// does an outdated build that goes on.
     fn check_halt(&mut self, node: NodeId) {
         let machine = &self.machines[node];
         let Some(process) = &machine.process else { return };
         if process.core.order.level() > machine.max_level {
-            return self.fail(format!("node {node} runs at a feature level that its build does not support"));
+            return self.fail(format!(
+                "node {node} runs at a feature level that its build does not support"
+            ));
         }
         let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
         self.log(|| format!("node {node} halts: {error}"));
-        if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
-            // The cluster has raised its feature level, so this node must restart with the newer build.
+        if machine.max_level == self.swarm.feature_level
+            && error.contains("start the newer release")
+        {
+            // The cluster has raised its feature level, so this node must restart with the newer
+            // build.
             self.feature_level = self.swarm.feature_level + 1;
             self.stats.outdated_builds += 1;
         } else if self.phase == Phase::DataLoss {
@@ -587,7 +628,8 @@ impl World {
         } else if machine.disk.fault_stats.errors == machine.disk_errors_at_start {
             let status = self.describe_node(node);
             return self.fail(format!(
-                "node {node} halted although its disk has not failed since it started: {error}; {status}"
+                "node {node} halted although its disk has not failed since it started: {error}; \
+                 {status}"
             ));
         }
         self.stats.halts += 1;

@@ -1,7 +1,8 @@
-//! The client side of a ZooKeeper session, without I/O: handshakes, request ids, pings and the order of responses.
+//! The client side of a ZooKeeper session, without I/O: handshakes, request ids, pings and the
+//! order of responses.
 //!
-//! Two workloads use this module. `sessions::client` tests the lifetime of sessions and watches. The ZooKeeper client
-//! in `callers` compares all kinds of requests with a model.
+//! Two workloads use this module. `sessions::client` tests the lifetime of sessions and watches.
+//! The ZooKeeper client in `callers` compares all kinds of requests with a model.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,8 @@ use quorate_doors::zk::wire::{self, xid};
 use quorate_realms::tree::jute::{DecodeError, Reader, Write};
 use quorate_realms::tree::ops::op;
 
-/// A session, which outlives its connections. `R` is the type in which the workload describes a pending request.
+/// A session, which outlives its connections. `R` is the type in which the workload describes a
+/// pending request.
 pub struct Session<R> {
     /// The session id, or 0 until a server has assigned one.
     pub id: u64,
@@ -32,7 +34,8 @@ pub struct Session<R> {
 /// A frame from the server.
 pub enum Frame<R> {
     Connected,
-    /// The server has rejected the handshake, because the session has expired. The workload must call `Session::abandon`.
+    /// The server has rejected the handshake, because the session has expired. The workload must
+    /// call `Session::abandon`.
     Expired,
     /// A watch event. `zxid` is -1 if the change happened while the client was disconnected.
     Event {
@@ -40,7 +43,8 @@ pub enum Frame<R> {
         event_type: u8,
         path: Vec<u8>,
     },
-    /// The response to `request`. `reply` holds the four bytes of `err`, followed by the response record.
+    /// The response to `request`. `reply` holds the four bytes of `err`, followed by the response
+    /// record.
     Response {
         request: R,
         zxid: i64,
@@ -79,8 +83,8 @@ impl<R> Session<R> {
         out
     }
 
-    /// Appends a request with the opcode `code` and the encoded `record` to `out`. `next_frame` later returns `request` together
-    /// with the response.
+    /// Appends a request with the opcode `code` and the encoded `record` to `out`. `next_frame`
+    /// later returns `request` together with the response.
     pub fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], request: R) {
         self.sent_count += 1;
         self.sent_at = now;
@@ -97,7 +101,8 @@ impl<R> Session<R> {
         self.pending.push_back((xid, request));
     }
 
-    /// Encodes a `SetWatches` record from three lists of paths, or a `SetWatches2` record from five.
+    /// Encodes a `SetWatches` record from three lists of paths, or a `SetWatches2` record from
+    /// five.
     pub fn encode_set_watches(&self, lists: &[Vec<&[u8]>]) -> Vec<u8> {
         let mut record = Vec::new();
         record.put_i64(self.last_zxid as i64);
@@ -134,20 +139,34 @@ impl<R> Session<R> {
         self.inbox.extend_from_slice(bytes);
     }
 
-    /// Takes the next complete frame from the received bytes. `is_alive` returns whether the committed state contains the session
-    /// with a given id.
-    pub fn next_frame(&mut self, now: Nanos, is_alive: impl Fn(u64) -> bool) -> Result<Option<Frame<R>>> {
-        let next_frame = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| anyhow!("{error}"))?;
+    /// Takes the next complete frame from the received bytes. `is_alive` returns whether the
+    /// committed state contains the session with a given id.
+    pub fn next_frame(
+        &mut self,
+        now: Nanos,
+        is_alive: impl Fn(u64) -> bool,
+    ) -> Result<Option<Frame<R>>> {
+        let next_frame =
+            wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| anyhow!("{error}"))?;
         let Some((body, size)) = next_frame else { return Ok(None) };
         let body = body.to_vec();
         self.inbox.drain(..size);
         let reader = Reader::new(&body);
-        let frame = if self.is_open { self.on_frame(reader) } else { self.on_handshake(now, reader, is_alive) };
+        let frame = if self.is_open {
+            self.on_frame(reader)
+        } else {
+            self.on_handshake(now, reader, is_alive)
+        };
         frame.map(Some)
     }
 
     /// Invariant 22: a server resumes a live session under its own id.
-    fn on_handshake(&mut self, now: Nanos, mut reader: Reader<'_>, is_alive: impl Fn(u64) -> bool) -> Result<Frame<R>> {
+    fn on_handshake(
+        &mut self,
+        now: Nanos,
+        mut reader: Reader<'_>,
+        is_alive: impl Fn(u64) -> bool,
+    ) -> Result<Frame<R>> {
         let _version = reader.i32().map_err(malformed)?;
         let timeout = reader.i32().map_err(malformed)?;
         let id = reader.i64().map_err(malformed)? as u64;
@@ -155,7 +174,11 @@ impl<R> Session<R> {
             ensure!(!is_alive(self.id), "22: live session {:x} is reported as expired", self.id);
             return Ok(Frame::Expired);
         }
-        ensure!(self.id == 0 || id == self.id, "22: the client requested session {:x} and received {id:x}", self.id);
+        ensure!(
+            self.id == 0 || id == self.id,
+            "22: the client requested session {:x} and received {id:x}",
+            self.id
+        );
         self.password = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
         self.id = id;
         self.is_open = true;
@@ -163,7 +186,8 @@ impl<R> Session<R> {
         Ok(Frame::Connected)
     }
 
-    /// Invariant 13: responses arrive in the order of their requests, and their zxids never decrease.
+    /// Invariant 13: responses arrive in the order of their requests, and their zxids never
+    /// decrease.
     fn on_frame(&mut self, mut reader: Reader<'_>) -> Result<Frame<R>> {
         let xid = reader.i32().map_err(malformed)?;
         let zxid = reader.i64().map_err(malformed)?;
@@ -175,10 +199,15 @@ impl<R> Session<R> {
             let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
             return Ok(Frame::Event { zxid, event_type, path });
         }
-        let (expected_xid, request) = self.pending.pop_front().context("a response arrived without a request")?;
+        let (expected_xid, request) =
+            self.pending.pop_front().context("a response arrived without a request")?;
         ensure!(xid == expected_xid, "a response has xid {xid} instead of {expected_xid}");
         if zxid > 0 {
-            ensure!(zxid as u64 >= self.last_zxid, "13: the zxid went back from {} to {zxid}", self.last_zxid);
+            ensure!(
+                zxid as u64 >= self.last_zxid,
+                "13: the zxid went back from {} to {zxid}",
+                self.last_zxid
+            );
             self.last_zxid = zxid as u64;
         }
         Ok(Frame::Response { request, zxid, err, reply: reply.to_vec() })
@@ -209,8 +238,8 @@ pub fn read_record(path: &[u8], watch: bool) -> Vec<u8> {
     record
 }
 
-/// Encodes a request record that consists of a path and a number: the version for `delete` and `check`, or the mode for
-/// `addWatch`.
+/// Encodes a request record that consists of a path and a number: the version for `delete` and
+/// `check`, or the mode for `addWatch`.
 pub fn path_and_int_record(path: &[u8], number: i32) -> Vec<u8> {
     let mut record = Vec::new();
     record.put_bytes(path);

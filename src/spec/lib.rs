@@ -2,8 +2,9 @@
 //!
 //! Read `state`, then `steps`, then `safety`. `docs/protocol.md` explains the protocol.
 //!
-//! [`Cluster::check`] decides whether a node may take a [`Step`], and [`Cluster::apply`] takes it. The model checker in `model` tries
-//! all steps of small clusters. The simulator passes the steps of the real replicas to the same two functions.
+//! [`Cluster::check`] decides whether a node may take a [`Step`], and [`Cluster::apply`] takes it.
+//! The model checker in `model` tries all steps of small clusters. The simulator passes the steps
+//! of the real replicas to the same two functions.
 
 #[cfg(test)]
 mod model;
@@ -12,5 +13,7 @@ mod state;
 mod steps;
 
 pub use safety::PROPERTIES;
-pub use state::{ANY_INCARNATION, Cluster, Disk, Entry, Epoch, Log, Loss, Message, Node, Promise, Role, Voters};
+pub use state::{
+    ANY_INCARNATION, Cluster, Disk, Entry, Epoch, Log, Loss, Message, Node, Promise, Role, Voters,
+};
 pub use steps::{Rule, Step};

@@ -2,15 +2,17 @@
 //!
 //! Two reductions keep the number of states small. Neither hides a violation:
 //!
-//! - A node sends each message as soon as it may, because a message never disables a step. For the same reason, a node saves its
-//!   promise and flushes its log at once when no restart is left.
+//! - A node sends each message as soon as it may, because a message never disables a step. For the
+//!   same reason, a node saves its promise and flushes its log at once when no restart is left.
 //! - A message is dropped once its addressee can no longer use it.
 
 mod tests;
 
 use stateright::{Model, Property};
 
-use crate::{ANY_INCARNATION, Cluster, Entry, Log, Loss, Message, PROPERTIES, Promise, Role, Rule, Step};
+use crate::{
+    ANY_INCARNATION, Cluster, Entry, Log, Loss, Message, PROPERTIES, Promise, Role, Rule, Step,
+};
 
 /// How often each kind of step may occur in one run. The other steps have no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -71,14 +73,23 @@ impl Choices<'_> {
         let id = self.id;
         let node = &self.cluster.nodes[self.id];
         let epoch = node.promise.epoch;
-        if let Some(campaigns) = self.budget.campaigns.strip_prefix(['*', char::from(b'0' + id as u8)]) {
+        if let Some(campaigns) =
+            self.budget.campaigns.strip_prefix(['*', char::from(b'0' + id as u8)])
+        {
             let vote = node.log.lost.is_empty().then_some(cluster.disk(id));
             let promise = Step::Promise(Promise { epoch: epoch + 1, vote });
             self.offer([Step::Campaign, promise], Budget { campaigns, ..self.budget });
         }
-        let epochs = cluster.nodes.iter().map(|other| other.promise.epoch).chain(cluster.leaders.keys().copied());
-        (epoch + 1..=epochs.max().unwrap()).for_each(|epoch| self.free(Step::Promise(Promise { epoch, vote: None })));
-        for candidate in cluster.senders(epoch, |message| matches!(message, Message::VoteRequest(_))) {
+        let epochs = cluster
+            .nodes
+            .iter()
+            .map(|other| other.promise.epoch)
+            .chain(cluster.leaders.keys().copied());
+        (epoch + 1..=epochs.max().unwrap())
+            .for_each(|epoch| self.free(Step::Promise(Promise { epoch, vote: None })));
+        for candidate in
+            cluster.senders(epoch, |message| matches!(message, Message::VoteRequest(_)))
+        {
             if candidate.0 != id && !self.cluster.has_sent(id, &Message::Vote(candidate)) {
                 let promise = Step::Promise(Promise { epoch, vote: Some(candidate) });
                 self.offer([promise, Step::Send(Message::Vote(candidate))], self.budget);
@@ -97,9 +108,13 @@ impl Choices<'_> {
         let cluster = self.cluster;
         let node = &self.cluster.nodes[self.id];
         self.free(Step::Flush(node.durable + 1));
-        for (index, keeps_suffix) in (1..cluster.committed().len()).flat_map(|index| [(index, true), (index, false)]) {
+        for (index, keeps_suffix) in
+            (1..cluster.committed().len()).flat_map(|index| [(index, true), (index, false)])
+        {
             if !(keeps_suffix && node.log.matches(cluster.committed(), index)) {
-                self.limited(Step::Checkpoint(index, keeps_suffix), |budget| &mut budget.checkpoints);
+                self.limited(Step::Checkpoint(index, keeps_suffix), |budget| {
+                    &mut budget.checkpoints
+                });
             }
         }
         let Some(leader) = cluster.leaders.get(&node.promise.epoch) else { return };
@@ -116,11 +131,16 @@ impl Choices<'_> {
         for (other_id, other) in cluster.nodes.iter().enumerate() {
             for (read_id, read) in other.reads.iter().filter(|(_, read)| read.index.is_none()) {
                 let indexes = read.began.2..=leader.commit;
-                indexes.for_each(|index| self.free(Step::ConfirmRead((other_id, *read_id), index, false)));
+                indexes.for_each(|index| {
+                    self.free(Step::ConfirmRead((other_id, *read_id), index, false))
+                });
             }
             let mut voters = node.log.voters();
             if voters.contains(&ANY_INCARNATION) {
-                voters.iter_mut().zip(&cluster.nodes).for_each(|(voter, founder)| *voter = founder.incarnation);
+                voters
+                    .iter_mut()
+                    .zip(&cluster.nodes)
+                    .for_each(|(voter, founder)| *voter = founder.incarnation);
             } else {
                 voters[other_id] = if voters[other_id] == 0 { other.incarnation } else { 0 };
             }
@@ -135,14 +155,18 @@ impl Choices<'_> {
         for index in 1..=log.end() {
             if log.lost.contains_key(&index) {
                 self.free(Step::Resolve(index, None));
-                for entry in cluster.leaders.values().filter_map(|leader| leader.entries.get(index)) {
+                for entry in cluster.leaders.values().filter_map(|leader| leader.entries.get(index))
+                {
                     self.free(Step::Repair(index, *entry));
                     self.free(Step::Resolve(index, Some(*entry)));
                 }
                 continue;
             }
-            // The protocol assumes that damage does not make a whole quorum of complete copies look torn.
-            for is_torn in [false, true].into_iter().take(1 + usize::from(self.budget.damaged_entries == 1)) {
+            // The protocol assumes that damage does not make a whole quorum of complete copies look
+            // torn.
+            for is_torn in
+                [false, true].into_iter().take(1 + usize::from(self.budget.damaged_entries == 1))
+            {
                 for has_header in [true, false] {
                     self.limited(Step::Damage(index, Loss { is_torn, has_header }), |budget| {
                         &mut budget.damaged_entries
@@ -156,7 +180,8 @@ impl Choices<'_> {
         let cluster = self.cluster;
         let node = &self.cluster.nodes[self.id];
         let Some(restarts) = self.budget.restarts.checked_sub(1) else { return };
-        let older_logs = cluster.leaders.range(..=node.promise.epoch).map(|(_, leader)| &leader.entries);
+        let older_logs =
+            cluster.leaders.range(..=node.promise.epoch).map(|(_, leader)| &leader.entries);
         let logs = older_logs.chain([&node.log.entries]);
         let mut prefixes: Vec<&[Entry]> =
             logs.flat_map(|log| (node.durable..log.len()).map(|end| &log[..=end])).collect();
@@ -164,14 +189,24 @@ impl Choices<'_> {
         prefixes.dedup();
         for entries in prefixes {
             let mut restart = |torn_write: Option<(usize, Loss)>| {
-                let Some(torn_writes) = self.budget.torn_writes.checked_sub(torn_write.is_some().into()) else {
+                let Some(torn_writes) =
+                    self.budget.torn_writes.checked_sub(torn_write.is_some().into())
+                else {
                     return;
                 };
-                let lost = node.log.lost.range(..entries.len()).map(|(index, loss)| (*index, *loss));
+                let lost =
+                    node.log.lost.range(..entries.len()).map(|(index, loss)| (*index, *loss));
                 let log = Log { entries: entries.into(), lost: lost.chain(torn_write).collect() };
                 let epoch = log.last(0).0;
-                let promise = if epoch > node.saved.epoch { Promise { epoch, vote: None } } else { node.saved };
-                self.offer([Step::Restart(promise, log)], Budget { restarts, torn_writes, ..self.budget });
+                let promise = if epoch > node.saved.epoch {
+                    Promise { epoch, vote: None }
+                } else {
+                    node.saved
+                };
+                self.offer(
+                    [Step::Restart(promise, log)],
+                    Budget { restarts, torn_writes, ..self.budget },
+                );
             };
             restart(None);
             for index in node.durable + 1..entries.len() {
@@ -193,12 +228,17 @@ impl Cluster {
     }
 
     fn is_useful(&self, epoch: u32, sender: usize, message: &Message) -> bool {
-        let mut nodes = self.nodes.iter().enumerate().filter(|(_, node)| node.promise.epoch == epoch);
+        let mut nodes =
+            self.nodes.iter().enumerate().filter(|(_, node)| node.promise.epoch == epoch);
         nodes.any(|(id, node)| match message {
             Message::VoteRequest(_) => node.role == Role::Candidate && id == sender,
             Message::Vote(candidate) => node.role == Role::Candidate && id == candidate.0,
-            Message::Report(_) => node.role == Role::Candidate && id != sender && !node.log.lost.is_empty(),
-            Message::Ack(index) => node.role == Role::Leader && *index > self.leaders[&epoch].commit,
+            Message::Report(_) => {
+                node.role == Role::Candidate && id != sender && !node.log.lost.is_empty()
+            }
+            Message::Ack(index) => {
+                node.role == Role::Leader && *index > self.leaders[&epoch].commit
+            }
             Message::Echo(round) => node.role == Role::Leader && *round > 0,
         })
     }
@@ -211,7 +251,8 @@ impl Cluster {
         let needs_report = self.is_useful(epoch, id, &Message::Report(Log::default()));
         let report = needs_report.then(|| Message::Report(node.log.clone()));
         let acks = (1..=last.1).map(Message::Ack);
-        for message in acks.chain([Message::VoteRequest(last), Message::Echo(round)]).chain(report) {
+        for message in acks.chain([Message::VoteRequest(last), Message::Echo(round)]).chain(report)
+        {
             if self.is_useful(epoch, id, &message) && !self.has_sent(id, &message) {
                 _ = self.take(id, Step::Send(message));
             }
@@ -232,7 +273,9 @@ impl State {
                 while cluster.take(id, Step::Flush(cluster.nodes[id].durable + 1)).is_ok() {}
             }
             let reads = cluster.nodes.iter().flat_map(|node| node.reads.values());
-            let rounds = reads.filter(|read| read.began.0 == cluster.nodes[id].promise.epoch).map(|read| read.began.1);
+            let rounds = reads
+                .filter(|read| read.began.0 == cluster.nodes[id].promise.epoch)
+                .map(|read| read.began.1);
             if let Some(round) = rounds.max() {
                 _ = cluster.take(id, Step::Heartbeat(round + 1));
             }
@@ -267,7 +310,8 @@ impl Model for State {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         // `leaders` can describe only one leader for each epoch.
         for id in (0..state.cluster.nodes.len()).filter(|_| !state.cluster.has_two_leaders) {
-            let mut choices = Choices { id, cluster: &state.cluster, budget: state.budget, actions };
+            let mut choices =
+                Choices { id, cluster: &state.cluster, budget: state.budget, actions };
             choices.elections();
             choices.replication();
             choices.damage_and_repair();
@@ -283,8 +327,17 @@ impl Model for State {
     }
 
     fn properties(&self) -> Vec<Property<State>> {
-        let conditions: [_; PROPERTIES.len()] =
-            [State::holds::<0>, State::holds::<1>, State::holds::<2>, State::holds::<3>, State::holds::<4>];
-        PROPERTIES.iter().zip(conditions).map(|((name, _), holds)| Property::always(name, holds)).collect()
+        let conditions: [_; PROPERTIES.len()] = [
+            State::holds::<0>,
+            State::holds::<1>,
+            State::holds::<2>,
+            State::holds::<3>,
+            State::holds::<4>,
+        ];
+        PROPERTIES
+            .iter()
+            .zip(conditions)
+            .map(|((name, _), holds)| Property::always(name, holds))
+            .collect()
     }
 }

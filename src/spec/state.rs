@@ -32,7 +32,8 @@ pub struct Loss {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Log {
-    /// Entry 0 holds the founding voters. Lost entries stay in this list, and so do those that a checkpoint covers.
+    /// Entry 0 holds the founding voters. Lost entries stay in this list, and so do those that a
+    /// checkpoint covers.
     pub entries: Vec<Entry>,
     pub lost: BTreeMap<usize, Loss>,
 }
@@ -47,17 +48,23 @@ impl Log {
     }
 
     pub fn header(&self, index: usize) -> Option<Entry> {
-        self.entries.get(index).copied().filter(|_| self.lost.get(&index).is_none_or(|loss| loss.has_header))
+        self.entries
+            .get(index)
+            .copied()
+            .filter(|_| self.lost.get(&index).is_none_or(|loss| loss.has_header))
     }
 
-    /// The position that elections compare. A lost entry counts, with the highest epoch that it can have.
+    /// The position that elections compare. A lost entry counts, with the highest epoch that it can
+    /// have.
     pub fn last(&self, promised: Epoch) -> (Epoch, usize) {
         (self.header(self.end()).map_or(promised, |entry| entry.epoch), self.end())
     }
 
     /// Whether this log is intact up to `index`, and has the entry of `other` there.
     pub fn matches(&self, other: &[Entry], index: usize) -> bool {
-        index <= self.end() && other.get(index) == Some(&self.entries[index]) && self.lost.range(..=index).count() == 0
+        index <= self.end()
+            && other.get(index) == Some(&self.entries[index])
+            && self.lost.range(..=index).count() == 0
     }
 
     /// Whether the readable headers show that `entry` does not belong at `index`.
@@ -69,7 +76,10 @@ impl Log {
 
     /// Whether the entries above `index` can follow `entry`, as far as they are readable.
     pub fn continues(&self, index: usize, entry: Entry) -> bool {
-        let epoch = self.header(index).map(|own| own.epoch).or(self.header(index + 1).map(|next| next.previous_epoch));
+        let epoch = self
+            .header(index)
+            .map(|own| own.epoch)
+            .or(self.header(index + 1).map(|next| next.previous_epoch));
         index <= self.end() && epoch.is_none_or(|epoch| epoch == entry.epoch)
     }
 }
@@ -82,7 +92,8 @@ pub struct Promise {
 
 impl Promise {
     pub fn keeps(self, old: Promise) -> bool {
-        self.epoch > old.epoch || self.epoch == old.epoch && (old.vote.is_none() || self.vote == old.vote)
+        self.epoch > old.epoch
+            || self.epoch == old.epoch && (old.vote.is_none() || self.vote == old.vote)
     }
 }
 
@@ -108,7 +119,8 @@ pub enum Message {
 
 impl Message {
     pub fn implies(&self, other: &Message) -> bool {
-        let is_counter = matches!((self, other), (Self::Ack(_), Self::Ack(_)) | (Self::Echo(_), Self::Echo(_)));
+        let is_counter =
+            matches!((self, other), (Self::Ack(_), Self::Ack(_)) | (Self::Echo(_), Self::Echo(_)));
         self == other || is_counter && self > other
     }
 }
@@ -116,7 +128,8 @@ impl Message {
 /// A linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Read {
-    /// The reader's epoch when the read began, and the heartbeat round and the commit index of that epoch's leader.
+    /// The reader's epoch when the read began, and the heartbeat round and the commit index of that
+    /// epoch's leader.
     pub began: (Epoch, u64, usize),
     /// The highest commit index of any leader at that time.
     pub must_see: usize,
@@ -168,7 +181,8 @@ pub struct Broadcast {
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub leaders: BTreeMap<Epoch, Broadcast>,
-    /// The other messages of each epoch. Receiving does not remove them, so they can be lost, delayed, repeated and reordered.
+    /// The other messages of each epoch. Receiving does not remove them, so they can be lost,
+    /// delayed, repeated and reordered.
     pub network: BTreeMap<Epoch, BTreeSet<(Disk, Message)>>,
     pub has_two_leaders: bool,
     /// Switches one rule off, to show that the protocol needs it.
@@ -177,8 +191,14 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(node_count: usize, voters: Voters) -> Cluster {
-        let log = Log { entries: vec![Entry { voters, is_config: true, ..Entry::default() }], ..Log::default() };
-        Cluster { nodes: vec![Node { incarnation: 1, log, ..Node::default() }; node_count], ..Cluster::default() }
+        let log = Log {
+            entries: vec![Entry { voters, is_config: true, ..Entry::default() }],
+            ..Log::default()
+        };
+        Cluster {
+            nodes: vec![Node { incarnation: 1, log, ..Node::default() }; node_count],
+            ..Cluster::default()
+        }
     }
 
     /// The longest log that a leader has announced as committed.
@@ -195,7 +215,11 @@ impl Cluster {
         self.network.get(&epoch).into_iter().flatten()
     }
 
-    pub fn senders(&self, epoch: Epoch, test: impl Fn(&Message) -> bool) -> impl Iterator<Item = Disk> {
+    pub fn senders(
+        &self,
+        epoch: Epoch,
+        test: impl Fn(&Message) -> bool,
+    ) -> impl Iterator<Item = Disk> {
         self.messages(epoch).filter(move |(_, message)| test(message)).map(|(sender, _)| *sender)
     }
 
@@ -203,11 +227,14 @@ impl Cluster {
     pub fn tally(&self, voters: Voters, disks: impl IntoIterator<Item = Disk>) -> (usize, usize) {
         let mut absent = voters;
         for (id, incarnation) in disks {
-            if [incarnation, ANY_INCARNATION].contains(&voters[id]) || self.mistake == Some(Rule::Incarnation) {
+            if [incarnation, ANY_INCARNATION].contains(&voters[id])
+                || self.mistake == Some(Rule::Incarnation)
+            {
                 absent[id] = 0;
             }
         }
-        let [total, absent] = [voters, absent].map(|set| set.iter().filter(|voter| **voter != 0).count());
+        let [total, absent] =
+            [voters, absent].map(|set| set.iter().filter(|voter| **voter != 0).count());
         (total - absent, absent)
     }
 

@@ -26,11 +26,13 @@ pub enum Step {
     Commit(usize),
     /// Lets the state machine apply the log up to this index.
     Learn(usize),
-    /// Replaces the log up to an index by a checkpoint, local or fetched. The flag says whether the later entries stay.
+    /// Replaces the log up to an index by a checkpoint, local or fetched. The flag says whether the
+    /// later entries stay.
     Checkpoint(usize, bool),
     Heartbeat(u64),
     BeginRead(u64),
-    /// The leader gives the read with this node and id its index. The flag says whether it relies on its lease.
+    /// The leader gives the read with this node and id its index. The flag says whether it relies
+    /// on its lease.
     ConfirmRead((usize, u64), usize, bool),
     ServeRead(u64, usize),
     /// Replaces a lost entry by a copy that the headers identify.
@@ -57,25 +59,40 @@ impl Cluster {
         let Node { role, promise, saved, log, durable, reads, .. } = &self.nodes[id];
         let me = self.disk(id);
         let epoch = promise.epoch;
-        let require = |rule, holds: bool| if holds || self.mistake == Some(rule) { Ok(()) } else { Err(rule) };
-        let leader_as = |own_role| self.leaders.get(&epoch).filter(|_| *role == own_role).ok_or(Rule::Role);
+        let require = |rule, holds: bool| {
+            if holds || self.mistake == Some(rule) { Ok(()) } else { Err(rule) }
+        };
+        let leader_as =
+            |own_role| self.leaders.get(&epoch).filter(|_| *role == own_role).ok_or(Rule::Role);
         match *step {
-            Step::Save | Step::Follow | Step::Campaign | Step::Damage(..) | Step::ReplaceDisk => Ok(()),
+            Step::Save | Step::Follow | Step::Campaign | Step::Damage(..) | Step::ReplaceDisk => {
+                Ok(())
+            }
             Step::Promise(new) => require(Rule::OneVote, new.keeps(*promise)),
             Step::Release => require(Rule::SaveFirst, saved == promise),
 
             // Elections.
             Step::Send(Message::VoteRequest(last)) => {
-                require(Rule::Role, *role == Role::Candidate && promise.vote == Some(me) && log.lost.is_empty())?;
+                require(
+                    Rule::Role,
+                    *role == Role::Candidate && promise.vote == Some(me) && log.lost.is_empty(),
+                )?;
                 require(Rule::TrueReport, last == log.last(epoch))
             }
             Step::Send(Message::Vote(candidate)) => {
                 require(Rule::OneVote, promise.vote == Some(candidate))?;
-                let is_newer = |m: &_| matches!(m, Message::VoteRequest(last) if *last >= log.last(epoch));
-                require(Rule::UpToDate, self.senders(epoch, is_newer).any(|sender| sender == candidate))
+                let is_newer =
+                    |m: &_| matches!(m, Message::VoteRequest(last) if *last >= log.last(epoch));
+                require(
+                    Rule::UpToDate,
+                    self.senders(epoch, is_newer).any(|sender| sender == candidate),
+                )
             }
             Step::Lead => {
-                require(Rule::Role, *role == Role::Candidate && log.lost.is_empty() && log.voters()[id] != 0)?;
+                require(
+                    Rule::Role,
+                    *role == Role::Candidate && log.lost.is_empty() && log.voters()[id] != 0,
+                )?;
                 require(Rule::SaveFirst, *saved == Promise { epoch, vote: Some(me) })?;
                 let votes = self.senders(epoch, |message| *message == Message::Vote(me));
                 require(Rule::ElectionQuorum, self.is_quorum(log.voters(), votes.chain([me])))
@@ -94,16 +111,22 @@ impl Cluster {
             }
             Step::Accept(index, entry) => {
                 let entries = &leader_as(Role::Follower)?.entries;
-                let is_free = index > log.end() || log.lost.contains_key(&index) && !log.conflicts(index, entry);
+                let is_free = index > log.end()
+                    || log.lost.contains_key(&index) && !log.conflicts(index, entry);
                 require(
                     Rule::LogMatch,
-                    is_free && entries.get(index) == Some(&entry) && log.matches(entries, index - 1),
+                    is_free
+                        && entries.get(index) == Some(&entry)
+                        && log.matches(entries, index - 1),
                 )
             }
             Step::Truncate(index) => {
                 let entries = &leader_as(Role::Follower)?.entries;
                 require(Rule::LogMatch, index <= log.end() && log.matches(entries, index - 1))?;
-                require(Rule::Conflict, entries.get(index).is_some_and(|entry| log.conflicts(index, *entry)))
+                require(
+                    Rule::Conflict,
+                    entries.get(index).is_some_and(|entry| log.conflicts(index, *entry)),
+                )
             }
             Step::Flush(index) => require(Rule::LogMatch, log.matches(&log.entries, index)),
             Step::Send(Message::Ack(index)) => {
@@ -114,61 +137,94 @@ impl Cluster {
                 leader_as(Role::Leader)?;
                 require(Rule::OwnEpoch, log.entries[index].epoch == epoch)?;
                 let is_stored = |index, by: Entry| {
-                    let acks = self.senders(epoch, |m| matches!(m, Message::Ack(acked) if *acked >= index));
+                    let acks = self
+                        .senders(epoch, |m| matches!(m, Message::Ack(acked) if *acked >= index));
                     self.is_quorum(by.voters, acks.chain((index <= *durable).then_some(me)))
                 };
                 // A configuration also needs a quorum of the previous voters.
-                let change = (self.committed().len()..=index).rfind(|at| log.entries[*at].is_config);
-                require(Rule::CommitQuorum, change.is_none_or(|at| is_stored(at, log.entries[at - 1])))?;
+                let change =
+                    (self.committed().len()..=index).rfind(|at| log.entries[*at].is_config);
+                require(
+                    Rule::CommitQuorum,
+                    change.is_none_or(|at| is_stored(at, log.entries[at - 1])),
+                )?;
                 require(Rule::CommitQuorum, is_stored(index, log.entries[index]))
             }
-            Step::Learn(index) => require(Rule::Committed, self.committed().get(index) == Some(&log.entries[index])),
+            Step::Learn(index) => {
+                require(Rule::Committed, self.committed().get(index) == Some(&log.entries[index]))
+            }
             Step::Checkpoint(index, keeps_suffix) => {
-                let entry = self.committed().get(index).filter(|entry| entry.epoch <= epoch).ok_or(Rule::Committed)?;
+                let entry = self
+                    .committed()
+                    .get(index)
+                    .filter(|entry| entry.epoch <= epoch)
+                    .ok_or(Rule::Committed)?;
                 require(
                     Rule::LogMatch,
-                    if keeps_suffix { log.continues(index, *entry) } else { *role == Role::Follower },
+                    if keeps_suffix {
+                        log.continues(index, *entry)
+                    } else {
+                        *role == Role::Follower
+                    },
                 )?;
                 require(Rule::KeepSuffix, keeps_suffix || !log.continues(index, *entry))
             }
 
             // Reads.
             Step::BeginRead(_) => leader_as(*role).map(drop),
-            Step::Send(Message::Echo(round)) => require(Rule::TrueReport, round <= leader_as(Role::Follower)?.round),
+            Step::Send(Message::Echo(round)) => {
+                require(Rule::TrueReport, round <= leader_as(Role::Follower)?.round)
+            }
             Step::ConfirmRead((reader, read_id), index, has_lease) => {
-                let read = self.nodes[reader].reads.get(&read_id).filter(|read| read.began.0 == epoch);
+                let read =
+                    self.nodes[reader].reads.get(&read_id).filter(|read| read.began.0 == epoch);
                 let Read { began: (_, round, commit), must_see, .. } = *read.ok_or(Rule::Role)?;
                 let is_current = (commit..=leader_as(Role::Leader)?.commit).contains(&index);
                 require(Rule::ReadIndex, is_current && log.entries[index].epoch == epoch)?;
-                let echoes = self.senders(epoch, |m| matches!(m, Message::Echo(echoed) if *echoed > round));
-                let has_quorum = self.is_quorum(log.voters(), echoes.chain([me, self.disk(reader)]));
+                let echoes =
+                    self.senders(epoch, |m| matches!(m, Message::Echo(echoed) if *echoed > round));
+                let has_quorum =
+                    self.is_quorum(log.voters(), echoes.chain([me, self.disk(reader)]));
                 // There are no clocks here, so the safety of a lease is an assumption.
                 require(Rule::ReadQuorum, has_quorum || has_lease && index >= must_see)
             }
-            Step::ServeRead(read_id, index) => {
-                require(Rule::ReadQuorum, reads.get(&read_id).is_some_and(|read| read.index == Some(index)))
-            }
+            Step::ServeRead(read_id, index) => require(
+                Rule::ReadQuorum,
+                reads.get(&read_id).is_some_and(|read| read.index == Some(index)),
+            ),
 
             // Damage and crashes.
             Step::Send(Message::Report(ref report)) => require(Rule::TrueReport, report == log),
             Step::Repair(index, entry) => {
-                let fits = log.header(index - 1).and(log.header(index + 1)).is_some() && !log.conflicts(index, entry);
-                require(Rule::SameEntry, log.lost.contains_key(&index) && (log.header(index) == Some(entry) || fits))
+                let fits = log.header(index - 1).and(log.header(index + 1)).is_some()
+                    && !log.conflicts(index, entry);
+                require(
+                    Rule::SameEntry,
+                    log.lost.contains_key(&index) && (log.header(index) == Some(entry) || fits),
+                )
             }
             Step::Resolve(index, copy) => {
-                require(Rule::Role, *role == Role::Candidate && log.lost.keys().next() == Some(&index))?;
+                require(
+                    Rule::Role,
+                    *role == Role::Candidate && log.lost.keys().next() == Some(&index),
+                )?;
                 require(Rule::ProvenLoss, self.reports_decide(id, index, copy))
             }
-            // Above the durable index, recovery may find any entries that continue the log, such as truncated ones.
+            // Above the durable index, recovery may find any entries that continue the log, such as
+            // truncated ones.
             Step::Restart(found, ref new) => {
                 require(Rule::Recovery, found.keeps(*saved) && new.last(0).0 <= found.epoch)?;
                 require(Rule::Recovery, new.entries.starts_with(&log.entries[..=*durable]))?;
-                require(Rule::Recovery, !(1..=new.end()).any(|at| new.header(at).is_some_and(|e| new.conflicts(at, e))))
+                require(
+                    Rule::Recovery,
+                    !(1..=new.end()).any(|at| new.header(at).is_some_and(|e| new.conflicts(at, e))),
+                )
             }
         }
     }
 
-    /// Whether the reports show that no entry other than `copy` can have been committed in this lost slot.
+    /// Whether the reports show that no entry other than `copy` can have been committed in this
+    /// lost slot.
     fn reports_decide(&self, id: usize, index: usize, copy: Option<Entry>) -> bool {
         let log = &self.nodes[id].log;
         let epoch = self.nodes[id].promise.epoch;
@@ -179,25 +235,39 @@ impl Cluster {
             })
         };
         // The copy must come from the most up-to-date log.
-        let has_copy = |other: &&Log| other.lost.is_empty() && copy.is_some() && other.header(index) == copy;
-        let best = reports().map(|(_, other)| other).filter(has_copy).map(|other| other.last(epoch)).max();
+        let has_copy =
+            |other: &&Log| other.lost.is_empty() && copy.is_some() && other.header(index) == copy;
+        let best =
+            reports().map(|(_, other)| other).filter(has_copy).map(|other| other.last(epoch)).max();
         let agrees = |other: &Log| {
-            let differs = (1..=index).any(|at| other.header(at).is_some_and(|entry| log.conflicts(at, entry)));
-            other.end() < index || differs || other.lost.is_empty() && Some(other.last(epoch)) <= best
+            let differs = (1..=index)
+                .any(|at| other.header(at).is_some_and(|entry| log.conflicts(at, entry)));
+            other.end() < index
+                || differs
+                || other.lost.is_empty() && Some(other.last(epoch)) <= best
         };
         let is_torn = |other: &Log| other.lost.get(&index).is_some_and(|loss| loss.is_torn);
         let agreeing = || reports().filter(|(_, other)| agrees(other)).map(|(sender, _)| sender);
-        let torn = || reports().filter(|(_, other)| is_torn(other)).map(|(sender, _)| sender).chain([self.disk(id)]);
+        let torn = || {
+            reports()
+                .filter(|(_, other)| is_torn(other))
+                .map(|(sender, _)| sender)
+                .chain([self.disk(id)])
+        };
 
         // The node knows the readable configurations, and may remember the lost ones.
-        let configs = || (index - 1..=log.end()).filter(|at| *at < index || log.entries[*at].is_config);
+        let configs =
+            || (index - 1..=log.end()).filter(|at| *at < index || log.entries[*at].is_config);
         let readable = || configs().filter(|at| !log.lost.contains_key(at));
         let newest = configs().filter(|at| Some(*at) >= readable().next_back());
-        let has_majority = newest.map(|at| self.tally(log.entries[at].voters, agreeing())).any(|(yes, no)| yes > no);
-        let was_never_complete =
-            readable().all(|at| self.tally(log.entries[at].voters, agreeing().chain(torn())).1 == 0);
-        copy.is_none_or(|entry| best.is_some() && entry.epoch < epoch && !log.conflicts(index, entry))
-            && (has_majority || is_torn(log) && was_never_complete)
+        let has_majority = newest
+            .map(|at| self.tally(log.entries[at].voters, agreeing()))
+            .any(|(yes, no)| yes > no);
+        let was_never_complete = readable()
+            .all(|at| self.tally(log.entries[at].voters, agreeing().chain(torn())).1 == 0);
+        copy.is_none_or(|entry| {
+            best.is_some() && entry.epoch < epoch && !log.conflicts(index, entry)
+        }) && (has_majority || is_torn(log) && was_never_complete)
     }
 
     /// Takes a step that `check` has allowed.
@@ -208,7 +278,9 @@ impl Cluster {
         let leader = self.leaders.get_mut(&epoch);
         match step {
             Step::Promise(promise) if promise.epoch == epoch => node.promise = promise,
-            Step::Promise(promise) => (node.promise, node.role, node.outbox) = (promise, Role::Follower, vec![]),
+            Step::Promise(promise) => {
+                (node.promise, node.role, node.outbox) = (promise, Role::Follower, vec![])
+            }
             Step::Campaign => {
                 node.promise = Promise { epoch: epoch + 1, vote: None };
                 node.role = Role::Candidate;
@@ -226,7 +298,8 @@ impl Cluster {
             Step::Follow => node.role = Role::Follower,
             Step::Lead => {
                 node.role = Role::Leader;
-                let broadcast = Broadcast { entries: node.log.entries.clone(), commit: 0, round: 0 };
+                let broadcast =
+                    Broadcast { entries: node.log.entries.clone(), commit: 0, round: 0 };
                 self.has_two_leaders |= self.leaders.insert(epoch, broadcast).is_some();
                 self.apply(id, Step::Propose(None));
             }
@@ -237,7 +310,9 @@ impl Cluster {
                 node.log.entries.push(entry);
                 leader.unwrap().entries.push(entry);
             }
-            Step::Accept(at, entry) | Step::Repair(at, entry) | Step::Resolve(at, Some(entry)) => node.write(at, entry),
+            Step::Accept(at, entry) | Step::Repair(at, entry) | Step::Resolve(at, Some(entry)) => {
+                node.write(at, entry)
+            }
             Step::Truncate(index) | Step::Resolve(index, None) => node.truncate(index),
             Step::Flush(index) => node.durable = node.durable.max(index),
             Step::Commit(index) => leader.unwrap().commit = index,
@@ -258,13 +333,26 @@ impl Cluster {
                 self.nodes[reader].reads.get_mut(&id).unwrap().index = Some(index)
             }
             Step::ServeRead(read_id, _) => _ = node.reads.remove(&read_id),
-            Step::Damage(index, loss) => (_, node.role) = (node.log.lost.insert(index, loss), Role::Follower),
+            Step::Damage(index, loss) => {
+                (_, node.role) = (node.log.lost.insert(index, loss), Role::Follower)
+            }
             Step::Restart(promise, log) => {
-                *node = Node { promise, log, role: Role::Follower, outbox: vec![], reads: [].into(), ..*node };
+                *node = Node {
+                    promise,
+                    log,
+                    role: Role::Follower,
+                    outbox: vec![],
+                    reads: [].into(),
+                    ..*node
+                };
             }
             Step::ReplaceDisk => {
                 node.truncate(1);
-                *node = Node { incarnation: node.incarnation + 1, log: node.log.clone(), ..Node::default() };
+                *node = Node {
+                    incarnation: node.incarnation + 1,
+                    log: node.log.clone(),
+                    ..Node::default()
+                };
             }
         }
     }

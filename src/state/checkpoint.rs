@@ -1,13 +1,16 @@
-//! Checkpoints: the state at one log index, stored so that the next checkpoint writes only what has changed.
+//! Checkpoints: the state at one log index, stored so that the next checkpoint writes only what has
+//! changed.
 //!
-//! All checkpoints of a node append to one byte *stream*, which is divided into numbered *extents* of equal size. The stream
-//! holds leaves, history blocks, and the *index*, which maps the first key of each leaf to its [`Location`]. A small *manifest*
-//! lists the tables and the locations of the history blocks and of the index. Each location includes a checksum, so a lost or
-//! misdirected write is detected. The caller stores the manifest and the referenced extents.
+//! All checkpoints of a node append to one byte *stream*, which is divided into numbered *extents*
+//! of equal size. The stream holds leaves, history blocks, and the *index*, which maps the first
+//! key of each leaf to its [`Location`]. A small *manifest* lists the tables and the locations of
+//! the history blocks and of the index. Each location includes a checksum, so a lost or misdirected
+//! write is detected. The caller stores the manifest and the referenced extents.
 //!
-//! Start with [`CheckpointIndex`], which describes the newest checkpoint. [`CheckpointWriter`] writes the next checkpoint, and
-//! [`CheckpointOpener`] loads a checkpoint into tables. `memory` evicts and loads leaves, `repair` replaces damaged leaves, and
-//! `delta` transfers a checkpoint to a peer. These types never touch a table that is in use; [`SavedTables`] does that for them.
+//! Start with [`CheckpointIndex`], which describes the newest checkpoint. [`CheckpointWriter`]
+//! writes the next checkpoint, and [`CheckpointOpener`] loads a checkpoint into tables. `memory`
+//! evicts and loads leaves, `repair` replaces damaged leaves, and `delta` transfers a checkpoint to
+//! a peer. These types never touch a table that is in use; [`SavedTables`] does that for them.
 
 mod checkpoint_index;
 mod delta;
@@ -38,12 +41,14 @@ pub use crate::table::LeafReader;
 use crate::table::LeafRequest;
 use crate::{History, Key, Table};
 
-/// A function that returns the length of a record's *summary*, or `None` if the record has no summary. A summary is the prefix of
-/// the value that a realm needs to rebuild its derived indexes. The checkpoint index stores all summaries, so a table that has a
-/// `SummaryFn` can be used before its leaves are loaded. Other tables must be loaded in full before use.
+/// A function that returns the length of a record's *summary*, or `None` if the record has no
+/// summary. A summary is the prefix of the value that a realm needs to rebuild its derived indexes.
+/// The checkpoint index stores all summaries, so a table that has a `SummaryFn` can be used before
+/// its leaves are loaded. Other tables must be loaded in full before use.
 pub type SummaryFn = fn(Key<'_>, &[u8]) -> Option<usize>;
 
-/// A node cannot start without the tables that have no `SummaryFn`. Up to this size, the index therefore holds a copy of each.
+/// A node cannot start without the tables that have no `SummaryFn`. Up to this size, the index
+/// therefore holds a copy of each.
 const COPIED_TABLE_BYTES_MAX: u64 = 2 << 20;
 const WHOLE_RECORD: SummaryFn = |_, value| Some(value.len());
 
@@ -57,11 +62,13 @@ pub trait StateParts {
     fn is_busy(&self) -> bool;
 }
 
-/// A task that reads from a checkpoint. The caller performs the reads, concurrently and in any order.
+/// A task that reads from a checkpoint. The caller performs the reads, concurrently and in any
+/// order.
 pub trait ReadTask {
     /// The next read that can start now.
     fn next_read(&mut self) -> Option<ReadRequest>;
-    /// Completes a read. `bytes` is empty if the read failed. After `CorruptionError::Checksum`, the caller may retry the read.
+    /// Completes a read. `bytes` is empty if the read failed. After `CorruptionError::Checksum`,
+    /// the caller may retry the read.
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError>;
 }
 
@@ -85,7 +92,8 @@ impl ReadRequest {
         Some(ReadRequest { offset: self.copy_offset?, copy_offset: None, ..self })
     }
 
-    /// Whether peers can supply these bytes. They cannot supply the index, because each node has its own.
+    /// Whether peers can supply these bytes. They cannot supply the index, because each node has
+    /// its own.
     pub fn is_replicated(&self) -> bool {
         !matches!(self.tag, ReadTag::IndexChunk(..))
     }
@@ -93,7 +101,8 @@ impl ReadRequest {
 
 #[derive(Clone, Copy, Debug)]
 enum ReadTag {
-    /// A chunk of the index, identified by the number of its sorted run and its position in that run.
+    /// A chunk of the index, identified by the number of its sorted run and its position in that
+    /// run.
     IndexChunk(usize, usize),
     /// A history block, by its position in the manifest.
     Block(usize),

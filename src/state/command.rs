@@ -1,7 +1,8 @@
 //! A command of the log: an envelope written by the server, then the client's payload unchanged.
 //!
-//! The edge that receives a request writes its envelope, once. A client controls the payload, and chooses among the command kinds
-//! that its door offers. A client can never choose the realm, the principal, the origin or an internal kind.
+//! The edge that receives a request writes its envelope, once. A client controls the payload, and
+//! chooses among the command kinds that its door offers. A client can never choose the realm, the
+//! principal, the origin or an internal kind.
 
 use quorate_base::Origin;
 
@@ -16,8 +17,9 @@ pub const PAYLOAD_MAX: usize = (2 << 20) - 128 - ENVELOPE_BYTES;
 #[error("a command has {0} bytes, and the limit is {PAYLOAD_MAX}")]
 pub struct CommandTooLarge(usize);
 
-/// The high bits of the length field mark a short envelope and the optional fields that it contains. Origin and sequence are
-/// always present. Releases 0.3.0 and 0.3.1 also wrote full envelopes without these bits, so `decode` accepts both formats.
+/// The high bits of the length field mark a short envelope and the optional fields that it
+/// contains. Origin and sequence are always present. Releases 0.3.0 and 0.3.1 also wrote full
+/// envelopes without these bits, so `decode` accepts both formats.
 const FLAG_SHORT: u32 = 1 << 31;
 const FLAG_PRINCIPAL: u32 = 1 << 30;
 const FLAG_SESSION: u32 = 1 << 29;
@@ -44,7 +46,8 @@ pub enum RealmId {
 /// 0 length u32 | 4 realm u8 | 5 kind u8 | 6 feature u16 | 8 principal u32 | 12 rejected_replies u32
 /// 16 session u64 | 24 request u64 | 32 origin u64 | 40 sequence u64
 /// ```
-/// The short format omits the 8-byte words at offsets 8, 16 and 24 if they are zero, so most writes need only 24 bytes.
+/// The short format omits the 8-byte words at offsets 8, 16 and 24 if they are zero, so most writes
+/// need only 24 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
     /// The raw realm number. `RealmId::from_byte` validates it.
@@ -55,14 +58,15 @@ pub struct Envelope {
     pub feature: u16,
     /// The numeric id of the authenticated user, or 0 before a login.
     pub principal: u32,
-    /// Non-zero only in a rejection, which the leader logs in place of a rejected command. Holds the number of error replies that
-    /// the realm must produce for the rejected command.
+    /// Non-zero only in a rejection, which the leader logs in place of a rejected command. Holds
+    /// the number of error replies that the realm must produce for the rejected command.
     pub rejected_replies: u32,
     /// The client's session; 0 if the door has no sessions.
     pub session: u64,
     /// The request number within the session, for exactly-once execution. Zero if unused.
     pub request: u64,
-    /// The edge that created this command. `sequence` numbers the commands of an origin from 1, without gaps.
+    /// The edge that created this command. `sequence` numbers the commands of an origin from 1,
+    /// without gaps.
     pub origin: Origin,
     pub sequence: u64,
 }
@@ -89,10 +93,11 @@ impl RealmId {
 }
 
 impl Envelope {
-    /// Appends a command that the server itself has created, and panics if `payload` is too large. Use `Command::encode` for a
-    /// payload whose size a client controls.
+    /// Appends a command that the server itself has created, and panics if `payload` is too large.
+    /// Use `Command::encode` for a payload whose size a client controls.
     pub fn write(&self, payload: &[u8], out: &mut Vec<u8>) {
-        Command::encode(*self, out, |out| out.extend_from_slice(payload)).expect("the server's own commands are small");
+        Command::encode(*self, out, |out| out.extend_from_slice(payload))
+            .expect("the server's own commands are small");
     }
 
     /// Appends only the envelope. The caller appends the payload, then calls `finish`
@@ -136,10 +141,15 @@ impl Envelope {
     #[inline]
     const fn size(flags: u32) -> usize {
         let field_flags = flags & (FLAG_PRINCIPAL | FLAG_SESSION | FLAG_REQUEST);
-        if flags & FLAG_SHORT == 0 { ENVELOPE_BYTES } else { 24 + 8 * field_flags.count_ones() as usize }
+        if flags & FLAG_SHORT == 0 {
+            ENVELOPE_BYTES
+        } else {
+            24 + 8 * field_flags.count_ones() as usize
+        }
     }
 
-    /// Decodes the envelope at the start of `input`. Also returns the start and end offsets of the payload.
+    /// Decodes the envelope at the start of `input`. Also returns the start and end offsets of the
+    /// payload.
     #[inline]
     fn decode(input: &[u8]) -> Option<(Envelope, usize, usize)> {
         let header = input.first_chunk::<8>()?;
@@ -170,8 +180,9 @@ impl Envelope {
 }
 
 impl<'a> Command<'a> {
-    /// Appends a command to `out`. `write_payload` must only append to the vector. Fails and leaves `out` unchanged if the
-    /// payload exceeds `PAYLOAD_MAX`. All commands pass this check, so each one fits into a batch.
+    /// Appends a command to `out`. `write_payload` must only append to the vector. Fails and leaves
+    /// `out` unchanged if the payload exceeds `PAYLOAD_MAX`. All commands pass this check, so each
+    /// one fits into a batch.
     #[inline]
     pub fn encode(
         envelope: Envelope,
@@ -191,8 +202,8 @@ impl<'a> Command<'a> {
         Ok(())
     }
 
-    /// Decodes a command and advances `input` past it. Returns `None` if `input` is empty or malformed. Malformed input is not
-    /// consumed.
+    /// Decodes a command and advances `input` past it. Returns `None` if `input` is empty or
+    /// malformed. Malformed input is not consumed.
     #[inline]
     pub fn decode(input: &mut &'a [u8]) -> Option<Command<'a>> {
         let (envelope, start, end) = Envelope::decode(input)?;
@@ -211,7 +222,8 @@ impl<'a> Command<'a> {
 mod tests {
     use super::*;
 
-    /// Checks the round trip for every combination of optional envelope fields that are zero and therefore omitted.
+    /// Checks the round trip for every combination of optional envelope fields that are zero and
+    /// therefore omitted.
     #[test]
     fn commands_round_trip() {
         for nonzero_fields in 0..16u64 {
@@ -230,10 +242,14 @@ mod tests {
             let mut out = Vec::new();
             envelope.write(b"seventeen bytes!!", &mut out);
             envelope.write(b"", &mut out);
-            let decoded: Vec<_> = Command::decode_all(&out).map(|c| (c.envelope, c.payload)).collect();
+            let decoded: Vec<_> =
+                Command::decode_all(&out).map(|c| (c.envelope, c.payload)).collect();
             assert_eq!(decoded, [(envelope, &b"seventeen bytes!!"[..]), (envelope, b"")]);
             assert!((0..out.len()).all(|len| Command::decode_all(&out[..len]).count() < 2));
-            assert!(out.len() <= 2 * ENVELOPE_BYTES + 32 && (nonzero_fields > 0 || out.len() == 48 + 32));
+            assert!(
+                out.len() <= 2 * ENVELOPE_BYTES + 32
+                    && (nonzero_fields > 0 || out.len() == 48 + 32)
+            );
         }
     }
 
@@ -247,7 +263,15 @@ mod tests {
         let sequence = 3;
         assert_eq!(
             envelope,
-            Envelope { realm: 1, kind: 4, feature: 2, principal: 5, origin, sequence, ..Envelope::default() }
+            Envelope {
+                realm: 1,
+                kind: 4,
+                feature: 2,
+                principal: 5,
+                origin,
+                sequence,
+                ..Envelope::default()
+            }
         );
     }
 

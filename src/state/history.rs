@@ -1,13 +1,16 @@
-//! The history of a table: earlier versions of its records, in the order in which they were superseded.
+//! The history of a table: earlier versions of its records, in the order in which they were
+//! superseded.
 //!
-//! Entries are appended, read by a stable number, and dropped from the front. An entry may have a *predecessor*, such as the
-//! previous change of the same key. The `links` module supports walking the resulting chains in both directions, with skip
-//! pointers. The links are derived data, so snapshots omit them.
+//! Entries are appended, read by a stable number, and dropped from the front. An entry may have a
+//! *predecessor*, such as the previous change of the same key. The `links` module supports walking
+//! the resulting chains in both directions, with skip pointers. The links are derived data, so
+//! snapshots omit them.
 //!
-//! Entries are stored back to back in reference-counted blocks. `freeze` copies a pointer to each block, and the first append
-//! afterwards copies the last block. The sizes of the entries alone determine where a block ends, and only whole blocks are
-//! dropped. All replicas therefore have the same blocks, and the digest is a sum over blocks. The oldest blocks may be on disk
-//! only (`paging`).
+//! Entries are stored back to back in reference-counted blocks. `freeze` copies a pointer to each
+//! block, and the first append afterwards copies the last block. The sizes of the entries alone
+//! determine where a block ends, and only whole blocks are dropped. All replicas therefore have the
+//! same blocks, and the digest is a sum over blocks. The oldest blocks may be on disk only
+//! (`paging`).
 
 mod links;
 mod paging;
@@ -25,10 +28,11 @@ use triomphe::Arc;
 use crate::table::{OnDamage, OutOfOrder, prefetch_lines};
 use crate::varint;
 
-/// A block is full once it reaches this size. A history of 4 GiB then has eight thousand blocks, so `freeze` takes less than a
-/// millisecond.
+/// A block is full once it reaches this size. A history of 4 GiB then has eight thousand blocks, so
+/// `freeze` takes less than a millisecond.
 const BLOCK_BYTES: usize = 512 << 10;
-/// The bytes to reserve for a block. The margin is for its last entry, which may end beyond `BLOCK_BYTES`.
+/// The bytes to reserve for a block. The margin is for its last entry, which may end beyond
+/// `BLOCK_BYTES`.
 const BLOCK_CAPACITY: usize = BLOCK_BYTES + (4 << 10);
 
 #[derive(Default)]
@@ -41,7 +45,8 @@ pub struct History {
     /// The sum of the digests of the full blocks.
     sealed_digest: u128,
     links: Links,
-    /// Whether this history is a read-only view. A view without `view_links` must read its entries one by one in `walk_back`.
+    /// Whether this history is a read-only view. A view without `view_links` must read its entries
+    /// one by one in `walk_back`.
     is_view: bool,
     view_links: Option<Arc<Links>>,
     /// The memory of a dropped block, for reuse.
@@ -69,7 +74,12 @@ impl Iterator for FrozenHistory {
         if !block.is_evicted() {
             return Some(block);
         }
-        Some(self.paging.read(&block, OnDamage::Wait).unwrap_or_else(|error| block.substitute(error)).into())
+        Some(
+            self.paging
+                .read(&block, OnDamage::Wait)
+                .unwrap_or_else(|error| block.substitute(error))
+                .into(),
+        )
     }
 }
 
@@ -80,13 +90,16 @@ pub struct Block {
     pub first: u64,
     /// The end offset of each entry in `bytes`, as a little-endian `u32`.
     pub ends: Vec<[u8; 4]>,
-    /// The encoded entries. Each is a `varint` distance to its predecessor (0 for none), followed by its body.
+    /// The encoded entries. Each is a `varint` distance to its predecessor (0 for none), followed
+    /// by its body.
     pub bytes: Vec<u8>,
     /// The block's contribution to the digest, once it is full.
     digest: u128,
-    /// Set if the block is known to contain no deletion, so it can be dropped without reading its entries.
+    /// Set if the block is known to contain no deletion, so it can be dropped without reading its
+    /// entries.
     has_no_deletes: bool,
-    /// The positions in this block of the entries that create or delete a key. `None` for a block that was loaded from disk.
+    /// The positions in this block of the entries that create or delete a key. `None` for a block
+    /// that was loaded from disk.
     lifecycle_entries: Option<Vec<u32>>,
     /// Set if the block is evicted. `bytes` is empty then.
     summary: Option<Box<Summary>>,
@@ -156,7 +169,12 @@ impl Block {
         let mut body = self.raw_entry(index);
         let bytes = body.len();
         let distance = varint::decode(&mut body).unwrap_or_default();
-        Entry { number, previous: number.checked_sub(distance).filter(|_| distance > 0), body, bytes }
+        Entry {
+            number,
+            previous: number.checked_sub(distance).filter(|_| distance > 0),
+            body,
+            bytes,
+        }
     }
 
     /// A hash of the entries and their numbers.
@@ -207,13 +225,15 @@ impl History {
     /// The total size in bytes of entry `number` and all later entries.
     pub fn bytes_from(&self, number: u64) -> u64 {
         let block_bytes = |block: &Arc<Block>| {
-            let skipped_count = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
+            let skipped_count =
+                number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
             (block.entry_bytes() - block.start(skipped_count)) as u64
         };
         self.blocks.iter().rev().take_while(|block| block.end() > number).map(block_bytes).sum()
     }
 
-    /// The total bytes of the blocks that were copied or dropped while a view shared them. See `Table::superseded_bytes`.
+    /// The total bytes of the blocks that were copied or dropped while a view shared them. See
+    /// `Table::superseded_bytes`.
     pub fn superseded_bytes(&self) -> u64 {
         self.superseded_bytes
     }
@@ -221,7 +241,9 @@ impl History {
     /// A hash of the entries and their numbers.
     pub fn digest(&self) -> u128 {
         match self.blocks.back() {
-            Some(last_block) if !last_block.is_full() => self.sealed_digest.wrapping_add(last_block.hash()),
+            Some(last_block) if !last_block.is_full() => {
+                self.sealed_digest.wrapping_add(last_block.hash())
+            }
             _ => self.sealed_digest,
         }
     }
@@ -233,8 +255,8 @@ impl History {
         self.links = Links::default();
     }
 
-    /// Appends an entry whose body is the concatenation of `parts`. `previous` is the number of its predecessor, if any. Returns
-    /// its encoded size.
+    /// Appends an entry whose body is the concatenation of `parts`. `previous` is the number of its
+    /// predecessor, if any. Returns its encoded size.
     pub fn push(&mut self, previous: Option<u64>, kind: ChangeKind, parts: &[&[u8]]) -> usize {
         let distance = previous.map_or(0, |number| self.end - number);
         if self.blocks.back().is_none_or(|block| block.is_full()) {
@@ -252,7 +274,8 @@ impl History {
             lifecycle_entries.push(block.ends.len() as u32);
         }
         let old_len = block.bytes.len();
-        // Prefetch the memory that later entries will be written to. A new block is not in the CPU cache.
+        // Prefetch the memory that later entries will be written to. A new block is not in the CPU
+        // cache.
         prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
         varint::encode(distance, &mut block.bytes);
         parts.iter().for_each(|part| block.bytes.extend_from_slice(part));
@@ -273,22 +296,30 @@ impl History {
         if self.is_empty() {
             self.start_at(first);
         }
-        // Blocks must end where appending would have ended them: otherwise replicas would drop different blocks.
-        if first != self.end || ends.is_empty() || self.blocks.back().is_some_and(|block| !block.is_full()) {
+        // Blocks must end where appending would have ended them: otherwise replicas would drop
+        // different blocks.
+        if first != self.end
+            || ends.is_empty()
+            || self.blocks.back().is_some_and(|block| !block.is_full())
+        {
             return Err(error);
         }
         let mut start = 0;
         for (number, end) in (first..).zip(ends) {
             let end = u32::from_le_bytes(*end) as usize;
-            let mut raw_entry = bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(error)?;
-            let distance = varint::decode(&mut raw_entry).filter(|distance| *distance <= number).ok_or(error)?;
+            let mut raw_entry =
+                bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(error)?;
+            let distance = varint::decode(&mut raw_entry)
+                .filter(|distance| *distance <= number)
+                .ok_or(error)?;
             self.links.push(number, distance);
             start = end;
         }
         if start != bytes.len() {
             return Err(error);
         }
-        let mut block = Block { first, ends: ends.to_vec(), bytes: bytes.to_vec(), ..Block::default() };
+        let mut block =
+            Block { first, ends: ends.to_vec(), bytes: bytes.to_vec(), ..Block::default() };
         if block.is_full() {
             self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
         }
@@ -302,7 +333,8 @@ impl History {
         let mut block = self.spare_block.take().unwrap_or_default();
         block.clear(self.end);
         if !self.blocks.is_empty() {
-            // Reserve memory only for later blocks. The first block grows on demand, because the history may stay short.
+            // Reserve memory only for later blocks. The first block grows on demand, because the
+            // history may stay short.
             block.bytes.reserve(BLOCK_CAPACITY);
         }
         self.blocks.push_back(Arc::new(block));
@@ -310,7 +342,8 @@ impl History {
 
     /// Drops the full blocks in which all entry numbers are less than `below`.
     pub fn truncate_front(&mut self, below: u64) {
-        let is_obsolete = |block: &Arc<Block>| block.is_full() && block.end() <= below && !block.is_lost();
+        let is_obsolete =
+            |block: &Arc<Block>| block.is_full() && block.end() <= below && !block.is_lost();
         while self.blocks.front().is_some_and(is_obsolete)
             && let Some(block) = self.blocks.pop_front()
         {
@@ -320,8 +353,11 @@ impl History {
             if Arc::strong_count(&block) > 1 {
                 self.superseded_bytes += block.bytes.capacity() as u64;
             }
-            // Keep the block's memory for reuse if it has the usual size and no frozen view shares it.
-            self.spare_block = Arc::try_unwrap(block).ok().filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
+            // Keep the block's memory for reuse if it has the usual size and no frozen view shares
+            // it.
+            self.spare_block = Arc::try_unwrap(block)
+                .ok()
+                .filter(|block| block.bytes.capacity() <= 2 * BLOCK_CAPACITY);
             self.links.truncate_front(self.first());
         }
     }
@@ -332,7 +368,8 @@ impl History {
         if number < first.first || number >= self.end {
             return None;
         }
-        // Check both ends first: compaction reads the oldest entries, and most other reads need the newest.
+        // Check both ends first: compaction reads the oldest entries, and most other reads need the
+        // newest.
         if number < first.end() {
             return Some(0);
         }
@@ -347,29 +384,35 @@ impl History {
         Some(block.entry((number - block.first) as usize))
     }
 
-    /// The blocks that hold the entries from `number` on, each with the position of the first such entry in it.
+    /// The blocks that hold the entries from `number` on, each with the position of the first such
+    /// entry in it.
     fn blocks_from(&self, number: u64) -> impl Iterator<Item = (&Block, usize)> {
         let index = self.block_index(number.max(self.first())).unwrap_or(self.blocks.len());
-        self.blocks
-            .range(index..)
-            .map(move |block| (self.paging.load(block), number.saturating_sub(block.first) as usize))
+        self.blocks.range(index..).map(move |block| {
+            (self.paging.load(block), number.saturating_sub(block.first) as usize)
+        })
     }
 
     /// Iterates over entry `number` and all later entries.
     pub fn iter_from(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        self.blocks_from(number)
-            .flat_map(|(block, first_position)| (first_position..block.ends.len()).map(|index| block.entry(index)))
+        self.blocks_from(number).flat_map(|(block, first_position)| {
+            (first_position..block.ends.len()).map(|index| block.entry(index))
+        })
     }
 
-    /// Iterates over the entries that create or delete a key, starting at entry `number`. Blocks that were loaded from disk do
-    /// not record which entries these are, so all their entries are returned.
+    /// Iterates over the entries that create or delete a key, starting at entry `number`. Blocks
+    /// that were loaded from disk do not record which entries these are, so all their entries are
+    /// returned.
     pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
         self.blocks_from(number).flat_map(|(block, first_position)| {
             let listed_positions = block.lifecycle_entries.as_deref().unwrap_or_default();
-            let unlisted_positions =
-                if block.lifecycle_entries.is_some() { 0..0 } else { first_position..block.ends.len() };
-            let listed_positions =
-                &listed_positions[listed_positions.partition_point(|&index| (index as usize) < first_position)..];
+            let unlisted_positions = if block.lifecycle_entries.is_some() {
+                0..0
+            } else {
+                first_position..block.ends.len()
+            };
+            let listed_positions = &listed_positions
+                [listed_positions.partition_point(|&index| (index as usize) < first_position)..];
             listed_positions
                 .iter()
                 .map(|&index| index as usize)
@@ -378,11 +421,13 @@ impl History {
         })
     }
 
-    /// Binary-searches for the number of the first entry for which `is_before` returns false. That function may read only the
-    /// first eight bytes of a body.
+    /// Binary-searches for the number of the first entry for which `is_before` returns false. That
+    /// function may read only the first eight bytes of a body.
     pub fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> u64 {
         let block_count = self.blocks.partition_point(|block| is_before(block.first_and_last()[0]));
-        let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else { return self.first() };
+        let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else {
+            return self.first();
+        };
         if is_before(block.first_and_last()[1]) {
             return block.end();
         }
@@ -400,10 +445,16 @@ impl History {
         block.first + low as u64
     }
 
-    /// Returns the count and total size of up to `max_entries` entries, starting at `number` and ending within its block.
-    /// Compaction uses this to skip entries without reading them. Returns `None` if the block may contain a deletion, or if
-    /// `can_drop` returns false for the first eight bytes of the block's last entry.
-    pub fn skip_entries(&self, number: u64, max_entries: u64, can_drop: impl Fn(&[u8]) -> bool) -> Option<(u64, u64)> {
+    /// Returns the count and total size of up to `max_entries` entries, starting at `number` and
+    /// ending within its block. Compaction uses this to skip entries without reading them. Returns
+    /// `None` if the block may contain a deletion, or if `can_drop` returns false for the first
+    /// eight bytes of the block's last entry.
+    pub fn skip_entries(
+        &self,
+        number: u64,
+        max_entries: u64,
+        can_drop: impl Fn(&[u8]) -> bool,
+    ) -> Option<(u64, u64)> {
         let block = &self.blocks[self.block_index(number)?];
         if !block.has_no_deletes || !can_drop(block.first_and_last()[1]) {
             return None;
@@ -413,16 +464,17 @@ impl History {
         Some(((end - index) as u64, (block.start(end) - block.start(index)) as u64))
     }
 
-    /// The number of the entry whose predecessor is entry `number`, if there is one. If a lost block may hold that entry, returns
-    /// an entry of that block, so that the caller's read fails.
+    /// The number of the entry whose predecessor is entry `number`, if there is one. If a lost
+    /// block may hold that entry, returns an entry of that block, so that the caller's read fails.
     pub fn successor(&self, number: u64) -> Option<u64> {
         let links = self.view_links.as_deref().unwrap_or(&self.links);
         links.successor(number).or(self.last_lost_block().filter(|first| *first > number))
     }
 
-    /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that is not less than `limit`.
-    /// Adds the number of links followed to `steps`. Passing n predecessors takes about 2 log2 n steps, plus up to
-    /// `links::UNLINKED_MAX` steps for the newest entries, which have no skip pointers yet.
+    /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that
+    /// is not less than `limit`. Adds the number of links followed to `steps`. Passing n
+    /// predecessors takes about 2 log2 n steps, plus up to `links::UNLINKED_MAX` steps for the
+    /// newest entries, which have no skip pointers yet.
     pub fn walk_back(&self, number: u64, limit: u64, steps: &mut usize) -> u64 {
         if let Some(links) = self.view_links.as_deref().or((!self.is_view).then_some(&self.links)) {
             return links.walk_back(number, limit, steps);
@@ -435,10 +487,13 @@ impl History {
         current
     }
 
-    /// Like `view`, with a copy of the links for the entries from `partition_point(is_before)` on. The view must not be used for
-    /// earlier entries.
+    /// Like `view`, with a copy of the links for the entries from `partition_point(is_before)` on.
+    /// The view must not be used for earlier entries.
     pub fn view_with_links(&self, is_before: impl Fn(&[u8]) -> bool) -> History {
-        let block_index = self.blocks.partition_point(|block| is_before(block.first_and_last()[0])).saturating_sub(1);
+        let block_index = self
+            .blocks
+            .partition_point(|block| is_before(block.first_and_last()[0]))
+            .saturating_sub(1);
         let first = self.blocks.get(block_index).map_or(self.end, |block| block.first);
         History { view_links: Some(Arc::new(self.links.copy_from(first))), ..self.view() }
     }

@@ -1,8 +1,9 @@
 //! The building blocks of the replicated state machines in `quorate-realms`.
 //!
-//! Start with [`Table`], an ordered map whose [`FrozenTable`] views stay readable while the table changes. A [`History`] keeps
-//! superseded records. A [`Command`] is one operation in the log: an [`Envelope`] and a payload. [`Timers`] tracks the expiry
-//! of sessions and leases, and [`snapshot`] defines the framing of a whole state. A [`checkpoint`] stores only what has
+//! Start with [`Table`], an ordered map whose [`FrozenTable`] views stay readable while the table
+//! changes. A [`History`] keeps superseded records. A [`Command`] is one operation in the log: an
+//! [`Envelope`] and a payload. [`Timers`] tracks the expiry of sessions and leases, and
+//! [`snapshot`] defines the framing of a whole state. A [`checkpoint`] stores only what has
 //! changed.
 
 pub mod checkpoint;

@@ -2,11 +2,13 @@
 
 use crate::varint;
 
-/// Identifies a *part* of the state, which is a table or a history, by its realm and its number within the realm.
+/// Identifies a *part* of the state, which is a table or a history, by its realm and its number
+/// within the realm.
 pub type PartId = [u8; 2];
 
-/// A byte range of the checkpoint stream, with a checksum. For a leaf, the checksum is computed from the decoded records. For an
-/// index chunk or a history block, it is computed from the raw bytes.
+/// A byte range of the checkpoint stream, with a checksum. For a leaf, the checksum is computed
+/// from the decoded records. For an index chunk or a history block, it is computed from the raw
+/// bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))] // Packed to save memory: each of millions of evicted leaves stores one.
 pub struct Location {
@@ -29,19 +31,27 @@ impl Location {
         self.offset + u64::from(self.len)
     }
 
-    /// Whether one read should cover both `self` and `next`. The gap between them must be smaller than a page. Such a gap cannot
-    /// contain a whole extent, so the read touches only the extents of the two ranges.
+    /// Whether one read should cover both `self` and `next`. The gap between them must be smaller
+    /// than a page. Such a gap cannot contain a whole extent, so the read touches only the extents
+    /// of the two ranges.
     pub fn can_coalesce(self, next: Location) -> bool {
         next.offset.checked_sub(self.end()).is_some_and(|gap| gap < quorate_base::PAGE as u64)
     }
 
-    /// Extracts this range from `bytes`, which start at stream position `offset`. Returns an empty slice if `bytes` is too short.
+    /// Extracts this range from `bytes`, which start at stream position `offset`. Returns an empty
+    /// slice if `bytes` is too short.
     pub(crate) fn slice(self, offset: u64, bytes: &[u8]) -> &[u8] {
-        bytes.get((self.offset - offset) as usize..(self.end() - offset) as usize).unwrap_or_default()
+        bytes
+            .get((self.offset - offset) as usize..(self.end() - offset) as usize)
+            .unwrap_or_default()
     }
 
     pub(crate) fn verify_checksum(self, checksum: u64) -> Result<(), CorruptionError> {
-        if checksum == { self.checksum } { Ok(()) } else { Err(CorruptionError::Checksum { offset: self.offset }) }
+        if checksum == { self.checksum } {
+            Ok(())
+        } else {
+            Err(CorruptionError::Checksum { offset: self.offset })
+        }
     }
 
     /// The numbers of the extents that this range overlaps. `extent_bytes` must be a power of two.

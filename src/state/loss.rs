@@ -1,7 +1,8 @@
 //! Describes leaves of which no intact copy exists, and lets queries survive unreadable pages.
 //!
-//! Lookups and iterators return no errors, because a command has no correct way to continue without its records. By default, an
-//! unreadable page therefore restarts the node. A query can fail instead, so it runs within [`catch`].
+//! Lookups and iterators return no errors, because a command has no correct way to continue without
+//! its records. By default, an unreadable page therefore restarts the node. A query can fail
+//! instead, so it runs within [`catch`].
 
 use std::cell::RefCell;
 
@@ -83,7 +84,10 @@ impl std::fmt::Display for LostRange {
         let is_tree = self.table[0] == crate::RealmId::Tree as u8;
         let quote = |key: &[u8]| {
             // A znode's key has a zero byte in place of the last slash.
-            let bytes = key.iter().take(SHOWN_BYTES_MAX).map(|&byte| if is_tree && byte == 0 { b'/' } else { byte });
+            let bytes = key
+                .iter()
+                .take(SHOWN_BYTES_MAX)
+                .map(|&byte| if is_tree && byte == 0 { b'/' } else { byte });
             format!(
                 "\"{}\"{}",
                 Vec::from_iter(bytes).escape_ascii(),
@@ -114,7 +118,8 @@ pub enum Unreadable {
 }
 
 impl Unreadable {
-    /// Omits the range if `has_access_control` is set, because it names keys that the client may have no permission to see.
+    /// Omits the range if `has_access_control` is set, because it names keys that the client may
+    /// have no permission to see.
     pub fn for_client(self, has_access_control: bool) -> Unreadable {
         match self {
             Unreadable::Lost(_) if has_access_control => Unreadable::Lost(None),
@@ -128,8 +133,9 @@ thread_local! {
     static SCOPE: RefCell<Option<(OnDamage, Option<Unreadable>)>> = const { RefCell::new(None) };
 }
 
-/// Runs a query. An unreadable page appears empty to it, so after an error the caller must discard all that it has produced.
-/// `query` must not change the state. An enclosing call returns the error too.
+/// Runs a query. An unreadable page appears empty to it, so after an error the caller must discard
+/// all that it has produced. `query` must not change the state. An enclosing call returns the error
+/// too.
 pub fn catch<R>(on_damage: OnDamage, query: impl FnOnce() -> R) -> Result<R, Unreadable> {
     let outer_scope = SCOPE.replace(Some((on_damage, None)));
     let result = query();
@@ -143,8 +149,8 @@ pub fn has_failed() -> bool {
     SCOPE.with_borrow(|scope| matches!(scope, Some((_, Some(_)))))
 }
 
-/// Runs the reads of a command's next step in advance. If this returns true, the command must pause, because the repair may need its
-/// thread.
+/// Runs the reads of a command's next step in advance. If this returns true, the command must
+/// pause, because the repair may need its thread.
 pub fn awaits_repair<R>(reads: impl FnOnce() -> R) -> bool {
     scope().is_none() && matches!(catch(OnDamage::Retry, reads), Err(Unreadable::Repairing))
 }
@@ -155,5 +161,7 @@ pub(crate) fn scope() -> Option<OnDamage> {
 }
 
 pub(crate) fn raise(error: Unreadable) {
-    SCOPE.with_borrow_mut(|scope| _ = scope.as_mut().map(|(_, first_error)| first_error.get_or_insert(error)));
+    SCOPE.with_borrow_mut(|scope| {
+        _ = scope.as_mut().map(|(_, first_error)| first_error.get_or_insert(error))
+    });
 }

@@ -6,14 +6,16 @@
 //! record  0 realm u8 | 1 table u8 | 2 key length u16 | 4 value length u32 | key | value
 //! footer  per table: 0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | records u64 | digest u128
 //! ```
-//! Records are sorted by realm, table and key. A chunk ends after `CHUNK_RECORDS` records or once it reaches `CHUNK_BYTES`,
-//! regardless of how many records each call of the encoder handles. The same state therefore yields the same bytes on every
-//! replica. A realm's history is stored as its table `HISTORY_TABLE`. Each history block is a separate chunk, with the same
-//! layout as in memory:
+//! Records are sorted by realm, table and key. A chunk ends after `CHUNK_RECORDS` records or once
+//! it reaches `CHUNK_BYTES`, regardless of how many records each call of the encoder handles. The
+//! same state therefore yields the same bytes on every replica. A realm's history is stored as its
+//! table `HISTORY_TABLE`. Each history block is a separate chunk, with the same layout as in
+//! memory:
 //! ```text
 //! block   0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | 8 number of the first entry u64 | per entry its end u32 | bytes
 //! ```
-//! The last chunk is the footer. It lists every table with its count and digest, which the loader verifies.
+//! The last chunk is the footer. It lists every table with its count and digest, which the loader
+//! verifies.
 
 mod measure;
 
@@ -26,15 +28,15 @@ use super::table::{Builder, FrozenTable, LeafImage, OutOfOrder, Table};
 
 pub const CHUNK_RECORDS: u32 = 4096;
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// An upper bound on a chunk's body. A body exceeds `CHUNK_BYTES` by at most one record, and records are far smaller than this
-/// bound.
+/// An upper bound on a chunk's body. A body exceeds `CHUNK_BYTES` by at most one record, and
+/// records are far smaller than this bound.
 const BODY_MAX: usize = 16 << 20;
 const HEADER_BYTES: usize = 40;
 const RECORD_HEADER_BYTES: usize = 8;
 const FOOTER_ENTRY_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
-/// The version of the snapshot format. Version 2 added the history of keys, version 3 stored histories in blocks, and version 4
-/// added the time of a session's last handshake.
+/// The version of the snapshot format. Version 2 added the history of keys, version 3 stored
+/// histories in blocks, and version 4 added the time of a session's last handshake.
 pub const VERSION: u16 = 4;
 const KIND_RECORDS: u16 = 1;
 const KIND_FOOTER: u16 = 2;
@@ -45,7 +47,8 @@ const BLOCK_HEADER_BYTES: usize = 16;
 /// The table number reserved for a realm's history.
 pub const HISTORY_TABLE: u8 = 0x80;
 
-/// Returns the format version of the snapshot that starts with `bytes`, or `None` if they are damaged or not a snapshot.
+/// Returns the format version of the snapshot that starts with `bytes`, or `None` if they are
+/// damaged or not a snapshot.
 pub fn format_version(bytes: &[u8]) -> Option<u16> {
     match ChunkHeader::decode(bytes.first_chunk()?, 0, 0) {
         Ok(_) => Some(VERSION),
@@ -61,7 +64,10 @@ pub enum Part {
 }
 
 /// A table or history loaded from a snapshot.
-#[allow(clippy::large_enum_variant, reason = "a state has only a few parts, and each is moved once")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a state has only a few parts, and each is moved once"
+)]
 pub enum LoadedPart {
     Table(Table),
     History(History),
@@ -113,8 +119,9 @@ pub enum SnapshotError {
     Truncated,
 }
 
-/// Increments `blocking_reads` if the table's next record needs a blocking read. Returns true if the count then exceeds the limit
-/// for one step, in which case the step should end before that record.
+/// Increments `blocking_reads` if the table's next record needs a blocking read. Returns true if
+/// the count then exceeds the limit for one step, in which case the step should end before that
+/// record.
 fn exceeds_read_budget(table: &FrozenTable, blocking_reads: &mut usize) -> bool {
     const READS_MAX: usize = 32;
     *blocking_reads += usize::from(table.may_block());
@@ -154,7 +161,8 @@ impl LoadedPart {
 }
 
 impl SnapshotEncoder {
-    /// Creates an encoder for the state at log index `index`. `parts` must be sorted by realm and table number.
+    /// Creates an encoder for the state at log index `index`. `parts` must be sorted by realm and
+    /// table number.
     pub fn new(index: Index, mut parts: Vec<(u8, u8, Part)>) -> SnapshotEncoder {
         assert!(parts.is_sorted_by_key(|(realm, table_number, _)| (*realm, *table_number)));
         let mut footer = Vec::new();
@@ -204,7 +212,9 @@ impl SnapshotEncoder {
                 Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Part::Table(table) => table.next(),
                 // History blocks get their own chunks, so seal the open chunk first.
-                Part::History(_) if self.record_count > 0 => return EncodeStep::Chunk(self.seal(KIND_RECORDS)),
+                Part::History(_) if self.record_count > 0 => {
+                    return EncodeStep::Chunk(self.seal(KIND_RECORDS));
+                }
                 Part::History(history) => {
                     if let Some(block) = history.next() {
                         let id = [*realm, *table_number];
@@ -231,7 +241,8 @@ impl SnapshotEncoder {
                 self.chunk.extend(piece);
             }
             self.record_count += 1;
-            if self.record_count == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES {
+            if self.record_count == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES
+            {
                 return EncodeStep::Chunk(self.seal(KIND_RECORDS));
             }
         }
@@ -240,7 +251,8 @@ impl SnapshotEncoder {
 
     fn encode_block(&mut self, id: PartId, block: &history::Block) -> Block {
         let ends = block.ends.as_flattened();
-        self.chunk = BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + block.stored_len());
+        self.chunk =
+            BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + block.stored_len());
         self.chunk.grow(HEADER_BYTES);
         let mut header = [0; BLOCK_HEADER_BYTES];
         header[..2].copy_from_slice(&id);
@@ -309,10 +321,16 @@ impl ChunkHeader {
         (HEADER_BYTES + self.length).next_multiple_of(PAGE)
     }
 
-    fn decode(header: &[u8; HEADER_BYTES], offset: u64, expected_number: u64) -> Result<ChunkHeader, SnapshotError> {
+    fn decode(
+        header: &[u8; HEADER_BYTES],
+        offset: u64,
+        expected_number: u64,
+    ) -> Result<ChunkHeader, SnapshotError> {
         let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
-        let u32_at = |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
-        let u64_at = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
+        let u64_at =
+            |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
         if u32_at(0) != MAGIC {
             return Err(SnapshotError::BadMagic { offset });
         }
@@ -328,7 +346,14 @@ impl ChunkHeader {
         }
         let kind = u16_at(6);
         let index = Index(u64_at(8));
-        Ok(ChunkHeader { kind, index, chunk_number: u64_at(16), records: u32_at(24), length, crc: u32_at(32) })
+        Ok(ChunkHeader {
+            kind,
+            index,
+            chunk_number: u64_at(16),
+            records: u32_at(24),
+            length,
+            crc: u32_at(32),
+        })
     }
 }
 
@@ -338,14 +363,17 @@ impl Loader {
         Loader { index, ..Loader::default() }
     }
 
-    /// Consumes the next bytes, in pieces of any size. Returns true once the footer has arrived and all tables match it.
+    /// Consumes the next bytes, in pieces of any size. Returns true once the footer has arrived and
+    /// all tables match it.
     pub fn feed(&mut self, mut bytes: &[u8]) -> Result<bool, SnapshotError> {
         // First complete a chunk that began in an earlier call. Only such split chunks are copied.
         while !self.is_complete && !self.partial_chunk.is_empty() {
             let mut partial_chunk = std::mem::take(&mut self.partial_chunk);
-            let decoded_header =
-                partial_chunk.first_chunk().map(|header| ChunkHeader::decode(header, self.offset, self.chunk_number));
-            let needed_len = decoded_header.transpose()?.map_or(HEADER_BYTES, |header| header.padded_len());
+            let decoded_header = partial_chunk
+                .first_chunk()
+                .map(|header| ChunkHeader::decode(header, self.offset, self.chunk_number));
+            let needed_len =
+                decoded_header.transpose()?.map_or(HEADER_BYTES, |header| header.padded_len());
             let (piece, rest) = bytes.split_at(bytes.len().min(needed_len - partial_chunk.len()));
             partial_chunk.extend_from_slice(piece);
             bytes = rest;
@@ -398,15 +426,23 @@ impl Loader {
         }
     }
 
-    fn load_records(&mut self, count: u32, mut body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
+    fn load_records(
+        &mut self,
+        count: u32,
+        mut body: &[u8],
+        chunk_number: u64,
+    ) -> Result<(), SnapshotError> {
         let malformed = || SnapshotError::Malformed { chunk_number };
         for _ in 0..count {
-            let (header, rest) = body.split_first_chunk::<RECORD_HEADER_BYTES>().ok_or_else(malformed)?;
+            let (header, rest) =
+                body.split_first_chunk::<RECORD_HEADER_BYTES>().ok_or_else(malformed)?;
             let realm = header[0];
             let table_number = header[1];
             let key_len = usize::from(u16::from_le_bytes([header[2], header[3]]));
-            let value_len = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
-            let (record, rest) = rest.split_at_checked(key_len + value_len).ok_or_else(malformed)?;
+            let value_len =
+                u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
+            let (record, rest) =
+                rest.split_at_checked(key_len + value_len).ok_or_else(malformed)?;
             body = rest;
             let Some(PartBuilder::Table(table)) = self.part_builder(realm, table_number) else {
                 return Err(SnapshotError::Misplaced { chunk_number });
@@ -417,9 +453,15 @@ impl Loader {
         if body.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 
-    fn load_block(&mut self, count: u32, body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
+    fn load_block(
+        &mut self,
+        count: u32,
+        body: &[u8],
+        chunk_number: u64,
+    ) -> Result<(), SnapshotError> {
         let malformed = SnapshotError::Malformed { chunk_number };
-        let (header, rest) = body.split_first_chunk::<BLOCK_HEADER_BYTES>().ok_or(malformed.clone())?;
+        let (header, rest) =
+            body.split_first_chunk::<BLOCK_HEADER_BYTES>().ok_or(malformed.clone())?;
         let (ends, bytes) = rest.split_at_checked(count as usize * 4).ok_or(malformed)?;
         let first = u64::from_le_bytes(header[8..].try_into().unwrap());
         let Some(PartBuilder::History(history)) = self.part_builder(header[0], header[1]) else {
@@ -429,7 +471,8 @@ impl Loader {
         result.map_err(|source| SnapshotError::OutOfOrder { chunk_number, source })
     }
 
-    /// Returns the builder for this table, and creates the builder if needed. Returns `None` if the table is out of order.
+    /// Returns the builder for this table, and creates the builder if needed. Returns `None` if the
+    /// table is out of order.
     fn part_builder(&mut self, realm: u8, table_number: u8) -> Option<&mut PartBuilder> {
         let current_id = self.current_part.as_ref().map(|part| (part.0, part.1));
         if current_id != Some((realm, table_number)) {
@@ -455,7 +498,12 @@ impl Loader {
         self.parts.push((realm, table_number, part));
     }
 
-    fn load_footer(&mut self, count: u32, body: &[u8], chunk_number: u64) -> Result<(), SnapshotError> {
+    fn load_footer(
+        &mut self,
+        count: u32,
+        body: &[u8],
+        chunk_number: u64,
+    ) -> Result<(), SnapshotError> {
         self.finish_part();
         if body.len() != count as usize * FOOTER_ENTRY_BYTES {
             return Err(SnapshotError::Malformed { chunk_number });
@@ -467,7 +515,8 @@ impl Loader {
             let table_number = entry[1];
             let count = u64::from_le_bytes(entry[8..16].try_into().unwrap());
             let digest = u128::from_le_bytes(entry[16..32].try_into().unwrap());
-            let part = match loaded_parts.next_if(|part| (part.0, part.1) == (realm, table_number)) {
+            let part = match loaded_parts.next_if(|part| (part.0, part.1) == (realm, table_number))
+            {
                 Some((.., part)) => part,
                 None if table_number == HISTORY_TABLE => LoadedPart::History(History::default()),
                 None => LoadedPart::Table(Table::new()),
@@ -490,8 +539,8 @@ impl Loader {
         &self.parts
     }
 
-    /// Removes and returns the completed leaves of the table that is being loaded. That table then lacks their records, but its
-    /// record count and digest still include them.
+    /// Removes and returns the completed leaves of the table that is being loaded. That table then
+    /// lacks their records, but its record count and digest still include them.
     pub(crate) fn take_leaves(&mut self) -> Option<(PartId, Vec<LeafImage>)> {
         let Some((realm, table_number, PartBuilder::Table(table))) = &mut self.current_part else {
             return None;
@@ -499,8 +548,8 @@ impl Loader {
         Some(([*realm, *table_number], table.take_leaves()))
     }
 
-    /// Discards the completed leaves of the table that is being loaded, to save memory when the caller only verifies the
-    /// snapshot. The tables of the core realm keep their leaves.
+    /// Discards the completed leaves of the table that is being loaded, to save memory when the
+    /// caller only verifies the snapshot. The tables of the core realm keep their leaves.
     pub fn drop_leaves(&mut self) {
         if self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0) {
             self.take_leaves();

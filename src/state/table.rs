@@ -1,12 +1,14 @@
 //! The ordered table that all realms use: byte keys to byte values, in reference-counted pages.
 //!
-//! The table is a copy-on-write B+tree. `freeze` copies one pointer, and the next write to a shared page copies that page. Pages
-//! are only as large as their content (up to 4 KiB), so random insertion wastes no more memory than sequential insertion.
+//! The table is a copy-on-write B+tree. `freeze` copies one pointer, and the next write to a shared
+//! page copies that page. Pages are only as large as their content (up to 4 KiB), so random
+//! insertion wastes no more memory than sequential insertion.
 //!
-//! A table's *digest* is the sum of the 128-bit hashes of its records. It is independent of the order of writes, so equal content
-//! has an equal digest.
+//! A table's *digest* is the sum of the 128-bit hashes of its records. It is independent of the
+//! order of writes, so equal content has an equal digest.
 //!
-//! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk only (`paging`).
+//! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk
+//! only (`paging`).
 //!
 //! A table supports neither transactions nor iterators that survive a write.
 
@@ -56,14 +58,15 @@ pub use unordered::UnorderedScan;
 
 /// The longest key, in bytes. `TableKey` enforces it.
 pub const KEY_MAX: usize = 32 * 1024;
-/// The longest key that a table stores internally. The checkpoint index is also a table, and it prefixes each key with a two-byte
-/// table id.
+/// The longest key that a table stores internally. The checkpoint index is also a table, and it
+/// prefixes each key with a two-byte table id.
 const STORED_KEY_MAX: usize = KEY_MAX + 2;
-/// The maximum depth of the tree. Even with 32 children per node, such a tree has more records than memory can hold.
+/// The maximum depth of the tree. Even with 32 children per node, such a tree has more records than
+/// memory can hold.
 const DEPTH_MAX: usize = 12;
 
-/// The maximum number of keys for `Table::prefetch_paths`. With more keys, prefetched data would leave the CPU cache before its
-/// use.
+/// The maximum number of keys for `Table::prefetch_paths`. With more keys, prefetched data would
+/// leave the CPU cache before its use.
 pub const PREFETCH_KEYS_MAX: usize = 16;
 
 #[derive(Default)]
@@ -83,7 +86,8 @@ fn record_hash(key_hash: u64, value: &[u8]) -> u128 {
     hash128_seeded(value, key_hash)
 }
 
-/// The path to a key, as the child index at each level and the slot in the leaf. `Err` holds the slot at which to insert the key.
+/// The path to a key, as the child index at each level and the slot in the leaf. `Err` holds the
+/// slot at which to insert the key.
 #[derive(Clone, Copy)]
 struct TreePath {
     children: [u16; DEPTH_MAX],
@@ -128,8 +132,9 @@ impl Table {
         self.bytes
     }
 
-    /// The total size of the pages that were replaced or evicted while a view shared them. The growth of this total since a view
-    /// was taken bounds the memory that this view and all later views keep alive.
+    /// The total size of the pages that were replaced or evicted while a view shared them. The
+    /// growth of this total since a view was taken bounds the memory that this view and all later
+    /// views keep alive.
     pub fn superseded_bytes(&self) -> u64 {
         self.pool.superseded_bytes
     }
@@ -177,13 +182,15 @@ impl Table {
         if index < page.count() {
             return Some((page.key(index), page.value(index)));
         }
-        // `key` sorts after the last record of its page, so the result is the first record of the next page, if there is one.
+        // `key` sorts after the last record of its page, so the result is the first record of the
+        // next page, if there is one.
         if let Node::Leaf(_) = self.root { None } else { self.ascend(Bound::Included(key)).next() }
     }
 
     /// Counts the records whose keys are less than `key`, without visiting those records.
     pub fn rank(&self, key: &[u8]) -> u64 {
-        let rank_in_leaf = |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
+        let rank_in_leaf =
+            |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
         let mut node = match &self.root {
             Node::Leaf(page) => return rank_in_leaf(page),
             Node::Inner(inner) => inner,
@@ -207,8 +214,10 @@ impl Table {
 
     /// Counts the records whose keys start with `prefix`.
     pub fn count_prefix(&self, prefix: &[u8]) -> u64 {
-        let end =
-            prefix.iter().rposition(|byte| *byte < u8::MAX).map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
+        let end = prefix
+            .iter()
+            .rposition(|byte| *byte < u8::MAX)
+            .map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
         self.count_range(prefix, end.as_deref())
     }
 
@@ -260,8 +269,8 @@ impl Table {
         self.put_at(path, key, value)
     }
 
-    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any, and the buffer `value`, in
-    /// which it must leave the new value.
+    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any,
+    /// and the buffer `value`, in which it must leave the new value.
     pub fn put_with(
         &mut self,
         TableKey(key): TableKey<'_>,
@@ -283,8 +292,10 @@ impl Table {
             return;
         }
         let key_hash = hash64(key);
-        self.digest =
-            self.digest.wrapping_sub(record_hash(key_hash, old_value)).wrapping_add(record_hash(key_hash, value));
+        self.digest = self
+            .digest
+            .wrapping_sub(record_hash(key_hash, old_value))
+            .wrapping_add(record_hash(key_hash, value));
         old_value.copy_from_slice(value);
     }
 
@@ -293,7 +304,8 @@ impl Table {
         let mut put = Put { key, value, key_hash, replaced: None, pool: &mut self.pool };
         let new_siblings: Vec<(Vec<u8>, Node)> = match &mut self.root {
             Node::Leaf(leaf) => {
-                let new_siblings = page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
+                let new_siblings =
+                    page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
                 let changes = &mut put.pool.changes;
                 new_siblings
                     .into_iter()
@@ -302,12 +314,17 @@ impl Table {
             }
             Node::Inner(inner) => {
                 let new_siblings = Inner::put(inner, path, &mut put);
-                new_siblings.into_iter().map(|(separator, inner)| (separator, Node::Inner(inner))).collect()
+                new_siblings
+                    .into_iter()
+                    .map(|(separator, inner)| (separator, Node::Inner(inner)))
+                    .collect()
             }
         };
         let replaced = put.replaced;
         if !new_siblings.is_empty() {
-            let nodes = std::iter::once((Vec::new(), std::mem::take(&mut self.root))).chain(new_siblings).collect();
+            let nodes = std::iter::once((Vec::new(), std::mem::take(&mut self.root)))
+                .chain(new_siblings)
+                .collect();
             self.root = Node::Inner(Arc::new(Inner::new(nodes)));
         }
         self.digest = self.digest.wrapping_add(record_hash(key_hash, value));
@@ -331,7 +348,9 @@ impl Table {
         let len = key.len() + value.len();
         match &mut self.root {
             Node::Leaf(leaf) => {
-                let index = PageView(self.pool.paging.page(leaf)).find(key).expect("the key was found above");
+                let index = PageView(self.pool.paging.page(leaf))
+                    .find(key)
+                    .expect("the key was found above");
                 page::remove(self.pool.mark_dirty(leaf, index == 0), index, &mut self.pool);
             }
             Node::Inner(inner) => {
@@ -369,17 +388,27 @@ impl Table {
     }
 
     /// The records whose keys start with `prefix`.
-    pub fn scan_prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
+    pub fn scan_prefix<'a>(
+        &'a self,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
         self.ascend(Bound::Included(prefix)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// Returns a copy-on-write view that supports random access. Takes constant time.
     pub fn view(&self) -> Table {
-        Table { root: self.root.clone(), pool: self.pool.for_view(), path_cache: None, summaries: None, ..*self }
+        Table {
+            root: self.root.clone(),
+            pool: self.pool.for_view(),
+            path_cache: None,
+            summaries: None,
+            ..*self
+        }
     }
 
-    /// For a table that was just opened from a checkpoint, takes the value prefixes that the checkpoint's index holds for its
-    /// records (see `checkpoint::SummaryFn`). The realm rebuilds its indexes from them without reading any leaf.
+    /// For a table that was just opened from a checkpoint, takes the value prefixes that the
+    /// checkpoint's index holds for its records (see `checkpoint::SummaryFn`). The realm rebuilds
+    /// its indexes from them without reading any leaf.
     pub fn take_summaries(&mut self) -> Option<Table> {
         self.summaries.take().map(|summaries| *summaries)
     }

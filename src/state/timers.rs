@@ -1,26 +1,27 @@
-//! The timers of sessions and leases on the leader. Their deadlines are not replicated, and are lost at the end of the
-//! epoch.
+//! The timers of sessions and leases on the leader. Their deadlines are not replicated, and are
+//! lost at the end of the epoch.
 //!
-//! Every replica keeps the ids and their timeouts, because any replica may become the leader. Only the leader checks deadlines. A
-//! renewal only records its time. The timer's entry in the priority queue is moved only when its old deadline is reached.
+//! Every replica keeps the ids and their timeouts, because any replica may become the leader. Only
+//! the leader checks deadlines. A renewal only records its time. The timer's entry in the priority
+//! queue is moved only when its old deadline is reached.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use quorate_base::Nanos;
 
-/// A map keyed by the id of a session or lease. It is sorted, because replicated state must not depend on the seed of a hash
-/// function.
+/// A map keyed by the id of a session or lease. It is sorted, because replicated state must not
+/// depend on the seed of a hash function.
 pub type ById<T> = BTreeMap<u64, T>;
 
 #[derive(Default)]
 pub struct Timers {
     timers: ById<Timer>,
-    /// A min-heap of (time, id, generation). Each timer that is not expiring has an entry at or before its deadline. Entries of
-    /// removed or replaced timers are skipped.
+    /// A min-heap of (time, id, generation). Each timer that is not expiring has an entry at or
+    /// before its deadline. Entries of removed or replaced timers are skipped.
     queue: BinaryHeap<Reverse<(Nanos, u64, u64)>>,
-    /// The time at which this node became leader. No timer starts earlier, because a new leader has not seen the earlier
-    /// keep-alives.
+    /// The time at which this node became leader. No timer starts earlier, because a new leader has
+    /// not seen the earlier keep-alives.
     leader_since: Nanos,
     last_generation: u64,
 }
@@ -42,18 +43,22 @@ impl Timers {
         self.timers.is_empty()
     }
 
-    /// Creates a timer, or restarts it with a new timeout. `now` is the time at which the command was logged. A later renewal,
-    /// received while the command was in flight, is preserved.
+    /// Creates a timer, or restarts it with a new timeout. `now` is the time at which the command
+    /// was logged. A later renewal, received while the command was in flight, is preserved.
     pub fn set(&mut self, id: u64, timeout: Nanos, now: Nanos) {
         self.last_generation += 1;
         let renewed_at = self.timers.get(&id).map_or(now, |old| old.renewed_at.max(now));
-        self.timers.insert(id, Timer { timeout, renewed_at, generation: self.last_generation, is_expiring: false });
+        self.timers.insert(
+            id,
+            Timer { timeout, renewed_at, generation: self.last_generation, is_expiring: false },
+        );
         self.queue.push(Reverse((now.plus(timeout), id, self.last_generation)));
     }
 
     pub fn remove(&mut self, id: u64) {
         self.timers.remove(&id);
-        // Removal leaves a stale queue entry. Purge those entries once they make up more than half of the queue.
+        // Removal leaves a stale queue entry. Purge those entries once they make up more than half
+        // of the queue.
         if self.queue.len() > 64 && self.queue.len() > 2 * self.timers.len() {
             let timers = &self.timers;
             self.queue.retain(|Reverse((_, id, generation))| {
@@ -64,7 +69,9 @@ impl Timers {
 
     /// Renews a timer. Returns false if it is unknown, or its expiry was already proposed.
     pub fn renew(&mut self, id: u64, now: Nanos) -> bool {
-        let Some(timer) = self.timers.get_mut(&id).filter(|timer| !timer.is_expiring) else { return false };
+        let Some(timer) = self.timers.get_mut(&id).filter(|timer| !timer.is_expiring) else {
+            return false;
+        };
         timer.renewed_at = timer.renewed_at.max(now);
         true
     }
@@ -74,8 +81,8 @@ impl Timers {
         self.timers.get(&id).map(|timer| self.deadline(timer).since(now))
     }
 
-    /// Restarts all timers at the start of an epoch. Renewal times are capped at `now`, because this node's clock in an earlier
-    /// epoch may have been ahead of the current cluster time.
+    /// Restarts all timers at the start of an epoch. Renewal times are capped at `now`, because
+    /// this node's clock in an earlier epoch may have been ahead of the current cluster time.
     pub fn restart_all(&mut self, now: Nanos) {
         self.leader_since = now;
         let restart = |(&id, timer): (&u64, &mut Timer)| {
@@ -90,7 +97,8 @@ impl Timers {
         timer.renewed_at.max(self.leader_since).plus(timer.timeout)
     }
 
-    /// Calls `expire` for up to `limit` timers whose deadline has passed. Each timer expires at most once per epoch.
+    /// Calls `expire` for up to `limit` timers whose deadline has passed. Each timer expires at
+    /// most once per epoch.
     pub fn expire_due(&mut self, now: Nanos, limit: usize, mut expire: impl FnMut(u64)) {
         let mut remaining = limit;
         // Requeueing renewed timers also costs time, so bound the total number of iterations.
@@ -100,7 +108,8 @@ impl Timers {
                 return;
             }
             self.queue.pop();
-            let Some(timer) = self.timers.get(&id).filter(|timer| timer.generation == generation) else {
+            let Some(timer) = self.timers.get(&id).filter(|timer| timer.generation == generation)
+            else {
                 continue;
             };
             let deadline = self.deadline(timer);
@@ -160,14 +169,17 @@ mod tests {
         timers.set(2, Nanos(10), Nanos(0));
         timers.expire_due(Nanos(10), 1, |_| {});
         timers.restart_all(Nanos(100));
-        assert!(timers.renew(1, Nanos(100)) && timers.renew(2, Nanos(101)), "the expiry was never committed");
+        assert!(
+            timers.renew(1, Nanos(100)) && timers.renew(2, Nanos(101)),
+            "the expiry was never committed"
+        );
         assert!(expire_due(&mut timers, 109).is_empty());
         assert_eq!(expire_due(&mut timers, 110), [1]);
         assert_eq!(expire_due(&mut timers, 111), [2]);
     }
 
-    /// A re-elected leader may hold renewal times from its earlier epoch that are ahead of the cluster time. Checks that its
-    /// timers do not wait for the cluster time to catch up.
+    /// A re-elected leader may hold renewal times from its earlier epoch that are ahead of the
+    /// cluster time. Checks that its timers do not wait for the cluster time to catch up.
     #[test]
     fn a_fast_clock_in_an_earlier_epoch_does_not_delay_expiry() {
         let mut timers = Timers::default();
@@ -179,8 +191,8 @@ mod tests {
         assert_eq!(expire_due(&mut timers, 30), [1]);
     }
 
-    /// A command that resets a timer may be applied after a keep-alive that arrived later than the command. Checks that the
-    /// keep-alive still counts, so that the session does not expire early.
+    /// A command that resets a timer may be applied after a keep-alive that arrived later than the
+    /// command. Checks that the keep-alive still counts, so that the session does not expire early.
     #[test]
     fn resetting_a_timer_preserves_a_later_renewal() {
         let mut timers = Timers::default();

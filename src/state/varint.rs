@@ -1,4 +1,5 @@
-//! Unsigned LEB128 integers. Each byte holds seven bits, lowest first, and all bytes except the last have the high bit set.
+//! Unsigned LEB128 integers. Each byte holds seven bits, lowest first, and all bytes except the
+//! last have the high bit set.
 
 #[inline]
 pub fn encode(mut number: u64, out: &mut Vec<u8>) {

@@ -17,8 +17,8 @@ use crate::volume::VolumeStats;
 const REPAIR_POLLS_MAX: usize = 1500;
 const REPAIR_POLL_INTERVAL: Nanos = Nanos(2_000_000);
 
-/// Reads `len` bytes at offset `position` of a checkpoint's byte stream with blocking calls. `read` fills a buffer from an offset
-/// in a page file. Returns an empty vector if a read fails.
+/// Reads `len` bytes at offset `position` of a checkpoint's byte stream with blocking calls. `read`
+/// fills a buffer from an offset in a page file. Returns an empty vector if a read fails.
 pub fn read_blocking(
     root: &Root,
     position: u64,
@@ -36,8 +36,8 @@ pub fn read_blocking(
     bytes
 }
 
-/// Reads evicted leaves for tables and their views. The storage stage does not reuse the root's extents while this reader holds the
-/// root.
+/// Reads evicted leaves for tables and their views. The storage stage does not reuse the root's
+/// extents while this reader holds the root.
 struct BlockingLeafReader {
     root: Arc<Root>,
     reader: Arc<dyn PageReader>,
@@ -46,8 +46,8 @@ struct BlockingLeafReader {
 }
 
 impl CheckpointConfig {
-    /// Creates a blocking reader for the leaves of `root`. Returns `None` if this node has no page reader, and therefore cannot
-    /// evict leaves.
+    /// Creates a blocking reader for the leaves of `root`. Returns `None` if this node has no page
+    /// reader, and therefore cannot evict leaves.
     pub(crate) fn leaf_reader(&self, root: &Arc<Root>) -> Option<Arc<dyn LeafReader>> {
         Some(Arc::new(BlockingLeafReader {
             root: root.clone(),
@@ -61,10 +61,16 @@ impl CheckpointConfig {
 impl LeafReader for BlockingLeafReader {
     fn read(&self, position: u64, len: usize) -> Vec<u8> {
         self.volume.blocking_reads.fetch_add(1, Ordering::Relaxed);
-        read_blocking(&self.root, position, len, |file, offset, buf| self.reader.read(file, offset, buf))
+        read_blocking(&self.root, position, len, |file, offset, buf| {
+            self.reader.read(file, offset, buf)
+        })
     }
 
-    fn repair(&self, leaf: LeafRequest, on_damage: OnDamage) -> Option<Result<Vec<u8>, Unreadable>> {
+    fn repair(
+        &self,
+        leaf: LeafRequest,
+        on_damage: OnDamage,
+    ) -> Option<Result<Vec<u8>, Unreadable>> {
         for _ in 0..REPAIR_POLLS_MAX {
             let result = self.volume.poll_repair(&self.root, leaf);
             if result != Some(Err(Unreadable::Repairing)) || on_damage == OnDamage::Retry {

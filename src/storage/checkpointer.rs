@@ -9,7 +9,8 @@ use quorate_journal::message::Base;
 use quorate_journal::pages::{Extent, Root};
 use quorate_state::PrefetchSet;
 use quorate_state::checkpoint::{
-    ChangedLeaves, CheckpointIndex, CheckpointStart, CheckpointWriter, FoundLeaves, TableReplaced, WriteStep,
+    ChangedLeaves, CheckpointIndex, CheckpointStart, CheckpointWriter, FoundLeaves, TableReplaced,
+    WriteStep,
 };
 use schedule::Schedule;
 use tracing::Span;
@@ -75,7 +76,11 @@ impl Checkpointer {
     }
 
     /// Continues with another state. `checkpoint` is the checkpoint that the state was loaded from.
-    pub fn on_loaded(&mut self, cx: &mut Context, checkpoint: Option<(CheckpointIndex, Arc<Root>)>) {
+    pub fn on_loaded(
+        &mut self,
+        cx: &mut Context,
+        checkpoint: Option<(CheckpointIndex, Arc<Root>)>,
+    ) {
         self.abandon(cx);
         let (index, root) = checkpoint.unzip();
         self.index = index.unwrap_or_else(|| CheckpointIndex::new(cx.config.extent_bytes));
@@ -86,10 +91,12 @@ impl Checkpointer {
         self.schedule.on_progress(cx.now, StateProgress::default());
     }
 
-    /// Marks an extent as damaged. Returns false if the newest checkpoint does not use it. Compares the whole `Extent`, because
-    /// another checkpoint may use the same number for different contents.
+    /// Marks an extent as damaged. Returns false if the newest checkpoint does not use it. Compares
+    /// the whole `Extent`, because another checkpoint may use the same number for different
+    /// contents.
     pub fn on_damaged(&mut self, extent: Extent) -> bool {
-        let is_used = self.root.as_ref().is_some_and(|root| root.extent(extent.number) == Some(extent));
+        let is_used =
+            self.root.as_ref().is_some_and(|root| root.extent(extent.number) == Some(extent));
         if is_used {
             self.index.on_damaged_extent(extent.number);
         }
@@ -98,7 +105,8 @@ impl Checkpointer {
 
     /// Requests a checkpoint to replace the damaged extents.
     pub fn request_repair(&mut self) {
-        self.schedule.is_requested |= self.active.is_none() && self.index.damaged_count() > 0 && !self.has_lost_leaves;
+        self.schedule.is_requested |=
+            self.active.is_none() && self.index.damaged_count() > 0 && !self.has_lost_leaves;
     }
 
     /// Resumes the writer after a leaf has been loaded or found damaged.
@@ -106,10 +114,22 @@ impl Checkpointer {
         self.active.iter_mut().for_each(|active| active.writer.wake());
     }
 
-    /// Starts writing the state at `base`. `is_allowed` is false if a transfer or a load has begun since the request.
-    pub fn on_begun(&mut self, cx: &mut Context, base: Base, start: CheckpointStart, is_allowed: bool) {
+    /// Starts writing the state at `base`. `is_allowed` is false if a transfer or a load has begun
+    /// since the request.
+    pub fn on_begun(
+        &mut self,
+        cx: &mut Context,
+        base: Base,
+        start: CheckpointStart,
+        is_allowed: bool,
+    ) {
         self.is_beginning = false;
-        let writer = CheckpointWriter::begin(&mut self.index, start, base.index.0, cx.config.volume.checkpoint_max());
+        let writer = CheckpointWriter::begin(
+            &mut self.index,
+            start,
+            base.index.0,
+            cx.config.volume.checkpoint_max(),
+        );
         if !is_allowed || base.index <= self.schedule.newest_index {
             self.schedule.is_requested = true;
             return writer.abandon(&mut self.index);
@@ -119,8 +139,16 @@ impl Checkpointer {
         let is_frequent = self.schedule.on_begun(cx.now, base.index);
         let phase = Phase::Planning;
         let reads = self.root.clone().map(ReadScheduler::new);
-        self.active =
-            Some(ActiveCheckpoint { base, writer, reads, is_frequent, phase, total_bytes: 0, written_bytes: 0, span });
+        self.active = Some(ActiveCheckpoint {
+            base,
+            writer,
+            reads,
+            is_frequent,
+            phase,
+            total_bytes: 0,
+            written_bytes: 0,
+            span,
+        });
         self.unconfirmed_starts += 1;
         cx.send_to_order(StorageOut::CheckpointStarted { index: base.index });
     }
@@ -147,18 +175,29 @@ impl Checkpointer {
 
     /// Returns the leaves that must be loaded before the cleaner can move them.
     pub fn on_pinned(&mut self, found: FoundLeaves) -> PrefetchSet {
-        self.active.as_mut().map(|active| active.writer.on_pinned(&self.index, found)).unwrap_or_default()
+        self.active
+            .as_mut()
+            .map(|active| active.writer.on_pinned(&self.index, found))
+            .unwrap_or_default()
     }
 
-    /// Does a bounded amount of work, and returns the time of the next poll. `needs_index` means that eviction or a repair waits
-    /// for the index, which is built lazily after a load.
-    pub fn poll(&mut self, cx: &mut Context, scrubber: &mut Scrubber, can_begin: bool, needs_index: bool) -> Nanos {
+    /// Does a bounded amount of work, and returns the time of the next poll. `needs_index` means
+    /// that eviction or a repair waits for the index, which is built lazily after a load.
+    pub fn poll(
+        &mut self,
+        cx: &mut Context,
+        scrubber: &mut Scrubber,
+        can_begin: bool,
+        needs_index: bool,
+    ) -> Nanos {
         self.follow_writes(cx, scrubber);
         // The replay at startup has priority unless memory is low, because clients wait for it.
-        let is_deferred = !self.schedule.progress.has_replayed && !self.schedule.has_memory_pressure();
+        let is_deferred =
+            !self.schedule.progress.has_replayed && !self.schedule.has_memory_pressure();
         let has_work = |checkpointer: &Checkpointer, cx: &Context| match &checkpointer.active {
             Some(active) => {
-                let is_ready = checkpointer.unconfirmed_starts == 0 && active.phase != Phase::Sealing;
+                let is_ready =
+                    checkpointer.unconfirmed_starts == 0 && active.phase != Phase::Sealing;
                 is_ready && active.writer.has_work() && cx.pages.can_accept()
             }
             None => checkpointer.index.is_merging() && (needs_index || !is_deferred),
@@ -177,7 +216,8 @@ impl Checkpointer {
             return self.next_step_at(cx).max(cx.now);
         }
         let is_busy = self.is_beginning || self.active.is_some() || self.index.is_merging();
-        let due_at = if can_begin && !is_busy && !is_deferred { self.schedule.due_at() } else { Nanos::MAX };
+        let due_at =
+            if can_begin && !is_busy && !is_deferred { self.schedule.due_at() } else { Nanos::MAX };
         if due_at > cx.now {
             return due_at;
         }
@@ -186,10 +226,13 @@ impl Checkpointer {
         Nanos::MAX
     }
 
-    /// The writer pauses between its steps unless the log or the memory will soon need the checkpoint.
+    /// The writer pauses between its steps unless the log or the memory will soon need the
+    /// checkpoint.
     fn next_step_at(&self, cx: &Context) -> Nanos {
         let has_time = match &self.active {
-            _ if cx.config.limits.nears_dirty_limit(&self.schedule.progress) || self.schedule.is_load_heavy(cx.now) => {
+            _ if cx.config.limits.nears_dirty_limit(&self.schedule.progress)
+                || self.schedule.is_load_heavy(cx.now) =>
+            {
                 false
             }
             Some(active) if active.phase == Phase::Planning => {
@@ -201,13 +244,17 @@ impl Checkpointer {
         if has_time { cx.config.volume.next_step_at(cx.now, self.last_step_at) } else { cx.now }
     }
 
-    /// The number of steps in one turn, which matters if the stage shares a thread. Until the checkpoint is planned and paced, the
-    /// number rises with the growth of the log. Otherwise each checkpoint would take longer than the previous one.
+    /// The number of steps in one turn, which matters if the stage shares a thread. Until the
+    /// checkpoint is planned and paced, the number rises with the growth of the log. Otherwise each
+    /// checkpoint would take longer than the previous one.
     fn steps_per_turn(&self, cx: &Context) -> u64 {
-        let catch_up_steps = self.schedule.progress.log_bytes / (cx.config.limits.log_allowance_bytes / 32).max(1);
+        let catch_up_steps =
+            self.schedule.progress.log_bytes / (cx.config.limits.log_allowance_bytes / 32).max(1);
         match &self.active {
             _ if self.schedule.has_memory_pressure() => STEPS_PER_TURN_MAX,
-            Some(active) if active.phase == Phase::Planning => catch_up_steps.clamp(1, STEPS_PER_TURN_MAX),
+            Some(active) if active.phase == Phase::Planning => {
+                catch_up_steps.clamp(1, STEPS_PER_TURN_MAX)
+            }
             _ => 2,
         }
     }
@@ -221,12 +268,14 @@ impl Checkpointer {
                 active.phase = Phase::Writing;
                 active.total_bytes = total_bytes;
                 cx.config.volume.checkpoints.running_bytes.set(total_bytes);
-                // While the checkpoint is written, allow the log to grow by at least a quarter of the checkpoint's size. The
-                // first checkpoint after a long interval is large, and a fixed allowance would slow down writes abruptly.
-                let log_allowance_bytes =
-                    active.is_frequent.then_some(cx.config.limits.log_allowance_bytes.max(total_bytes / 4));
-                // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage, the scrubber verifies their
-                // extents later.
+                // While the checkpoint is written, allow the log to grow by at least a quarter of
+                // the checkpoint's size. The first checkpoint after a long interval is large, and a
+                // fixed allowance would slow down writes abruptly.
+                let log_allowance_bytes = active
+                    .is_frequent
+                    .then_some(cx.config.limits.log_allowance_bytes.max(total_bytes / 4));
+                // Frequent checkpoints use much of the disk's bandwidth. If peers can repair
+                // damage, the scrubber verifies their extents later.
                 let verifies_writes = !active.is_frequent || self.is_sole_voter;
                 cx.pages.begin(
                     cx.now,
@@ -243,13 +292,19 @@ impl Checkpointer {
         }
     }
 
-    /// Publishes the progress of the `PageWriter`, and ends the checkpoint if its root is sealed or a write has failed.
+    /// Publishes the progress of the `PageWriter`, and ends the checkpoint if its root is sealed or
+    /// a write has failed.
     fn follow_writes(&mut self, cx: &mut Context, scrubber: &mut Scrubber) {
-        let Some(active) = self.active.as_mut().filter(|active| active.phase != Phase::Planning) else { return };
+        let Some(active) = self.active.as_mut().filter(|active| active.phase != Phase::Planning)
+        else {
+            return;
+        };
         crate::spill::free_copied_block(&mut active.writer, cx);
         let counters = &cx.config.volume.checkpoints;
         let written_bytes = cx.pages.written_bytes();
-        counters.written_bytes.add(written_bytes - std::mem::replace(&mut active.written_bytes, written_bytes));
+        counters
+            .written_bytes
+            .add(written_bytes - std::mem::replace(&mut active.written_bytes, written_bytes));
         counters.running_done_bytes.set(written_bytes);
         match cx.pages.take_outcome() {
             Some(Outcome::Sealed { root, unverified_extents }) => {
@@ -263,13 +318,16 @@ impl Checkpointer {
         }
     }
 
-    /// The dirty leaves may exceed `dirty_bytes_max` in proportion to the checkpoint's progress, up to twice that limit. After a
-    /// failed checkpoint, only the memory budget limits them, because deletions must proceed when the disk is full.
+    /// The dirty leaves may exceed `dirty_bytes_max` in proportion to the checkpoint's progress, up
+    /// to twice that limit. After a failed checkpoint, only the memory budget limits them, because
+    /// deletions must proceed when the disk is full.
     fn update_dirty_limit(&mut self, cx: &mut Context, can_begin: bool) {
         let base_limit = cx.config.limits.dirty_bytes_max;
         let limit = match self.active {
             _ if self.schedule.has_failed || !can_begin => u64::MAX,
-            Some(ActiveCheckpoint { total_bytes, written_bytes, .. }) if self.schedule.progress.is_memory_low => {
+            Some(ActiveCheckpoint { total_bytes, written_bytes, .. })
+                if self.schedule.progress.is_memory_low =>
+            {
                 let headroom = u128::from(base_limit) * u128::from(written_bytes.min(total_bytes))
                     / u128::from(total_bytes.max(1));
                 base_limit + headroom as u64
@@ -288,7 +346,10 @@ impl Checkpointer {
     }
 
     fn commit(&mut self, cx: &mut Context, root: Arc<Root>) {
-        let Some(ActiveCheckpoint { base, writer, written_bytes, span, .. }) = self.take_active(cx) else { return };
+        let Some(ActiveCheckpoint { base, writer, written_bytes, span, .. }) = self.take_active(cx)
+        else {
+            return;
+        };
         assert_eq!(root.index, base.index, "the root of another checkpoint was sealed");
         writer.commit(&mut self.index);
         self.root = Some(root.clone());
@@ -303,13 +364,19 @@ impl Checkpointer {
         cx.config.volume.checkpoint_times.record(elapsed);
         cx.pages.root_files.keep(base.index);
         let reader = cx.config.leaf_reader(&root);
-        cx.send_to_apply(StateRequest::Commit(reader.clone(), reader.map(|reader| self.index.saved_blocks(reader))));
+        cx.send_to_apply(StateRequest::Commit(
+            reader.clone(),
+            reader.map(|reader| self.index.saved_blocks(reader)),
+        ));
         cx.send_to_order(StorageOut::CheckpointSaved { base, root });
     }
 
     /// Abandons the active checkpoint, if any, and schedules a retry.
     pub fn abandon(&mut self, cx: &mut Context) {
-        let Some(ActiveCheckpoint { writer, written_bytes, span, .. }) = self.take_active(cx) else { return };
+        let Some(ActiveCheckpoint { writer, written_bytes, span, .. }) = self.take_active(cx)
+        else {
+            return;
+        };
         writer.abandon(&mut self.index);
         tracing::debug!(parent: &span, "abandoned");
         cx.config.volume.checkpoints.abandoned.add(1);

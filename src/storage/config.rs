@@ -8,33 +8,40 @@ use quorate_base::ports::PageReader;
 use crate::message::StateProgress;
 use crate::volume::VolumeStats;
 
-/// The memory budget of the state, and the thresholds that trigger *frequent* checkpoints, which keep the startup of a large
-/// state short. Regular checkpoints are triggered by the growth of the log instead (`OrderLimits::snapshot_bytes`).
+/// The memory budget of the state, and the thresholds that trigger *frequent* checkpoints, which
+/// keep the startup of a large state short. Regular checkpoints are triggered by the growth of the
+/// log instead (`OrderLimits::snapshot_bytes`).
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointLimits {
-    /// A state below this size is loaded in full at startup, so frequent checkpoints would gain little.
+    /// A state below this size is loaded in full at startup, so frequent checkpoints would gain
+    /// little.
     pub large_state_bytes: u64,
-    /// A checkpoint is due once this many leaves have changed, because each changed leaf costs a random read during crash
-    /// recovery.
+    /// A checkpoint is due once this many leaves have changed, because each changed leaf costs a
+    /// random read during crash recovery.
     pub dirty_leaves_max: u64,
     /// A checkpoint is also due after this many bytes of log.
     pub log_bytes: u64,
-    /// The bytes of log that may be appended while a checkpoint that one of these thresholds has triggered is being written.
+    /// The bytes of log that may be appended while a checkpoint that one of these thresholds has
+    /// triggered is being written.
     pub log_allowance_bytes: u64,
-    /// For this long after startup, the node reads leaves only on demand. Without the delay, the simulator's small states would
-    /// be fully loaded before most commands arrive.
+    /// For this long after startup, the node reads leaves only on demand. Without the delay, the
+    /// simulator's small states would be fully loaded before most commands arrive.
     pub preload_delay: Nanos,
     /// Leaves are evicted while `memory_used` exceeds this number of bytes.
     pub memory_budget: u64,
     /// Returns the number of bytes that this process has allocated.
     pub memory_used: fn() -> u64,
-    /// When memory is low, a checkpoint is due at this many bytes of dirty leaves, because dirty leaves cannot be evicted.
+    /// When memory is low, a checkpoint is due at this many bytes of dirty leaves, because dirty
+    /// leaves cannot be evicted.
     pub dirty_bytes_max: u64,
-    /// The free space that the page files keep, so that a checkpoint succeeds even if other programs fill the file system.
+    /// The free space that the page files keep, so that a checkpoint succeeds even if other
+    /// programs fill the file system.
     pub spare_page_bytes: u64,
-    /// The minimum duration of one pass of the scrubber, which verifies all extents in the background.
+    /// The minimum duration of one pass of the scrubber, which verifies all extents in the
+    /// background.
     pub scrub_period: Nanos,
-    /// How long clients may wait for the repair of a leaf before the node restarts to fall back to another checkpoint.
+    /// How long clients may wait for the repair of a leaf before the node restarts to fall back to
+    /// another checkpoint.
     pub repair_timeout: Nanos,
     /// The function that puts a thread to sleep while it waits for the repair of a leaf.
     pub sleep: fn(Nanos),
@@ -46,7 +53,8 @@ impl CheckpointLimits {
         progress.is_memory_low && progress.dirty.bytes >= self.dirty_bytes_max / 4
     }
 
-    /// Whether the planning of a checkpoint may still pause, after the log has grown by `log_bytes` since its start.
+    /// Whether the planning of a checkpoint may still pause, after the log has grown by `log_bytes`
+    /// since its start.
     pub fn can_plan_slowly(&self, log_bytes: u64) -> bool {
         log_bytes < self.log_allowance_bytes / 8
     }
@@ -56,15 +64,16 @@ impl CheckpointLimits {
         (self.memory_used)().saturating_sub(self.memory_budget)
     }
 
-    /// How many of the history's `resident_bytes` should leave memory. Reading evicted history is slow, so it may take half of the
-    /// budget, unless the eviction of leaves fails to keep the budget.
+    /// How many of the history's `resident_bytes` should leave memory. Reading evicted history is
+    /// slow, so it may take half of the budget, unless the eviction of leaves fails to keep the
+    /// budget.
     pub fn excess_history_bytes(&self, resident_bytes: u64) -> u64 {
         let divisor = if self.excess_bytes() > self.memory_budget / 32 { 16 } else { 2 };
         resident_bytes.saturating_sub(self.memory_budget / divisor)
     }
 
-    /// Whether tables and histories with a total size of `bytes` fit into `memory_budget`, allowing an extra quarter for inner
-    /// nodes and the checkpoint index.
+    /// Whether tables and histories with a total size of `bytes` fit into `memory_budget`, allowing
+    /// an extra quarter for inner nodes and the checkpoint index.
     pub fn fits_in_memory(&self, bytes: u64) -> bool {
         bytes + bytes / 4 < self.memory_budget
     }

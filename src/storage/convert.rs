@@ -1,4 +1,5 @@
-//! Writes a checkpoint from a snapshot with blocking calls, before a node runs. Restores and imports use this module.
+//! Writes a checkpoint from a snapshot with blocking calls, before a node runs. Restores and
+//! imports use this module.
 //!
 //! Leaves go to the disk as soon as they are built, so the snapshot may be larger than the memory.
 
@@ -10,7 +11,9 @@ use quorate_journal::message::Base;
 use quorate_journal::pages::{Extent, Root, locate, slots_per_file};
 use quorate_journal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
 use quorate_realms::machine::{Machine, OLDEST_LEVEL};
-use quorate_state::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter};
+use quorate_state::checkpoint::{
+    CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter,
+};
 use quorate_state::snapshot::{Loader, SnapshotError};
 
 /// The size of one read from a snapshot file.
@@ -29,14 +32,16 @@ pub enum ConvertError {
     RootFile(#[from] SnapshotFileError),
 }
 
-/// Converts the bytes of a snapshot into a checkpoint. Call `feed` with all bytes in order, and then `finish`.
+/// Converts the bytes of a snapshot into a checkpoint. Call `feed` with all bytes in order, and
+/// then `finish`.
 pub struct Conversion {
     loader: Loader,
     converter: SnapshotConverter,
     writer: ExtentWriter,
 }
 
-/// Turns the converter's output into extents, and writes them to consecutive slots of the page files.
+/// Turns the converter's output into extents, and writes them to consecutive slots of the page
+/// files.
 struct ExtentWriter {
     receiver: DeltaReceiver,
     root: Root,
@@ -45,8 +50,9 @@ struct ExtentWriter {
 }
 
 impl Conversion {
-    /// Starts to convert the snapshot at `index`. The new extents are placed after the end of any existing page files, so a crash
-    /// leaves other checkpoints intact. Builds from `feature_level` on can open the result.
+    /// Starts to convert the snapshot at `index`. The new extents are placed after the end of any
+    /// existing page files, so a crash leaves other checkpoints intact. Builds from `feature_level`
+    /// on can open the result.
     pub fn new(
         disk: &mut impl BlockingDisk,
         index: Index,
@@ -58,7 +64,8 @@ impl Conversion {
         for (file, len) in disk.files()? {
             if let File::Pages(number) = file {
                 page_files.insert(file);
-                next_slot = next_slot.max(number * slots_per_file(extent_bytes) + len.div_ceil(extent_bytes) as u32);
+                next_slot = next_slot
+                    .max(number * slots_per_file(extent_bytes) + len.div_ceil(extent_bytes) as u32);
             }
         }
         let receiver = DeltaReceiver::new(&CheckpointIndex::new(extent_bytes));
@@ -91,7 +98,8 @@ impl Conversion {
         Ok(())
     }
 
-    /// Writes the remaining extents, and then the root to `file`. The checkpoint is valid only once its root is written.
+    /// Writes the remaining extents, and then the root to `file`. The checkpoint is valid only once
+    /// its root is written.
     pub fn finish(
         self,
         disk: &mut impl BlockingDisk,
@@ -115,7 +123,9 @@ impl ExtentWriter {
                 ReceiveStep::More | ReceiveStep::PartConsumed => {}
                 ReceiveStep::Extent(number, block) => self.write_extent(disk, number, &block)?,
                 ReceiveStep::Done { manifest, extents } => {
-                    self.root.extents.retain(|extent| extents.binary_search(&extent.number).is_ok());
+                    self.root
+                        .extents
+                        .retain(|extent| extents.binary_search(&extent.number).is_ok());
                     self.root.manifest = manifest;
                     break;
                 }
@@ -124,8 +134,14 @@ impl ExtentWriter {
         Ok(())
     }
 
-    /// Writes an extent and reads it back, because this checkpoint may become the only copy of the state.
-    fn write_extent(&mut self, disk: &mut impl BlockingDisk, number: u64, block: &Block) -> Result<(), DiskFault> {
+    /// Writes an extent and reads it back, because this checkpoint may become the only copy of the
+    /// state.
+    fn write_extent(
+        &mut self,
+        disk: &mut impl BlockingDisk,
+        number: u64,
+        block: &Block,
+    ) -> Result<(), DiskFault> {
         let (file, offset) = locate(self.next_slot, self.root.extent_bytes);
         if self.page_files.insert(file) {
             disk.create(file, 0)?;
@@ -137,14 +153,19 @@ impl ExtentWriter {
             let reason = "the data differs from what was written".into();
             return Err(DiskFault { operation: "read", file, offset, reason });
         }
-        self.root.extents.push(Extent { number, checksum: checksum::hash64(block), slot: self.next_slot });
+        self.root.extents.push(Extent {
+            number,
+            checksum: checksum::hash64(block),
+            slot: self.next_slot,
+        });
         self.next_slot += 1;
         Ok(())
     }
 }
 
-/// Replaces a snapshot file in a data directory with a checkpoint. In releases 0.3.0 and 0.3.1, a restore or an import left such
-/// a file in the directory until the next checkpoint. A crash leaves either the snapshot or a complete checkpoint.
+/// Replaces a snapshot file in a data directory with a checkpoint. In releases 0.3.0 and 0.3.1, a
+/// restore or an import left such a file in the directory until the next checkpoint. A crash leaves
+/// either the snapshot or a complete checkpoint.
 pub fn replace_snapshot_file(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
@@ -155,8 +176,11 @@ pub fn replace_snapshot_file(
     let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
     let mut conversion = Conversion::new(disk, base.index, extent_bytes, OLDEST_LEVEL)?;
     conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
-    let root_file =
-        if let File::Snapshot(index) = file { File::AltSnapshot(index) } else { File::Snapshot(base.index) };
+    let root_file = if let File::Snapshot(index) = file {
+        File::AltSnapshot(index)
+    } else {
+        File::Snapshot(base.index)
+    };
     if disk.files()?.iter().any(|(name, _)| *name == root_file) {
         disk.remove(root_file)?;
     }

@@ -8,7 +8,8 @@ use quorate_journal::pages::Extent;
 
 use crate::pages;
 
-/// The low half of every token of this stage. No token of the store stage has it, so both stages can share an event loop.
+/// The low half of every token of this stage. No token of the store stage has it, so both stages
+/// can share an event loop.
 const TOKEN_TAG: u32 = u32::MAX;
 
 /// The purpose of a disk operation.

@@ -8,7 +8,8 @@ use quorate_journal::pages::Root;
 use quorate_realms::InconsistentState;
 use quorate_realms::machine::Machine;
 use quorate_state::checkpoint::{
-    CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint, ReadRequest, ReadTask,
+    CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint,
+    ReadRequest, ReadTask,
 };
 use quorate_state::snapshot::LoadedPart;
 
@@ -48,7 +49,15 @@ pub enum LoadError {
 impl Load {
     pub fn new(base: Base, root: Arc<Root>, kind: LoadKind) -> Load {
         let reads = ReadScheduler::new(root);
-        Load { base, kind, is_paused: false, has_dropped_state: false, reads, opener: None, read_error: None }
+        Load {
+            base,
+            kind,
+            is_paused: false,
+            has_dropped_state: false,
+            reads,
+            opener: None,
+            read_error: None,
+        }
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
@@ -72,10 +81,13 @@ impl Load {
             Some(opener) => opener,
             None => {
                 let leaf_mode = self.leaf_mode(&cx.config);
-                // A full check follows a failed repair. It first looks for a checkpoint that needs none.
-                self.reads.repairs = leaf_mode != LeafMode::Verify || self.kind == LoadKind::LastResort;
+                // A full check follows a failed repair. It first looks for a checkpoint that needs
+                // none.
+                self.reads.repairs =
+                    leaf_mode != LeafMode::Verify || self.kind == LoadKind::LastResort;
                 let mut opener = Box::new(open(&root, leaf_mode)?);
-                opener.history_bytes_max = cx.config.reader.as_ref().map(|_| cx.config.limits.memory_budget / 4);
+                opener.history_bytes_max =
+                    cx.config.reader.as_ref().map(|_| cx.config.limits.memory_budget / 4);
                 opener
             }
         };
@@ -92,11 +104,13 @@ impl Load {
     }
 
     fn leaf_mode(&self, config: &CheckpointConfig) -> LeafMode {
-        let is_large =
-            self.reads.root.total_bytes() > config.limits.large_state_bytes.min(config.limits.memory_budget / 2);
+        let is_large = self.reads.root.total_bytes()
+            > config.limits.large_state_bytes.min(config.limits.memory_budget / 2);
         match &config.reader {
             Some(_) if self.kind == LoadKind::LastResort => LeafMode::Verify,
-            Some(reader) if self.kind == LoadKind::Local && reader.needs_full_check() => LeafMode::Verify,
+            Some(reader) if self.kind == LoadKind::Local && reader.needs_full_check() => {
+                LeafMode::Verify
+            }
             Some(_) if is_large => LeafMode::Lazy,
             _ => LeafMode::Load,
         }
@@ -104,7 +118,12 @@ impl Load {
 }
 
 pub(crate) fn open(root: &Root, leaf_mode: LeafMode) -> Result<CheckpointOpener, CorruptionError> {
-    CheckpointOpener::new(&root.manifest, root.extent_bytes, root.extents.iter().map(|extent| extent.number), leaf_mode)
+    CheckpointOpener::new(
+        &root.manifest,
+        root.extent_bytes,
+        root.extents.iter().map(|extent| extent.number),
+        leaf_mode,
+    )
 }
 
 pub(crate) fn build_state(
@@ -113,7 +132,8 @@ pub(crate) fn build_state(
     leaf_reader: Option<Arc<dyn LeafReader>>,
 ) -> Result<(LoadedState, CheckpointIndex), LoadError> {
     let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
-    // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
+    // Attach the leaf reader before `install`, because a realm may read records while it rebuilds
+    // its indexes.
     for (realm, table_number, part) in &mut parts {
         let (id, Some(leaf_reader)) = ([*realm, *table_number], leaf_reader.clone()) else { break };
         match part {
@@ -139,7 +159,8 @@ pub fn load(
     loop {
         while let Some(request) = opener.next_read() {
             let mut try_read = |request: ReadRequest| {
-                opener.on_read(&request, &read_blocking(root, request.offset, request.len, &mut read))
+                opener
+                    .on_read(&request, &read_blocking(root, request.offset, request.len, &mut read))
             };
             try_read(request)
                 .or_else(|_| try_read(request))

@@ -1,7 +1,9 @@
-//! The messages between the storage stage and its two neighbours, the order stage and the apply stage.
+//! The messages between the storage stage and its two neighbours, the order stage and the apply
+//! stage.
 //!
-//! The apply stage executes [`StateRequest`]s in the order in which they were sent. Correctness depends on that order. For example,
-//! a leaf's location in `Evict` is valid only until the next `Commit`.
+//! The apply stage executes [`StateRequest`]s in the order in which they were sent. Correctness
+//! depends on that order. For example, a leaf's location in `Evict` is valid only until the next
+//! `Commit`.
 
 use std::sync::Arc;
 
@@ -11,8 +13,8 @@ use quorate_journal::pages::Root;
 use quorate_realms::Machine;
 use quorate_state::PrefetchSet;
 use quorate_state::checkpoint::{
-    ChangedLeaves, CheckpointStart, ColdLeaves, FoundLeaves, IndexedLeaf, LeafReader, LoadedLeaves, RepairRequest,
-    RepairSource, SavedTables, TableReplaced,
+    ChangedLeaves, CheckpointStart, ColdLeaves, FoundLeaves, IndexedLeaf, LeafReader, LoadedLeaves,
+    RepairRequest, RepairSource, SavedTables, TableReplaced,
 };
 use quorate_state::history::SavedBlocks;
 use quorate_state::table::{DirtyStats, LeafRequest};
@@ -22,7 +24,8 @@ use crate::LoadError;
 /// A message from the order stage to the storage stage.
 #[derive(Debug)]
 pub enum StorageIn {
-    /// Replace the state with the checkpoint at `base`. The apply stage reports success, and this stage reports failure.
+    /// Replace the state with the checkpoint at `base`. The apply stage reports success, and this
+    /// stage reports failure.
     Load {
         base: Base,
         root: Arc<Root>,
@@ -32,7 +35,8 @@ pub enum StorageIn {
     Checkpoint {
         newer_than: Index,
     },
-    /// The response to `CheckpointStarted`. The checkpoint waits for it, so that no earlier `RemoveRoot` can remove the new root.
+    /// The response to `CheckpointStarted`. The checkpoint waits for it, so that no earlier
+    /// `RemoveRoot` can remove the new root.
     CheckpointConfirmed {
         is_sole_voter: bool,
     },
@@ -56,9 +60,11 @@ pub enum StorageIn {
     },
     /// The next part of the delta being received.
     DeltaPart(Vec<u8>),
-    /// Stop receiving the checkpoint at this index, and delete its root file. An older root file of the same index is kept.
+    /// Stop receiving the checkpoint at this index, and delete its root file. An older root file of
+    /// the same index is kept.
     DiscardReceived(Index),
-    /// A peer requests one part of the changes between its checkpoint at `since` and this node's checkpoint `root`.
+    /// A peer requests one part of the changes between its checkpoint at `since` and this node's
+    /// checkpoint `root`.
     SendDeltaPart {
         to: NodeId,
         root: Arc<Root>,
@@ -96,7 +102,8 @@ pub enum StorageOut {
     CheckpointStarted {
         index: Index,
     },
-    /// The checkpoint at `base` is durable. Its extents are not overwritten while any reference to `root` exists.
+    /// The checkpoint at `base` is durable. Its extents are not overwritten while any reference to
+    /// `root` exists.
     CheckpointSaved {
         base: Base,
         root: Arc<Root>,
@@ -106,7 +113,8 @@ pub enum StorageOut {
     Pacing(CheckpointPacing),
     /// Whether the last checkpoint has found the file system full.
     DiskFull(bool),
-    /// The requested checkpoint cannot be loaded. The old state is unchanged, unless it was dropped to free memory for the load.
+    /// The requested checkpoint cannot be loaded. The old state is unchanged, unless it was dropped
+    /// to free memory for the load.
     LoadFailed {
         base: Base,
         error: LoadError,
@@ -152,44 +160,52 @@ pub enum ReceiveEvent {
 
 /// A message from the storage stage to the apply stage.
 pub enum StateRequest {
-    /// Stop serving, because the checkpoint at this base will be loaded. The response is `Paused` or `Kept`.
+    /// Stop serving, because the checkpoint at this base will be loaded. The response is `Paused`
+    /// or `Kept`.
     Pause(Base),
-    /// Replace the state and serve again. `None` only drops the state, to free memory for the load. The response is `Replaced`.
+    /// Replace the state and serve again. `None` only drops the state, to free memory for the load.
+    /// The response is `Replaced`.
     Replace(Option<Box<LoadedState>>),
     /// Serve again, because the load has failed.
     Resume,
-    /// Begin a checkpoint between two batches, once a batch after `newer_than` is applied. The response is `CheckpointBegun`,
-    /// followed by `Changed`.
+    /// Begin a checkpoint between two batches, once a batch after `newer_than` is applied. The
+    /// response is `CheckpointBegun`, followed by `Changed`.
     BeginCheckpoint { newer_than: Index },
-    /// The response to `CheckpointRequested`. It follows `BeginCheckpoint` if a checkpoint can begin now.
+    /// The response to `CheckpointRequested`. It follows `BeginCheckpoint` if a checkpoint can
+    /// begin now.
     Continue,
     /// The cleaner wants to move these leaves. The response is `Pinned`.
     Pin(Vec<IndexedLeaf>),
     /// The checkpoint is durable, so its leaves may be evicted.
     Commit(Option<Arc<dyn LeafReader>>, Option<SavedBlocks>),
-    /// While memory is low, apply no batch if the dirty leaves have at least this many bytes. `u64::MAX` means that no
-    /// checkpoint can be expected to free memory.
+    /// While memory is low, apply no batch if the dirty leaves have at least this many bytes.
+    /// `u64::MAX` means that no checkpoint can be expected to free memory.
     DirtyLimit(u64),
-    /// The reads of the leaves at `offsets` have ended. `leaves` omits those that are no longer in the checkpoint.
+    /// The reads of the leaves at `offsets` have ended. `leaves` omits those that are no longer in
+    /// the checkpoint.
     Install { leaves: LoadedLeaves, offsets: Vec<u64> },
     /// The response to `Cold`.
     Evict(ColdLeaves),
-    /// These leaves are in damaged extents, so the next checkpoint must rewrite them. The response is `Marked`.
+    /// These leaves are in damaged extents, so the next checkpoint must rewrite them. The response
+    /// is `Marked`.
     MarkForRewrite(Vec<IndexedLeaf>),
     /// No peer has supplied the damaged leaf at this offset in time.
     RepairOverdue(u64),
-    /// No member has a damaged leaf, but an older checkpoint and the log may rebuild it after a restart.
+    /// No member has a damaged leaf, but an older checkpoint and the log may rebuild it after a
+    /// restart.
     Restart,
     /// No member has an intact copy of the history block that begins with this entry.
     HistoryBlockLost(u64),
-    /// These leaves are damaged on all members. After a load, an empty list follows only when its repairs have ended.
+    /// These leaves are damaged on all members. After a load, an empty list follows only when its
+    /// repairs have ended.
     Lost(Vec<IndexedLeaf>),
     /// Find the leaves for a peer's request. The response is `Found`, with the same id.
     Find(u64, RepairRequest),
 }
 
 impl StateRequest {
-    /// Whether the request may run before earlier ones, and even if a rollback then undoes it. Queries may wait for these requests.
+    /// Whether the request may run before earlier ones, and even if a rollback then undoes it.
+    /// Queries may wait for these requests.
     pub fn can_overtake(&self) -> bool {
         use StateRequest::*;
         matches!(self, Install { .. } | RepairOverdue(_) | Restart | Lost(_) | Find(..))
@@ -218,8 +234,8 @@ pub enum StateEvent {
     /// Earlier events refer to the old state, and later events to the new state.
     Replaced,
     Progress(StateProgress),
-    /// The batch at `index` asks for a checkpoint. The next batch waits for `Continue`, so that idle storage stages on all members
-    /// begin at that index.
+    /// The batch at `index` asks for a checkpoint. The next batch waits for `Continue`, so that
+    /// idle storage stages on all members begin at that index.
     CheckpointRequested {
         index: Index,
     },
@@ -228,7 +244,8 @@ pub enum StateEvent {
     Pinned(FoundLeaves),
     /// A batch waits for disk space for its spill file.
     SpillBlocked,
-    /// Load `leaves`. Clients wait for those in `urgent`, which were requested in this message or in an earlier one.
+    /// Load `leaves`. Clients wait for those in `urgent`, which were requested in this message or
+    /// in an earlier one.
     Want {
         leaves: PrefetchSet,
         urgent: PrefetchSet,

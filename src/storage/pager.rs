@@ -54,7 +54,8 @@ pub struct Pager {
     /// Newly found corrupt leaves. The `LeafRepairer` drains this list.
     pub new_corrupt_leaves: PrefetchSet,
     pub loader: LeafLoader,
-    /// The start time and the progress of the preloader. It reads the remaining leaves in the background while memory allows.
+    /// The start time and the progress of the preloader. It reads the remaining leaves in the
+    /// background while memory allows.
     preloader: Option<(Nanos, Preloader)>,
     extent_reads_in_flight: usize,
     bytes_in_flight: usize,
@@ -98,7 +99,8 @@ impl Pager {
         self.completed_offsets.push(offset);
     }
 
-    /// Starts the reads of the requested leaves, and continues the preload. Returns the time of the next poll.
+    /// Starts the reads of the requested leaves, and continues the preload. Returns the time of the
+    /// next poll.
     pub fn poll(&mut self, cx: &mut Context, checkpointer: &Checkpointer) -> Nanos {
         let Some(root) = &checkpointer.root else { return Nanos::MAX };
         self.read_requested(root, &mut cx.reads);
@@ -115,17 +117,23 @@ impl Pager {
             if leaves.is_empty() {
                 return;
             }
-            // Skip leaves that are no longer in the checkpoint. If a leaf has changed since it was requested, its extent may have
-            // been freed.
-            leaves.extract_if(.., |leaf| !is_in_checkpoint(root, leaf)).for_each(|leaf| self.complete(leaf.offset()));
-            match leaves.windows(2).all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location)) {
+            // Skip leaves that are no longer in the checkpoint. If a leaf has changed since it was
+            // requested, its extent may have been freed.
+            leaves
+                .extract_if(.., |leaf| !is_in_checkpoint(root, leaf))
+                .for_each(|leaf| self.complete(leaf.offset()));
+            match leaves
+                .windows(2)
+                .all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location))
+            {
                 true if !leaves.is_empty() => self.start_read(kind, leaves, root, reads),
                 _ => self.retries.append(&mut leaves),
             }
         }
     }
 
-    /// Dequeues the next run of leaves that a single read can cover. The run is empty if the queue is.
+    /// Dequeues the next run of leaves that a single read can cover. The run is empty if the queue
+    /// is.
     fn next_run(&mut self) -> PrefetchSet {
         let mut run = PrefetchSet::new();
         let can_merge = |run: &PrefetchSet, next: &LeafRequest| {
@@ -136,7 +144,11 @@ impl Pager {
         };
         while let Some(leaf) = self.queue.front().copied().filter(|next| can_merge(&run, next)) {
             self.queue.pop_front();
-            if let Some(state) = self.leaf_states.get_mut(&leaf.offset()).filter(|state| **state == LeafState::Queued) {
+            if let Some(state) = self
+                .leaf_states
+                .get_mut(&leaf.offset())
+                .filter(|state| **state == LeafState::Queued)
+            {
                 *state = LeafState::Reading;
                 run.push(leaf);
             }
@@ -144,18 +156,31 @@ impl Pager {
         run
     }
 
-    fn start_read(&mut self, kind: ReadKind, leaves: PrefetchSet, root: &Arc<Root>, reads: &mut PageReads) {
+    fn start_read(
+        &mut self,
+        kind: ReadKind,
+        leaves: PrefetchSet,
+        root: &Arc<Root>,
+        reads: &mut PageReads,
+    ) {
         let (offset, len) = covering_range(&leaves);
         self.in_flight.insert(reads.start(root, offset, len), (kind, leaves));
         self.bytes_in_flight += len;
     }
 
-    fn preload(&mut self, cx: &mut Context, root: &Arc<Root>, checkpointer: &Checkpointer) -> Nanos {
+    fn preload(
+        &mut self,
+        cx: &mut Context,
+        root: &Arc<Root>,
+        checkpointer: &Checkpointer,
+    ) -> Nanos {
         let progress = checkpointer.schedule.progress;
         self.preloader.take_if(|(_, preloader)| progress.is_memory_low || preloader.is_done());
         // The replay gets all disk bandwidth, because clients are waiting for it.
         let may_preload = progress.has_replayed && checkpointer.index.has_index();
-        let Some((start_time, preloader)) = self.preloader.as_mut().filter(|_| may_preload) else { return Nanos::MAX };
+        let Some((start_time, preloader)) = self.preloader.as_mut().filter(|_| may_preload) else {
+            return Nanos::MAX;
+        };
         if *start_time > cx.now || preloader.scan_index(&checkpointer.index) {
             return *start_time;
         }
@@ -170,7 +195,8 @@ impl Pager {
         Nanos::MAX
     }
 
-    /// Handles a completed read. `bytes` is empty if the read failed. Returns false if another component has started the read.
+    /// Handles a completed read. `bytes` is empty if the read failed. Returns false if another
+    /// component has started the read.
     pub fn on_read(&mut self, cx: &Context, read_id: u64, bytes: &[u8]) -> bool {
         let Some((kind, leaves)) = self.in_flight.remove(&read_id) else { return false };
         cx.config.volume.checkpoints.leaf_reads.add(leaves.len() as u64);

@@ -1,4 +1,5 @@
-//! Writes one checkpoint at a time: first its extents into free slots of the page files, and then its root.
+//! Writes one checkpoint at a time: first its extents into free slots of the page files, and then
+//! its root.
 
 mod roots;
 mod slots;
@@ -20,20 +21,23 @@ use crate::message::StorageOut;
 use crate::snapshot_files::PageFiles;
 use crate::volume::VolumeStats;
 
-/// The maximum number of extents being written or verified at once. It is small, because a write to the log may queue behind all
-/// of them on the disk.
+/// The maximum number of extents being written or verified at once. It is small, because a write to
+/// the log may queue behind all of them on the disk.
 const EXTENTS_IN_FLIGHT_MAX: usize = 8;
 /// The maximum number of extents that are in memory and not yet durable.
 const UNWRITTEN_EXTENTS_MAX: usize = 16;
-/// While the log is being written, one extent is in flight, and one more for each this many that are due.
+/// While the log is being written, one extent is in flight, and one more for each this many that
+/// are due.
 const BACKLOG_PER_WRITE: u64 = 8;
 /// The assumed speed of the disk, from which the pause after an extent is computed.
 const DISK_BYTES_PER_SEC: u64 = 256 << 20;
-/// The write rate beside an idle log, for a checkpoint that has a log allowance. Such checkpoints are frequent.
+/// The write rate beside an idle log, for a checkpoint that has a log allowance. Such checkpoints
+/// are frequent.
 const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
 /// The same for any other checkpoint.
 const RARE_BYTES_PER_SEC: u64 = 128 << 20;
-/// At the disk limit, a checkpoint waits this long for the slots of older checkpoints. It then fails.
+/// At the disk limit, a checkpoint waits this long for the slots of older checkpoints. It then
+/// fails.
 const SPACE_TIMEOUT: Nanos = Nanos(3_000_000_000);
 const SPACE_POLL_INTERVAL: Nanos = Nanos(50_000_000);
 
@@ -126,12 +130,17 @@ impl Attempt {
 
     /// The number of extents that are due, and whose writes have not started.
     fn due_count(&self, extent_bytes: u64) -> u64 {
-        self.plan.map_or(u64::MAX, |_| (self.due_bytes / extent_bytes + 1).saturating_sub(self.extents.len() as u64))
+        self.plan.map_or(u64::MAX, |_| {
+            (self.due_bytes / extent_bytes + 1).saturating_sub(self.extents.len() as u64)
+        })
     }
 
     fn idle_interval(&self, extent_bytes: u64) -> Nanos {
         let is_frequent = self.plan.is_some_and(|plan| plan.log_allowance_bytes.is_some());
-        Nanos::for_bytes(extent_bytes, if is_frequent { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC })
+        Nanos::for_bytes(
+            extent_bytes,
+            if is_frequent { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC },
+        )
     }
 }
 
@@ -161,7 +170,8 @@ impl PageWriter {
         )
     }
 
-    /// Begins the checkpoint at `base`. Without a `plan`, it is written at full speed and does not slow down the log.
+    /// Begins the checkpoint at `base`. Without a `plan`, it is written at full speed and does not
+    /// slow down the log.
     pub fn begin(&mut self, now: Nanos, base: Base, parent: Option<Arc<Root>>, plan: Option<Plan>) {
         let attempt = Attempt {
             base,
@@ -179,7 +189,11 @@ impl PageWriter {
         self.attempt_id += 1;
         self.slots.refresh(&[]);
         if let Some(Plan { total_bytes, log_allowance_bytes, .. }) = plan {
-            self.report(CheckpointPacing::Begin { attempt_id: self.attempt_id, total_bytes, log_allowance_bytes });
+            self.report(CheckpointPacing::Begin {
+                attempt_id: self.attempt_id,
+                total_bytes,
+                log_allowance_bytes,
+            });
         }
     }
 
@@ -191,13 +205,16 @@ impl PageWriter {
 
     /// Whether the caller should produce another extent.
     pub fn can_accept(&self) -> bool {
-        self.attempt.as_ref().is_none_or(|attempt| attempt.unwritten_count() < UNWRITTEN_EXTENTS_MAX)
+        self.attempt
+            .as_ref()
+            .is_none_or(|attempt| attempt.unwritten_count() < UNWRITTEN_EXTENTS_MAX)
     }
 
     /// Whether extents are due that the caller has not produced yet.
     pub fn is_behind(&self) -> bool {
-        let is_behind =
-            |attempt: &Attempt| attempt.due_count(self.extent_bytes) > attempt.queue.len() as u64 + BACKLOG_PER_WRITE;
+        let is_behind = |attempt: &Attempt| {
+            attempt.due_count(self.extent_bytes) > attempt.queue.len() as u64 + BACKLOG_PER_WRITE
+        };
         self.is_stopping || self.attempt.as_ref().is_some_and(is_behind)
     }
 
@@ -206,13 +223,15 @@ impl PageWriter {
         self.open_attempt().queue.push_back((number, block));
     }
 
-    /// Writes the root once all extents are durable. `extents` are the numbers of its old and new extents.
+    /// Writes the root once all extents are durable. `extents` are the numbers of its old and new
+    /// extents.
     pub fn finish(&mut self, extents: Vec<u64>, manifest: Vec<u8>) {
         self.open_attempt().phase = Phase::Flushing(extents, manifest);
     }
 
     fn open_attempt(&mut self) -> &mut Attempt {
-        let attempt = self.attempt.as_mut().filter(|attempt| matches!(attempt.phase, Phase::Extents));
+        let attempt =
+            self.attempt.as_mut().filter(|attempt| matches!(attempt.phase, Phase::Extents));
         attempt.expect("the caller has begun a checkpoint, and has checked its outcome")
     }
 
@@ -230,22 +249,31 @@ impl PageWriter {
         self.attempt.as_ref().map_or(0, |attempt| attempt.durable_count as u64 * self.extent_bytes)
     }
 
-    /// Keeps the attempt's extents at these positions of the stream while the result lives. Returns `None` until they are written.
+    /// Keeps the attempt's extents at these positions of the stream while the result lives. Returns
+    /// `None` until they are written.
     pub fn pin_written(&mut self, positions: &std::ops::Range<u64>) -> Option<Arc<Root>> {
         let attempt = self.attempt.as_ref()?;
         let extent_bytes = self.extent_bytes;
         let find = |number| {
-            let extent = attempt.extents[attempt.extents.binary_search_by_key(&number, |extent| extent.number).ok()?];
+            let extent = attempt.extents
+                [attempt.extents.binary_search_by_key(&number, |extent| extent.number).ok()?];
             (!self.slots.busy.contains(&extent.slot)).then_some(extent)
         };
-        let extents =
-            (positions.start / extent_bytes..positions.end.div_ceil(extent_bytes)).map(find).collect::<Option<_>>()?;
-        let root = Arc::new(Root { index: attempt.base.index, extent_bytes, extents, manifest: Vec::new() });
+        let extents = (positions.start / extent_bytes..positions.end.div_ceil(extent_bytes))
+            .map(find)
+            .collect::<Option<_>>()?;
+        let root = Arc::new(Root {
+            index: attempt.base.index,
+            extent_bytes,
+            extents,
+            manifest: Vec::new(),
+        });
         self.slots.pinned.push(Arc::downgrade(&root));
         Some(root)
     }
 
-    /// Ends the attempt if it has succeeded or failed. The caller must later keep or discard a sealed root.
+    /// Ends the attempt if it has succeeded or failed. The caller must later keep or discard a
+    /// sealed root.
     pub fn take_outcome(&mut self) -> Option<Outcome> {
         let attempt = self.attempt.as_ref()?;
         match &attempt.phase {
@@ -267,13 +295,17 @@ impl PageWriter {
     /// Ends the attempt, if there is one, and removes its root file.
     pub fn cancel(&mut self) {
         self.report(CheckpointPacing::End);
-        self.attempt.take().into_iter().for_each(|attempt| self.root_files.discard(attempt.base.index));
+        self.attempt
+            .take()
+            .into_iter()
+            .for_each(|attempt| self.root_files.discard(attempt.base.index));
     }
 
     /// Removes all root files of this index.
     pub fn remove_root(&mut self, index: Index) {
         self.root_files.remove(index);
-        if let Some(Attempt { base, phase: phase @ (Phase::Sealing(_) | Phase::Sealed(_)), .. }) = &mut self.attempt
+        if let Some(Attempt { base, phase: phase @ (Phase::Sealing(_) | Phase::Sealed(_)), .. }) =
+            &mut self.attempt
             && base.index == index
         {
             *phase = Phase::Failed;
@@ -296,7 +328,9 @@ impl PageWriter {
     }
 
     fn discard_next(&mut self, disk: &mut DiskQueue) {
-        let Some(spare_count) = self.spare_slot_count.filter(|_| !self.is_changing_file) else { return };
+        let Some(spare_count) = self.spare_slot_count.filter(|_| !self.is_changing_file) else {
+            return;
+        };
         let Some(slots) = self.slots.next_hole(spare_count) else {
             self.spare_slot_count = None;
             return;
@@ -316,16 +350,24 @@ impl PageWriter {
             self.discard_next(disk);
             return Nanos::MAX;
         };
-        while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !self.is_changing_file {
-            let due_count = if self.is_stopping { u64::MAX } else { attempt.due_count(self.extent_bytes) };
-            let pause = self.volume.pacer.pause_after(now, Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC));
+        while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX
+            && !attempt.queue.is_empty()
+            && !self.is_changing_file
+        {
+            let due_count =
+                if self.is_stopping { u64::MAX } else { attempt.due_count(self.extent_bytes) };
+            let pause = self
+                .volume
+                .pacer
+                .pause_after(now, Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC));
             if due_count == 0 && attempt.next_write_at > now {
                 return attempt.next_write_at;
             }
             if pause > Nanos(0) && self.slots.busy.len() as u64 > due_count / BACKLOG_PER_WRITE {
                 break;
             }
-            if self.slots.must_grow() && !self.volume.fits_pages((self.slots.allocated_count() + 1) * self.extent_bytes)
+            if self.slots.must_grow()
+                && !self.volume.fits_pages((self.slots.allocated_count() + 1) * self.extent_bytes)
             {
                 return self.wait_for_space(now);
             }
@@ -338,9 +380,14 @@ impl PageWriter {
                 break;
             }
             let (number, block) = attempt.queue.pop_front().expect("checked above");
-            let extent = Extent { number, checksum: checksum::hash64(&block), slot: self.slots.allocate() };
+            let extent =
+                Extent { number, checksum: checksum::hash64(&block), slot: self.slots.allocate() };
             attempt.extents.push(extent);
-            disk.push(Op::Write(Step::Extent(self.attempt_id, extent)), file, Request::Write { offset, block });
+            disk.push(
+                Op::Write(Step::Extent(self.attempt_id, extent)),
+                file,
+                Request::Write { offset, block },
+            );
         }
         Nanos::MAX
     }
@@ -348,7 +395,9 @@ impl PageWriter {
     /// Looks for freed slots. If there are none, asks the node to give up its older checkpoints.
     fn wait_for_space(&mut self, now: Nanos) -> Nanos {
         let attempt = self.attempt.as_mut().expect("an extent is queued");
-        let wait = attempt.space_wait.get_or_insert(SpaceWait { poll_at: now, deadline: now.plus(SPACE_TIMEOUT) });
+        let wait = attempt
+            .space_wait
+            .get_or_insert(SpaceWait { poll_at: now, deadline: now.plus(SPACE_TIMEOUT) });
         if now < wait.poll_at {
             return wait.poll_at;
         }
@@ -357,7 +406,10 @@ impl PageWriter {
         if self.slots.must_grow() {
             if now >= wait.deadline || self.is_stopping {
                 attempt.queue.clear();
-                self.fail(&"the data directory has reached its limit (if this repeats, delete data or raise --disk)");
+                self.fail(
+                    &"the data directory has reached its limit (if this repeats, delete data \
+                    or raise --disk)",
+                );
                 self.set_disk_full(true);
             }
             self.volume.lacks_page_space.set(1);
@@ -365,28 +417,48 @@ impl PageWriter {
         now
     }
 
-    /// The root makes the checkpoint valid, so it must not be written before all extents are durable.
+    /// The root makes the checkpoint valid, so it must not be written before all extents are
+    /// durable.
     fn write_root(&mut self) {
-        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.unwritten_count() == 0) else { return };
-        let (index, Phase::Flushing(numbers, manifest)) = (attempt.base.index, &mut attempt.phase) else { return };
+        let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.unwritten_count() == 0)
+        else {
+            return;
+        };
+        let (index, Phase::Flushing(numbers, manifest)) = (attempt.base.index, &mut attempt.phase)
+        else {
+            return;
+        };
         if !self.root_files.prepare_write(index) {
             return;
         }
-        let mut candidates = attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
+        let mut candidates =
+            attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
         let mut find_extent = |number: u64| candidates.find(|extent| extent.number == number);
-        let extents =
-            numbers.iter().map(|number| *find_extent(*number).expect("an extent is inherited or new")).collect();
-        let root =
-            Arc::new(Root { index, extent_bytes: self.extent_bytes, extents, manifest: std::mem::take(manifest) });
-        assert!(root.extents.is_sorted_by(|a, b| a.number < b.number), "checkpoint {index} has unsorted extents");
+        let extents = numbers
+            .iter()
+            .map(|number| *find_extent(*number).expect("an extent is inherited or new"))
+            .collect();
+        let root = Arc::new(Root {
+            index,
+            extent_bytes: self.extent_bytes,
+            extents,
+            manifest: std::mem::take(manifest),
+        });
+        assert!(
+            root.extents.is_sorted_by(|a, b| a.number < b.number),
+            "checkpoint {index} has unsorted extents"
+        );
         self.slots.add_root(self.root_files.write(attempt.base, &root), &root, &attempt.extents);
         attempt.phase = Phase::Sealing(root);
         self.report(CheckpointPacing::End);
     }
 
-    /// Handles a completed operation. A failure, for example on a full disk, fails only the checkpoint and not the log.
+    /// Handles a completed operation. A failure, for example on a full disk, fails only the
+    /// checkpoint and not the log.
     pub fn on_disk(&mut self, step: Step, result: OpResult, disk: &mut DiskQueue) {
-        if result.as_ref().is_err_and(|fault| fault.is_out_of_space()) && !matches!(step, Step::Discard) {
+        if result.as_ref().is_err_and(|fault| fault.is_out_of_space())
+            && !matches!(step, Step::Discard)
+        {
             self.set_disk_full(true);
         }
         match step {
@@ -409,9 +481,21 @@ impl PageWriter {
         }
     }
 
-    fn on_extent(&mut self, attempt_id: u32, extent: Extent, result: OpResult, disk: &mut DiskQueue) {
-        assert!(self.slots.busy.remove(&extent.slot), "slot {} was released during its write", extent.slot);
-        let Some(attempt) = self.attempt.as_mut().filter(|_| attempt_id == self.attempt_id) else { return };
+    fn on_extent(
+        &mut self,
+        attempt_id: u32,
+        extent: Extent,
+        result: OpResult,
+        disk: &mut DiskQueue,
+    ) {
+        assert!(
+            self.slots.busy.remove(&extent.slot),
+            "slot {} was released during its write",
+            extent.slot
+        );
+        let Some(attempt) = self.attempt.as_mut().filter(|_| attempt_id == self.attempt_id) else {
+            return;
+        };
         let (file, offset) = locate(extent.slot, self.extent_bytes);
         match result {
             Err(fault) => self.fail(&fault),
@@ -424,7 +508,9 @@ impl PageWriter {
                 );
             }
             Ok(Some(block)) if checksum::hash64(&block) != extent.checksum => {
-                self.fail(&format_args!("{file} at offset {offset} does not hold what was written"));
+                self.fail(&format_args!(
+                    "{file} at offset {offset} does not hold what was written"
+                ));
             }
             Ok(_) => {
                 attempt.durable_count += 1;
@@ -435,9 +521,11 @@ impl PageWriter {
 
     fn on_root_step(&mut self, index: Index, step: roots::Step, result: OpResult) {
         let removed_file = match (step, &result) {
-            // A root that could not be removed keeps its slots, because the next startup will find it.
+            // A root that could not be removed keeps its slots, because the next startup will find
+            // it.
             (roots::Step::Remove(file), Ok(_)) => Some(file),
-            // Forget the file now, because a file that was never created will not be reported as removed.
+            // Forget the file now, because a file that was never created will not be reported as
+            // removed.
             (roots::Step::Create, Err(_)) => Some(self.root_files.unused_name(index)),
             _ => None,
         };
@@ -462,10 +550,15 @@ impl PageWriter {
     }
 
     fn fail(&mut self, error: &dyn std::fmt::Display) {
-        let Some(attempt) = self.attempt.as_mut().filter(|attempt| !matches!(attempt.phase, Phase::Failed)) else {
+        let Some(attempt) =
+            self.attempt.as_mut().filter(|attempt| !matches!(attempt.phase, Phase::Failed))
+        else {
             return;
         };
-        tracing::error!("{error}; the checkpoint at {} is abandoned, the log is kept", attempt.base.index);
+        tracing::error!(
+            "{error}; the checkpoint at {} is abandoned, the log is kept",
+            attempt.base.index
+        );
         attempt.phase = Phase::Failed;
     }
 }

@@ -1,4 +1,5 @@
-//! Reads checkpoint data asynchronously. A read that fails its checksum is repeated once, and then repaired.
+//! Reads checkpoint data asynchronously. A read that fails its checksum is repeated once, and then
+//! repaired.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::disk::{DiskQueue, Op, OpResult, Request};
 const READS_IN_FLIGHT_MAX: usize = 64;
 const BYTES_IN_FLIGHT_MAX: usize = 8 << 20;
 
-/// The asynchronous reads of byte ranges from checkpoints. The components that use the bytes verify them.
+/// The asynchronous reads of byte ranges from checkpoints. The components that use the bytes verify
+/// them.
 #[derive(Default)]
 pub struct PageReads {
     /// Ids are never reused, so a late result cannot match a newer read.
@@ -25,7 +27,8 @@ pub struct PageReads {
     pub repairs: Vec<(u64, DamagedRange)>,
     /// The extents in which reads have found damage. The next checkpoint replaces them.
     pub damaged_extents: BTreeSet<Extent>,
-    /// The offsets of the leaves whose records every member has reported as damaged. A load resets this set.
+    /// The offsets of the leaves whose records every member has reported as damaged. A load resets
+    /// this set.
     pub lost_offsets: BTreeSet<u64>,
 }
 
@@ -48,21 +51,27 @@ struct RangeRead {
 }
 
 impl PageReads {
-    /// Starts reading `len` bytes at `offset` from the checkpoint `root`. Returns the id of the read.
+    /// Starts reading `len` bytes at `offset` from the checkpoint `root`. Returns the id of the
+    /// read.
     pub fn start(&mut self, root: &Arc<Root>, offset: u64, len: usize) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let parts = Vec::from_iter(root.plan_reads(offset, len).into_iter().flatten().map(|range| (range, None)));
+        let parts = Vec::from_iter(
+            root.plan_reads(offset, len).into_iter().flatten().map(|range| (range, None)),
+        );
         match parts.len() {
             0 => self.completed.push_back((id, Vec::new())),
             pending_part_count => {
-                _ = self.in_flight.insert(id, RangeRead { _root: root.clone(), parts, pending_part_count })
+                _ = self
+                    .in_flight
+                    .insert(id, RangeRead { _root: root.clone(), parts, pending_part_count })
             }
         }
         id
     }
 
-    /// Starts a repair, which completes like a read. Damage for which no intact copy is found remains in the result.
+    /// Starts a repair, which completes like a read. Damage for which no intact copy is found
+    /// remains in the result.
     pub fn repair(&mut self, range: DamagedRange) -> u64 {
         self.repairs.push((self.next_id, range));
         self.next_id += 1;
@@ -79,7 +88,9 @@ impl PageReads {
     }
 
     pub fn submit(&mut self, disk: &mut DiskQueue) {
-        for (id, read) in self.in_flight.range(std::mem::replace(&mut self.first_unsubmitted_id, self.next_id)..) {
+        for (id, read) in
+            self.in_flight.range(std::mem::replace(&mut self.first_unsubmitted_id, self.next_id)..)
+        {
             for (part, (range, _)) in read.parts.iter().enumerate() {
                 disk.push(
                     Op::Read(*id, part),
@@ -95,8 +106,12 @@ impl PageReads {
         read.pending_part_count -= 1;
         read.parts[part].1 = result.ok().flatten();
         if read.pending_part_count == 0 {
-            let parts = read.parts.iter().map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
-            self.completed.push_back((id, parts.collect::<Option<Vec<_>>>().unwrap_or_default().concat()));
+            let parts = read
+                .parts
+                .iter()
+                .map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
+            self.completed
+                .push_back((id, parts.collect::<Option<Vec<_>>>().unwrap_or_default().concat()));
             self.in_flight.remove(&id);
         }
     }
@@ -106,7 +121,8 @@ impl PageReads {
         !self.completed.is_empty() || !self.repairs.is_empty()
     }
 
-    /// Returns the id and the bytes of a completed read. The bytes are empty if the read has failed.
+    /// Returns the id and the bytes of a completed read. The bytes are empty if the read has
+    /// failed.
     pub fn pop_completed(&mut self) -> Option<(u64, Vec<u8>)> {
         self.completed.pop_front()
     }
@@ -137,7 +153,9 @@ impl ReadScheduler {
 
     /// Starts as many of the task's reads as the limits allow.
     pub fn start_reads(&mut self, task: &mut impl ReadTask, reads: &mut PageReads) {
-        while self.in_flight.len() < READS_IN_FLIGHT_MAX && self.in_flight_bytes < BYTES_IN_FLIGHT_MAX {
+        while self.in_flight.len() < READS_IN_FLIGHT_MAX
+            && self.in_flight_bytes < BYTES_IN_FLIGHT_MAX
+        {
             let Some(read) = task.next_read() else { return };
             self.start(read, Attempt::First, reads);
         }
@@ -152,7 +170,8 @@ impl ReadScheduler {
         self.in_flight_bytes += read.len;
     }
 
-    /// Passes a completed read to `task`. Ignores reads that this scheduler did not issue. Fails if no attempt is left.
+    /// Passes a completed read to `task`. Ignores reads that this scheduler did not issue. Fails if
+    /// no attempt is left.
     pub fn on_read(
         &mut self,
         task: &mut impl ReadTask,
@@ -170,7 +189,12 @@ impl ReadScheduler {
             Attempt::First => self.start(read, Attempt::Retry, reads),
             Attempt::Retry if read.is_replicated() && self.repairs => {
                 let bytes = if bytes.is_empty() { vec![0; read.len] } else { bytes.to_vec() };
-                let range = DamagedRange { root: self.root.clone(), offset: read.offset, bytes, leaf: None };
+                let range = DamagedRange {
+                    root: self.root.clone(),
+                    offset: read.offset,
+                    bytes,
+                    leaf: None,
+                };
                 self.track(reads.repair(range), read, Attempt::Repair);
             }
             Attempt::Retry | Attempt::Repair => {

@@ -1,5 +1,6 @@
-//! Replaces the damaged extents of the newest checkpoint. Their leaves are brought into memory, and the next checkpoint writes
-//! them elsewhere. `fetcher` finds intact copies for all readers, and `server` supplies such copies.
+//! Replaces the damaged extents of the newest checkpoint. Their leaves are brought into memory, and
+//! the next checkpoint writes them elsewhere. `fetcher` finds intact copies for all readers, and
+//! `server` supplies such copies.
 
 mod denial;
 mod fetcher;
@@ -23,7 +24,8 @@ use crate::stage::Context;
 
 /// The shortest interval between repeated requests to peers for the same leaf.
 const RETRY_INTERVAL: Nanos = Nanos(100_000_000);
-/// The maximum number of unanswered requests to the peers. Leaves that block a command or query are exempt.
+/// The maximum number of unanswered requests to the peers. Leaves that block a command or query are
+/// exempt.
 const PENDING_REQUESTS_MAX: usize = 32;
 /// The search for the leaves in damaged extents pauses while this many leaves are under repair.
 const SUSPECTS_MAX: usize = 4096;
@@ -34,7 +36,8 @@ const BACKOFF_MAX: Nanos = Nanos(60_000_000_000);
 
 #[derive(Default)]
 pub struct LeafRepairer {
-    /// Leaves in damaged extents that are not yet marked for rewriting by the next checkpoint, keyed by offset.
+    /// Leaves in damaged extents that are not yet marked for rewriting by the next checkpoint,
+    /// keyed by offset.
     suspects: BTreeMap<u64, IndexedLeaf>,
     /// Whether the apply stage has yet to answer a `MarkForRewrite`.
     is_marking: bool,
@@ -49,7 +52,8 @@ pub struct LeafRepairer {
     next_timeout_check_at: Nanos,
     /// The offsets in the last `StateRequest::Lost`.
     reported_offsets: Option<Vec<u64>>,
-    /// Whether the state comes from a load of kind `LastResort`, so that a restart would rebuild nothing.
+    /// Whether the state comes from a load of kind `LastResort`, so that a restart would rebuild
+    /// nothing.
     pub is_last_resort: bool,
 }
 
@@ -68,8 +72,10 @@ impl LeafRepairer {
 
     /// Describes the file and offset of the first few corrupt leaves.
     pub fn corrupt_locations(&self, root: &Root) -> Vec<String> {
-        let reads = self.corrupt_leaves.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
-        let locations = reads.map(|read| format!("{} at offset {}", read.file, read.offset + read.skip as u64));
+        let reads =
+            self.corrupt_leaves.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
+        let locations =
+            reads.map(|read| format!("{} at offset {}", read.file, read.offset + read.skip as u64));
         locations.take(REPORTED_LOCATIONS_MAX).collect()
     }
 
@@ -82,7 +88,12 @@ impl LeafRepairer {
     }
 
     /// Does a bounded amount of work. Returns the time of the next poll.
-    pub fn poll(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, pager: &mut Pager) -> Nanos {
+    pub fn poll(
+        &mut self,
+        cx: &mut Context,
+        checkpointer: &mut Checkpointer,
+        pager: &mut Pager,
+    ) -> Nanos {
         for leaf in pager.new_corrupt_leaves.drain(..) {
             if !self.suspects.contains_key(&leaf.offset()) {
                 checkpointer.index.on_damaged_leaf(leaf.leaf_ref.location);
@@ -112,10 +123,12 @@ impl LeafRepairer {
             self.next_check_at = cx.now.plus(RETRY_INTERVAL);
             self.is_marking = true;
             self.loaded_offsets.clear();
-            cx.send_to_apply(StateRequest::MarkForRewrite(self.suspects.values().cloned().collect()));
+            cx.send_to_apply(StateRequest::MarkForRewrite(
+                self.suspects.values().cloned().collect(),
+            ));
         }
-        // Stop repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since been replaced, or is in memory
-        // after all.
+        // Stop repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since
+        // been replaced, or is in memory after all.
         let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
             !pager.is_corrupt(*offset) || !is_searching && !self.suspects.contains_key(offset)
         };
@@ -126,15 +139,22 @@ impl LeafRepairer {
         if !is_searching {
             checkpointer.request_repair();
         }
-        if is_searching && self.suspects.len() < SUSPECTS_MAX { cx.now } else { cx.now.plus(RETRY_INTERVAL) }
+        if is_searching && self.suspects.len() < SUSPECTS_MAX {
+            cx.now
+        } else {
+            cx.now.plus(RETRY_INTERVAL)
+        }
     }
 
     fn report_losses(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer) {
-        let offsets = cx.reads.lost_offsets.iter().filter(|offset| self.corrupt_leaves.contains_key(offset));
+        let offsets =
+            cx.reads.lost_offsets.iter().filter(|offset| self.corrupt_leaves.contains_key(offset));
         let leaves = Vec::from_iter(offsets.filter_map(|offset| self.suspects.get(offset)));
         let offsets = Some(Vec::from_iter(leaves.iter().map(|leaf| leaf.offset())));
         let is_repairing = !self.suspects.is_empty() || checkpointer.index.is_searching();
-        if offsets == self.reported_offsets || self.reported_offsets.is_none() && leaves.is_empty() && is_repairing {
+        if offsets == self.reported_offsets
+            || self.reported_offsets.is_none() && leaves.is_empty() && is_repairing
+        {
             return;
         }
         let may_rebuild = |leaf: &&IndexedLeaf| {
@@ -154,24 +174,32 @@ impl LeafRepairer {
         self.reported_offsets = offsets;
     }
 
-    /// Handles the response to `MarkForRewrite`. The leaves that remain are evicted, and must be read first.
+    /// Handles the response to `MarkForRewrite`. The leaves that remain are evicted, and must be
+    /// read first.
     pub fn on_marked(&mut self, offsets: &[u64], pager: &mut Pager) {
         self.is_marking = false;
         offsets.iter().for_each(|offset| _ = self.suspects.remove(offset));
-        let unread_suspects = self.suspects.values().filter(|suspect| !self.loaded_offsets.contains(&suspect.offset()));
+        let unread_suspects = self
+            .suspects
+            .values()
+            .filter(|suspect| !self.loaded_offsets.contains(&suspect.offset()));
         unread_suspects.for_each(|suspect| pager.request(&[suspect.leaf_request()], &[]));
     }
 
     fn start_repairs(&mut self, cx: &mut Context, root: &Arc<Root>, pager: &Pager) {
         let now = cx.now;
-        for (_, corrupt) in
-            self.corrupt_leaves.iter_mut().filter(|(offset, leaf)| !leaf.is_urgent && pager.is_urgent(**offset))
+        for (_, corrupt) in self
+            .corrupt_leaves
+            .iter_mut()
+            .filter(|(offset, leaf)| !leaf.is_urgent && pager.is_urgent(**offset))
         {
             *corrupt = CorruptLeaf { since: now, is_urgent: true, retry_at: now };
         }
-        // The leaves that have waited longest go first, so that leaves which no peer has cannot block the others.
-        let mut due_leaves =
-            Vec::from_iter(self.corrupt_leaves.iter_mut().filter(|(_, corrupt)| corrupt.retry_at <= now));
+        // The leaves that have waited longest go first, so that leaves which no peer has cannot
+        // block the others.
+        let mut due_leaves = Vec::from_iter(
+            self.corrupt_leaves.iter_mut().filter(|(_, corrupt)| corrupt.retry_at <= now),
+        );
         due_leaves.sort_by_key(|(_, corrupt)| (!corrupt.is_urgent, corrupt.retry_at));
         for (&offset, corrupt) in due_leaves {
             if !corrupt.is_urgent && self.in_flight.len() >= PENDING_REQUESTS_MAX {
@@ -179,24 +207,39 @@ impl LeafRepairer {
             }
             let Some(leaf) = self.suspects.get(&offset).cloned() else { continue };
             let bytes = vec![0; leaf.leaf_request().leaf_ref.location.len as usize];
-            self.in_flight
-                .insert(cx.reads.repair(DamagedRange { root: root.clone(), offset, bytes, leaf: Some(leaf) }), offset);
+            self.in_flight.insert(
+                cx.reads.repair(DamagedRange {
+                    root: root.clone(),
+                    offset,
+                    bytes,
+                    leaf: Some(leaf),
+                }),
+                offset,
+            );
             corrupt.retry_at = Nanos::MAX;
         }
-        let mut urgent_leaves = self.corrupt_leaves.iter().filter(|(offset, _)| pager.is_urgent(**offset)).peekable();
+        let mut urgent_leaves =
+            self.corrupt_leaves.iter().filter(|(offset, _)| pager.is_urgent(**offset)).peekable();
         if urgent_leaves.peek().is_some() && self.next_timeout_check_at <= now {
             self.next_timeout_check_at = now.plus(RETRY_INTERVAL);
             let timeout = cx.config.limits.repair_timeout;
-            let overdue_leaves = urgent_leaves.filter(|(_, corrupt)| now > corrupt.since.plus(timeout));
-            overdue_leaves.for_each(|(offset, _)| cx.send_to_apply(StateRequest::RepairOverdue(*offset)));
+            let overdue_leaves =
+                urgent_leaves.filter(|(_, corrupt)| now > corrupt.since.plus(timeout));
+            overdue_leaves
+                .for_each(|(offset, _)| cx.send_to_apply(StateRequest::RepairOverdue(*offset)));
         }
     }
 
     pub fn on_read(&mut self, now: Nanos, pager: &mut Pager, read_id: u64, bytes: &[u8]) {
         let Some(offset) = self.in_flight.remove(&read_id) else { return };
         let Some(corrupt) = self.corrupt_leaves.get_mut(&offset) else { return };
-        corrupt.retry_at = now.plus(Nanos(now.since(corrupt.since).0 / 2).clamp(RETRY_INTERVAL, BACKOFF_MAX));
-        if self.suspects.get(&offset).is_some_and(|leaf| pager.loader.repair(leaf.leaf_request(), bytes)) {
+        corrupt.retry_at =
+            now.plus(Nanos(now.since(corrupt.since).0 / 2).clamp(RETRY_INTERVAL, BACKOFF_MAX));
+        if self
+            .suspects
+            .get(&offset)
+            .is_some_and(|leaf| pager.loader.repair(leaf.leaf_request(), bytes))
+        {
             self.corrupt_leaves.remove(&offset);
             pager.complete(offset);
         }

@@ -1,4 +1,5 @@
-//! Opens what is readable of a damaged checkpoint, with blocking calls. The leaves of large tables stay on disk.
+//! Opens what is readable of a damaged checkpoint, with blocking calls. The leaves of large tables
+//! stay on disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,9 @@ use quorate_base::ports::PageReader;
 use quorate_journal::message::Base;
 use quorate_journal::pages::Root;
 use quorate_realms::Machine;
-use quorate_state::checkpoint::{CorruptionError, IndexScan, IndexedLeaf, LeafMode, LeafReader, ReadRequest, ReadTask};
+use quorate_state::checkpoint::{
+    CorruptionError, IndexScan, IndexedLeaf, LeafMode, LeafReader, ReadRequest, ReadTask,
+};
 use quorate_state::loss::LostRange;
 
 use crate::loader::{build_state, open};
@@ -22,7 +25,8 @@ pub struct Salvaged {
     pub lost_ranges: Vec<LostRange>,
 }
 
-/// Returns zeros for the sectors that the disk cannot read, so that the other leaves of a read survive.
+/// Returns zeros for the sectors that the disk cannot read, so that the other leaves of a read
+/// survive.
 struct LenientReader {
     root: Arc<Root>,
     pages: Arc<dyn PageReader>,
@@ -41,7 +45,10 @@ impl LeafReader for LenientReader {
             Ok(())
         });
         for (start, copy) in self.copies.range(offset..offset + bytes.len() as u64) {
-            bytes[(start - offset) as usize..].iter_mut().zip(copy).for_each(|(byte, copy)| *byte = *copy);
+            bytes[(start - offset) as usize..]
+                .iter_mut()
+                .zip(copy)
+                .for_each(|(byte, copy)| *byte = *copy);
         }
         bytes
     }
@@ -50,8 +57,13 @@ impl LeafReader for LenientReader {
 }
 
 impl LenientReader {
-    fn complete(&self, task: &mut impl ReadTask, request: ReadRequest) -> Result<(), CorruptionError> {
-        let mut try_read = |request: ReadRequest| task.on_read(&request, &self.read(request.offset, request.len));
+    fn complete(
+        &self,
+        task: &mut impl ReadTask,
+        request: ReadRequest,
+    ) -> Result<(), CorruptionError> {
+        let mut try_read =
+            |request: ReadRequest| task.on_read(&request, &self.read(request.offset, request.len));
         try_read(request).or_else(|_| try_read(request.second_copy().unwrap_or(request)))
     }
 
@@ -67,17 +79,24 @@ impl LenientReader {
 }
 
 /// Fails if both copies of the index are damaged, or a large table that cannot be evicted.
-pub fn load(base: Base, root: Arc<Root>, pages: Arc<dyn PageReader>) -> Result<Salvaged, LoadError> {
+pub fn load(
+    base: Base,
+    root: Arc<Root>,
+    pages: Arc<dyn PageReader>,
+) -> Result<Salvaged, LoadError> {
     let reader = LenientReader { root, pages, copies: BTreeMap::new() };
     let mut copies = BTreeMap::new();
-    reader.scan(|leaf, summaries| copies.extend(leaf.rebuild(summaries).map(|bytes| (leaf.offset(), bytes))))?;
+    reader.scan(|leaf, summaries| {
+        copies.extend(leaf.rebuild(summaries).map(|bytes| (leaf.offset(), bytes)))
+    })?;
     let reader = Arc::new(LenientReader { copies, ..reader });
     let mut opener = open(&reader.root, LeafMode::Verify)?;
     opener.history_bytes_max = Some(RESIDENT_HISTORY_BYTES);
     loop {
         while let Some(request) = opener.next_read() {
             while let Err(error) = reader.complete(&mut opener, request) {
-                if !matches!(error, CorruptionError::Checksum { offset } if opener.lost_offsets.insert(offset)) {
+                if !matches!(error, CorruptionError::Checksum { offset } if opener.lost_offsets.insert(offset))
+                {
                     return Err(error.into());
                 }
             }
@@ -88,8 +107,14 @@ pub fn load(base: Base, root: Arc<Root>, pages: Arc<dyn PageReader>) -> Result<S
         opener.step()?;
     }
     let mut leaves = Vec::new();
-    reader.scan(|leaf, _| leaves.extend(opener.lost_offsets.contains(&leaf.offset()).then(|| leaf.clone())))?;
+    reader.scan(|leaf, _| {
+        leaves.extend(opener.lost_offsets.contains(&leaf.offset()).then(|| leaf.clone()))
+    })?;
     let machine = build_state(base, opener, Some(reader))?.0.machine;
-    let lost_ranges = leaves.iter().filter_map(|leaf| machine.lost_range(leaf)).chain(machine.lost_history()).collect();
+    let lost_ranges = leaves
+        .iter()
+        .filter_map(|leaf| machine.lost_range(leaf))
+        .chain(machine.lost_history())
+        .collect();
     Ok(Salvaged { machine, lost_ranges })
 }

@@ -10,13 +10,15 @@ use crate::checkpointer::Checkpointer;
 use crate::disk::{DiskQueue, Op, OpResult, Request};
 use crate::stage::Context;
 
-/// The scrubber's read rate, in bytes per second, for its passes over all extents and while a checkpoint is being written.
+/// The scrubber's read rate, in bytes per second, for its passes over all extents and while a
+/// checkpoint is being written.
 const SCRUB_RATE_LOW: u64 = 4 << 20;
-/// The scrubber's read rate, in bytes per second, for verifying new extents while no checkpoint is being written.
+/// The scrubber's read rate, in bytes per second, for verifying new extents while no checkpoint is
+/// being written.
 const SCRUB_RATE: u64 = 32 << 20;
 
-/// Verifies the extents that were not read back when they were written, newest first. Also makes periodic passes over all
-/// extents.
+/// Verifies the extents that were not read back when they were written, newest first. Also makes
+/// periodic passes over all extents.
 #[derive(Default)]
 pub struct Scrubber {
     unverified_extents: BTreeSet<u64>,
@@ -25,10 +27,11 @@ pub struct Scrubber {
     paused_until: Nanos,
     /// The minimum duration of a pass over all extents.
     period: Nanos,
-    /// The number of the next extent in the pass over all extents, and when to read it. The field is `None` until the first pass
-    /// begins.
+    /// The number of the next extent in the pass over all extents, and when to read it. The field
+    /// is `None` until the first pass begins.
     cursor: Option<(u64, Nanos)>,
-    /// Makes each node start its pass at a different extent. Otherwise the same data would be checked last on every node.
+    /// Makes each node start its pass at a different extent. Otherwise the same data would be
+    /// checked last on every node.
     seed: u64,
 }
 
@@ -42,15 +45,19 @@ impl Scrubber {
         let extents = &root.extents;
         let count = root.extents.len() as u64;
         let interval = Nanos(self.period.0.checked_div(count).ok_or(Nanos::MAX)?);
-        let next_due_at = now.plus(interval.max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
-        let first_number = || extents[(checksum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
-        let (next_number, due_at) = self.cursor.get_or_insert_with(|| (first_number(), next_due_at));
+        let next_due_at =
+            now.plus(interval.max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
+        let first_number =
+            || extents[(checksum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
+        let (next_number, due_at) =
+            self.cursor.get_or_insert_with(|| (first_number(), next_due_at));
         *due_at = next_due_at.min(*due_at);
         if *due_at > now {
             return Err(*due_at);
         }
-        let extent =
-            *extents.get(extents.partition_point(|extent| extent.number < *next_number)).unwrap_or(&extents[0]);
+        let extent = *extents
+            .get(extents.partition_point(|extent| extent.number < *next_number))
+            .unwrap_or(&extents[0]);
         *next_number = extent.number + 1;
         *due_at = next_due_at;
         Ok(extent)
@@ -64,7 +71,9 @@ impl Scrubber {
 
     /// Starts the next read, if it is due. Returns the next deadline.
     pub fn poll(&mut self, now: Nanos, checkpointer: &Checkpointer, disk: &mut DiskQueue) -> Nanos {
-        let Some(root) = checkpointer.root.as_ref().filter(|_| !self.is_reading) else { return Nanos::MAX };
+        let Some(root) = checkpointer.root.as_ref().filter(|_| !self.is_reading) else {
+            return Nanos::MAX;
+        };
         if now < self.paused_until {
             return self.paused_until;
         }
@@ -75,8 +84,11 @@ impl Scrubber {
             if self.due_at > now {
                 return self.due_at.min(pass_due_at);
             }
-            if let Some(extent) = self.unverified_extents.pop_last().and_then(|number| root.extent(number)) {
-                let rate = if checkpointer.active_index().is_some() { SCRUB_RATE_LOW } else { SCRUB_RATE };
+            if let Some(extent) =
+                self.unverified_extents.pop_last().and_then(|number| root.extent(number))
+            {
+                let rate =
+                    if checkpointer.active_index().is_some() { SCRUB_RATE_LOW } else { SCRUB_RATE };
                 next_extent = Ok(extent);
                 self.due_at = now.plus(Nanos::for_bytes(root.extent_bytes, rate));
             }
@@ -84,20 +96,32 @@ impl Scrubber {
         next_extent.map_or_else(std::convert::identity, |extent| {
             self.is_reading = true;
             let (file, offset) = locate(extent.slot, root.extent_bytes);
-            disk.push(Op::Scrub(extent), file, Request::Read { offset, len: root.extent_bytes as usize });
+            disk.push(
+                Op::Scrub(extent),
+                file,
+                Request::Read { offset, len: root.extent_bytes as usize },
+            );
             Nanos::MAX
         })
     }
 
-    pub fn on_read(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, extent: Extent, result: OpResult) {
+    pub fn on_read(
+        &mut self,
+        cx: &mut Context,
+        checkpointer: &mut Checkpointer,
+        extent: Extent,
+        result: OpResult,
+    ) {
         self.is_reading = false;
         let pacer = &cx.config.volume.pacer;
         let work = Nanos::for_bytes(cx.config.extent_bytes, SCRUB_RATE);
         pacer.mark(Task::Scrub, cx.now);
         self.paused_until = cx.now.plus(pacer.pause_after(cx.now, work));
         cx.config.volume.checkpoints.scrubbed_bytes.add(cx.config.extent_bytes);
-        let is_intact = matches!(result, Ok(Some(block)) if checksum::hash64(&block) == extent.checksum);
-        // An extent that the newest checkpoint no longer uses may have been overwritten during the read.
+        let is_intact =
+            matches!(result, Ok(Some(block)) if checksum::hash64(&block) == extent.checksum);
+        // An extent that the newest checkpoint no longer uses may have been overwritten during the
+        // read.
         if !is_intact
             && checkpointer.on_damaged(extent)
             && let Some(suppressed) = cx.throttle("damaged extent")
@@ -105,7 +129,8 @@ impl Scrubber {
             let (file, offset) = locate(extent.slot, cx.config.extent_bytes);
             tracing::error!(
                 suppressed,
-                "{file} is damaged at offset {offset}; the next checkpoint writes that data again. Check the disk"
+                "{file} is damaged at offset {offset}; the next checkpoint writes that data again. \
+                 Check the disk"
             );
         }
     }

@@ -1,7 +1,8 @@
-//! Scans the root files of a data directory at startup, and finds the checkpoints that the state can be loaded from.
+//! Scans the root files of a data directory at startup, and finds the checkpoints that the state
+//! can be loaded from.
 //!
-//! The scan reads only the roots. Loading verifies the rest of a checkpoint, and falls back to an older checkpoint on failure. No
-//! root is removed before a state is loaded.
+//! The scan reads only the roots. Loading verifies the rest of a checkpoint, and falls back to an
+//! older checkpoint on failure. No root is removed before a state is loaded.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ pub struct SnapshotFiles {
     /// The indexes of the files from which the state cannot be loaded.
     pub unusable: Vec<Index>,
     pub pages: PageFiles,
-    /// Files that hold a snapshot instead of a root, and from which the log continues. The oldest comes first.
+    /// Files that hold a snapshot instead of a root, and from which the log continues. The oldest
+    /// comes first.
     snapshots: Vec<(File, Base)>,
 }
 
@@ -32,26 +34,35 @@ pub struct SnapshotFiles {
 pub struct PageFiles {
     /// The number and the length of each page file.
     pub files: Vec<(u32, u64)>,
-    /// All root files and snapshot files. If two have the same index, the preferred file comes last.
+    /// All root files and snapshot files. If two have the same index, the preferred file comes
+    /// last.
     pub root_files: Vec<File>,
     /// The readable root files, each with its decoded root.
     pub roots: Vec<(File, Arc<Root>)>,
-    /// The files that are named like root files, but were not read or could not be read. Each of them may be a root.
+    /// The files that are named like root files, but were not read or could not be read. Each of
+    /// them may be a root.
     pub unread: Vec<File>,
 }
 
-/// Inspects every root file. If the only candidates have a format that this build does not support, returns a version error that
-/// identifies the build that wrote them. If the directory has a snapshot but no checkpoint, converts that snapshot.
-pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
+/// Inspects every root file. If the only candidates have a format that this build does not support,
+/// returns a version error that identifies the build that wrote them. If the directory has a
+/// snapshot but no checkpoint, converts that snapshot.
+pub fn scan(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    log: &Log,
+) -> Result<SnapshotFiles, OpenError> {
     let snapshot_files = list_snapshot_files(disk, cluster, log)?;
     if !snapshot_files.usable.is_empty() || snapshot_files.snapshots.is_empty() {
         return Ok(snapshot_files);
     }
     for &(file, base) in snapshot_files.snapshots.iter().rev() {
         tracing::info!("converting {file} into a checkpoint");
-        match convert::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes()) {
+        match convert::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes())
+        {
             Ok(()) => break,
-            // An unreadable or damaged snapshot does not prevent the start, because a peer can supply the state.
+            // An unreadable or damaged snapshot does not prevent the start, because a peer can
+            // supply the state.
             Err(ConvertError::Disk(fault)) if fault.file != file => return Err(fault.into()),
             Err(ConvertError::RootFile(error)) => return Err(error.into()),
             Err(error) => tracing::error!("{file}: {error}"),
@@ -77,7 +88,9 @@ fn list_snapshot_files(
     }
     let log_base = log.superblock().hard_state.base.index;
     let mut version_error = None;
-    for same_index_files in files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index()) {
+    for same_index_files in
+        files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index())
+    {
         let index = same_index_files[0].snapshot_index().expect("only files with an index remain");
         let mut candidates = same_index_files.to_vec();
         if let [first, second] = candidates[..]
@@ -97,13 +110,17 @@ fn list_snapshot_files(
                 }
             }
             Ok((base, None)) => {
-                snapshot_files.snapshots.extend(log_continues_from(log, &base).then_some((best_file, base)));
+                snapshot_files
+                    .snapshots
+                    .extend(log_continues_from(log, &base).then_some((best_file, base)));
                 snapshot_files.unusable.push(index);
             }
             Err(error) => {
                 tracing::warn!("{error}");
                 snapshot_files.pages.unread.push(best_file);
-                if matches!(error, SnapshotFileError::UnsupportedVersion { .. }) && index >= log_base {
+                if matches!(error, SnapshotFileError::UnsupportedVersion { .. })
+                    && index >= log_base
+                {
                     version_error = Some(error);
                 }
                 snapshot_files.unusable.push(index);
@@ -116,32 +133,48 @@ fn list_snapshot_files(
     }
 }
 
-/// Whether `first` should be used instead of `second`, a file with the same log index. That is so if `first` is intact, or if
-/// `second` is not even sealed. Such pairs are rare, so reading `first` in full is acceptable. Each check is tried twice, because
-/// the other file will be overwritten.
-fn should_prefer_first(disk: &mut impl BlockingDisk, cluster: ClusterId, first: File, second: File) -> bool {
+/// Whether `first` should be used instead of `second`, a file with the same log index. That is so
+/// if `first` is intact, or if `second` is not even sealed. Such pairs are rare, so reading `first`
+/// in full is acceptable. Each check is tried twice, because the other file will be overwritten.
+fn should_prefer_first(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    first: File,
+    second: File,
+) -> bool {
     (0..2).any(|_| snapshot::verify_file(disk, cluster, first, |_| {}).is_ok())
         || (0..2).all(|_| snapshot::inspect(disk, cluster, second).is_err())
 }
 
-/// Returns the log position of a sealed file and its root, or no root if the file holds a snapshot. Retries once, because a read
-/// error may be transient.
+/// Returns the log position of a sealed file and its root, or no root if the file holds a snapshot.
+/// Retries once, because a read error may be transient.
 pub fn read_info(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
     file: File,
 ) -> Result<(Base, Option<Arc<Root>>), SnapshotFileError> {
-    read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file)).or_else(|error| {
-        let is_damaged = !matches!(error, SnapshotFileError::UnsupportedVersion { .. });
-        let (base, root) = is_damaged.then(|| read_intact_half(disk, cluster, file)).flatten().ok_or(error)?;
-        tracing::warn!("{file} is damaged, but one of its two copies is intact; check the disk");
-        Ok((base, Some(Arc::new(root))))
-    })
+    read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file)).or_else(
+        |error| {
+            let is_damaged = !matches!(error, SnapshotFileError::UnsupportedVersion { .. });
+            let (base, root) =
+                is_damaged.then(|| read_intact_half(disk, cluster, file)).flatten().ok_or(error)?;
+            tracing::warn!(
+                "{file} is damaged, but one of its two copies is intact; check the disk"
+            );
+            Ok((base, Some(Arc::new(root))))
+        },
+    )
 }
 
-fn read_intact_half(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Option<(Base, Root)> {
+fn read_intact_half(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    file: File,
+) -> Option<(Base, Root)> {
     let files = disk.files().ok()?;
-    let half_len = files.iter().find(|(name, len)| *name == file && len.is_multiple_of(2 * PAGE as u64))?.1 / 2;
+    let half_len =
+        files.iter().find(|(name, len)| *name == file && len.is_multiple_of(2 * PAGE as u64))?.1
+            / 2;
     [0, half_len].into_iter().find_map(|offset| {
         let mut read = |len| {
             let mut bytes = BlockMut::zeroed(len);
@@ -166,7 +199,13 @@ fn read_info_once(
     if let Some(found) = version.filter(|found| ![state::VERSION, supported].contains(found)) {
         let written_by = trailer.build;
         let current_build = Build::current();
-        return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
+        return Err(SnapshotFileError::UnsupportedVersion {
+            file,
+            found,
+            supported,
+            written_by,
+            current_build,
+        });
     }
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
     let base = base.ok_or(damage_error("its trailer does not record where the log continues"))?;
@@ -177,12 +216,13 @@ fn read_info_once(
     let mut bytes = BlockMut::zeroed(length.next_multiple_of(PAGE));
     disk.read(file, 0, bytes.bytes_mut())?;
     let root = Root::decode(bytes.bytes()).filter(|root| root.index == base.index);
-    let root = root.ok_or(damage_error("it is the root of a checkpoint, and fails its checksum"))?;
+    let root =
+        root.ok_or(damage_error("it is the root of a checkpoint, and fails its checksum"))?;
     Ok((base, Some(Arc::new(root))))
 }
 
-/// Whether the log can be replayed on top of the snapshot at `base`. The log must have the same chain hash as the snapshot at
-/// that index.
+/// Whether the log can be replayed on top of the snapshot at `base`. The log must have the same
+/// chain hash as the snapshot at that index.
 fn log_continues_from(log: &Log, base: &Base) -> bool {
     let log_base = log.superblock().hard_state.base;
     let header = |index: Index| log.slot(index).and_then(|slot| slot.header);

@@ -1,7 +1,8 @@
 //! Keeps spilled history within the disk limit.
 //!
-//! The disk is planned for two copies of the state. After a large deletion, these are the last checkpoint and the spill file.
-//! The next checkpoint would be a third copy, so it frees the spill file as it goes.
+//! The disk is planned for two copies of the state. After a large deletion, these are the last
+//! checkpoint and the spill file. The next checkpoint would be a third copy, so it frees the spill
+//! file as it goes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +16,8 @@ use crate::stage::Context;
 use crate::volume::VolumeStats;
 use crate::{CheckpointConfig, read_blocking};
 
-/// The space of a temporary file. It counts towards the limit of the page files until it is dropped.
+/// The space of a temporary file. It counts towards the limit of the page files until it is
+/// dropped.
 pub struct DiskReservation {
     bytes: AtomicU64,
     volume: Arc<VolumeStats>,
@@ -90,7 +92,8 @@ impl TempFile for SpillFile {
     }
 }
 
-/// The copy of a block in an unfinished checkpoint. Its slots stay in use even if that checkpoint is abandoned.
+/// The copy of a block in an unfinished checkpoint. Its slots stay in use even if that checkpoint
+/// is abandoned.
 struct PinnedCopy {
     extents: Arc<Root>,
     reader: Arc<dyn PageReader>,
@@ -102,7 +105,9 @@ impl TempFile for PinnedCopy {
     }
 
     fn read(&self, position: u64, len: usize) -> Option<Vec<u8>> {
-        Some(read_blocking(&self.extents, position, len, |file, offset, buf| self.reader.read(file, offset, buf)))
+        Some(read_blocking(&self.extents, position, len, |file, offset, buf| {
+            self.reader.read(file, offset, buf)
+        }))
     }
 
     fn discard(&self, _: u64, _: usize) -> bool {

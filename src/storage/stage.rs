@@ -1,4 +1,5 @@
-//! Dispatches the storage stage's input to its components, and gives each of them a bounded amount of work per turn.
+//! Dispatches the storage stage's input to its components, and gives each of them a bounded amount
+//! of work per turn.
 
 use std::collections::VecDeque;
 
@@ -39,7 +40,8 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// If a log line of this kind may be written now, returns the number of such lines that were suppressed.
+    /// If a log line of this kind may be written now, returns the number of such lines that were
+    /// suppressed.
     pub fn throttle(&mut self, kind: &'static str) -> Option<u64> {
         self.log_throttle.record(self.now, kind, ())
     }
@@ -59,7 +61,8 @@ pub struct Storage {
     disk: DiskQueue,
     disk_events: VecDeque<DiskEvent>,
     load: Option<Load>,
-    /// The number of `Replace` requests that the apply stage has not confirmed. Until it has, its events refer to an old state.
+    /// The number of `Replace` requests that the apply stage has not confirmed. Until it has, its
+    /// events refer to an old state.
     pending_replacements: usize,
     /// Whether the apply stage waits for the response to a `CheckpointRequested`.
     owes_continue: bool,
@@ -112,7 +115,8 @@ impl Storage {
         }
     }
 
-    /// Whether this event completes an operation of the storage stage, and not one of the store stage.
+    /// Whether this event completes an operation of the storage stage, and not one of the store
+    /// stage.
     pub fn owns(event: &DiskEvent) -> bool {
         DiskQueue::owns(event)
     }
@@ -173,8 +177,12 @@ impl Storage {
                 cx.send_to_apply(StateRequest::Pause(base));
             }
             StorageIn::Checkpoint { newer_than } => self.checkpointer.schedule.request(newer_than),
-            StorageIn::CheckpointConfirmed { is_sole_voter } => self.checkpointer.on_confirmed(is_sole_voter),
-            StorageIn::CheckpointDue { attempt_id, bytes } => cx.pages.set_due_bytes(attempt_id, bytes),
+            StorageIn::CheckpointConfirmed { is_sole_voter } => {
+                self.checkpointer.on_confirmed(is_sole_voter)
+            }
+            StorageIn::CheckpointDue { attempt_id, bytes } => {
+                cx.pages.set_due_bytes(attempt_id, bytes)
+            }
             StorageIn::Unthrottle => cx.pages.is_stopping = true,
             StorageIn::Reclaim => cx.pages.reclaim(cx.config.limits.spare_page_bytes),
             StorageIn::KeepRoot(index) => cx.pages.root_files.keep(index),
@@ -182,7 +190,9 @@ impl Storage {
                 cx.pages.remove_root(index);
                 self.checkpointer.schedule.on_space_freed();
             }
-            StorageIn::ReceiveDelta { attempt_id, base } => self.receiver.restart(cx, attempt_id, base),
+            StorageIn::ReceiveDelta { attempt_id, base } => {
+                self.receiver.restart(cx, attempt_id, base)
+            }
             StorageIn::DeltaPart(part) => self.receiver.on_part(cx, part),
             StorageIn::DiscardReceived(index) => {
                 self.receiver.cancel(cx);
@@ -190,11 +200,15 @@ impl Storage {
                     cx.pages.root_files.discard(index);
                 }
             }
-            StorageIn::SendDeltaPart { to, root, since, part } => self.senders.on_request(cx, to, root, since, part),
+            StorageIn::SendDeltaPart { to, root, since, part } => {
+                self.senders.on_request(cx, to, root, since, part)
+            }
             StorageIn::LeavesDamaged(leaves) => {
                 leaves.into_iter().for_each(|(root, leaf)| self.fetcher.on_reported(cx, root, leaf))
             }
-            StorageIn::LeafRequest { from, id, request } => self.repair_server.on_request(Some(from), id, &request),
+            StorageIn::LeafRequest { from, id, request } => {
+                self.repair_server.on_request(Some(from), id, &request)
+            }
             StorageIn::LeafResponse { from, id, bytes } => {
                 cx.config.volume.checkpoints.repair_bytes.add(bytes.len() as u64);
                 self.fetcher.on_response(cx, Some(from), id, bytes)
@@ -214,21 +228,24 @@ impl Storage {
                 let load = self.load.as_mut().expect("only a load pauses the apply stage");
                 load.is_paused = true;
                 // Memory may be too low for the inner nodes of two states.
-                load.has_dropped_state =
-                    has_state && load.kind == LoadKind::Received && checkpointer.schedule.progress.is_memory_low;
+                load.has_dropped_state = has_state
+                    && load.kind == LoadKind::Received
+                    && checkpointer.schedule.progress.is_memory_low;
                 if load.has_dropped_state {
                     self.replace_state(None);
                 }
             }
-            StateEvent::Kept => {
-                checkpointer.schedule.on_disk(self.load.take().expect("a load was requested").base.index)
-            }
+            StateEvent::Kept => checkpointer
+                .schedule
+                .on_disk(self.load.take().expect("a load was requested").base.index),
             StateEvent::Progress(progress) => checkpointer.schedule.on_progress(cx.now, progress),
             StateEvent::CheckpointRequested { index } => {
                 checkpointer.schedule.request(index.prev());
                 self.owes_continue = true;
             }
-            StateEvent::CheckpointBegun(base, start) => checkpointer.on_begun(cx, base, *start, can_checkpoint),
+            StateEvent::CheckpointBegun(base, start) => {
+                checkpointer.on_begun(cx, base, *start, can_checkpoint)
+            }
             StateEvent::Changed(changed) => checkpointer.on_changed(cx, changed),
             StateEvent::Pinned(found) => self.pager.request(&checkpointer.on_pinned(found), &[]),
             StateEvent::Want { leaves, urgent } => self.pager.request(&leaves, &urgent),
@@ -258,9 +275,12 @@ impl Storage {
         }
     }
 
-    /// A local checkpoint must wait while another state is received or loaded, and while the history is incomplete.
+    /// A local checkpoint must wait while another state is received or loaded, and while the
+    /// history is incomplete.
     fn can_checkpoint(&self) -> bool {
-        self.load.is_none() && !self.receiver.is_receiving() && !self.checkpointer.schedule.progress.has_lost_history
+        self.load.is_none()
+            && !self.receiver.is_receiving()
+            && !self.checkpointer.schedule.progress.has_lost_history
     }
 
     /// Returns the time at which a component has more work.
@@ -280,7 +300,10 @@ impl Storage {
         if !offsets.is_empty() {
             self.repairer.on_loaded(&offsets);
             self.checkpointer.wake();
-            self.cx.send_to_apply(StateRequest::Install { leaves: self.pager.loader.take_loaded(), offsets });
+            self.cx.send_to_apply(StateRequest::Install {
+                leaves: self.pager.loader.take_loaded(),
+                offsets,
+            });
         }
         let mut deadline = self.poll_load();
         let cx = &mut self.cx;
@@ -295,13 +318,17 @@ impl Storage {
         {
             checkpointer.on_damaged(extent);
         }
-        // A received checkpoint builds on the local one, so it waits until the apply stage has installed that.
+        // A received checkpoint builds on the local one, so it waits until the apply stage has
+        // installed that.
         if self.load.is_none() && self.pending_replacements == 0 {
             deadline = deadline.min(self.receiver.poll(cx, checkpointer));
         }
         deadline = deadline.min(self.repairer.poll(cx, checkpointer, &mut self.pager));
-        deadline =
-            deadline.min(self.fetcher.poll(cx, &mut self.repair_server, self.load.as_ref().map(|load| load.kind)));
+        deadline = deadline.min(self.fetcher.poll(
+            cx,
+            &mut self.repair_server,
+            self.load.as_ref().map(|load| load.kind),
+        ));
         deadline = deadline.min(self.repair_server.poll(cx, checkpointer));
         deadline = deadline.min(self.poll_checkpoint());
 
@@ -334,7 +361,9 @@ impl Storage {
     }
 
     fn poll_load(&mut self) -> Nanos {
-        let Some(load) = self.load.as_mut().filter(|load| load.is_paused) else { return Nanos::MAX };
+        let Some(load) = self.load.as_mut().filter(|load| load.is_paused) else {
+            return Nanos::MAX;
+        };
         let base = load.base;
         let kind = load.kind;
         let has_dropped_state = load.has_dropped_state;
@@ -359,7 +388,8 @@ impl Storage {
     /// Gives the apply stage another state, or none, and cancels all work on the old state.
     fn replace_state(&mut self, loaded: Option<LoadedCheckpoint>) {
         let cx = &mut self.cx;
-        let (state, checkpoint) = loaded.map(|loaded| (Box::new(loaded.state), (loaded.index, loaded.root))).unzip();
+        let (state, checkpoint) =
+            loaded.map(|loaded| (Box::new(loaded.state), (loaded.index, loaded.root))).unzip();
         self.checkpointer.on_loaded(cx, checkpoint);
         self.checkpointer.schedule.progress.has_lost_history =
             state.as_ref().is_some_and(|state| state.machine.lost_history().is_some());
@@ -384,7 +414,8 @@ impl Storage {
         counters.used_bytes.set(index.size_bytes());
         counters.damaged_extents.set(index.damaged_count() as u64);
         if counters.damaged_leaves.read() != self.repairer.corrupt_count() {
-            let locations = self.checkpointer.root.as_ref().map(|root| self.repairer.corrupt_locations(root));
+            let locations =
+                self.checkpointer.root.as_ref().map(|root| self.repairer.corrupt_locations(root));
             volume.damage().locations = locations.unwrap_or_default();
             counters.damaged_leaves.set(self.repairer.corrupt_count());
         }

@@ -1,4 +1,5 @@
-//! The two ends of a delta transfer. The sender reads one of its checkpoints, and the receiver writes a new checkpoint.
+//! The two ends of a delta transfer. The sender reads one of its checkpoints, and the receiver
+//! writes a new checkpoint.
 
 mod receiver;
 mod senders;

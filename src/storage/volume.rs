@@ -1,5 +1,5 @@
-//! Statistics of the data directory, which any thread may read. The runtime measures the file system every few seconds, and the
-//! storage stage reports on checkpoints.
+//! Statistics of the data directory, which any thread may read. The runtime measures the file
+//! system every few seconds, and the storage stage reports on checkpoints.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,14 +11,16 @@ use quorate_observe::{Buckets, Counter, IoPacer, counters};
 use quorate_state::loss::{LostRange, Unreadable};
 use quorate_state::table::LeafRequest;
 
-/// The maximum bytes of repaired leaves that are kept for other readers, not counting the newest leaf.
+/// The maximum bytes of repaired leaves that are kept for other readers, not counting the newest
+/// leaf.
 const REPAIRED_BYTES_MAX: usize = 8 << 20;
 const REPAIRED_LEAVES_MAX: usize = 1024;
 /// A step of a checkpoint takes about an eighth of this time.
 const STEP_INTERVAL: Nanos = Nanos(2_000_000);
 
 counters! {
-    /// The progress of checkpoints. Each counter is updated by either the storage stage or the apply stage.
+    /// The progress of checkpoints. Each counter is updated by either the storage stage or the
+    /// apply stage.
     CheckpointCounters {
         /// Checkpoints that this process has completed.
         completed: Total,
@@ -68,7 +70,8 @@ counters! {
         evicted_leaves: Total,
         /// Blocking reads of leaves, mostly for long lists and backups.
         blocking_reads: Total,
-        /// Commands that caused a blocking read although all their leaves should have been prefetched.
+        /// Commands that caused a blocking read although all their leaves should have been
+        /// prefetched.
         prefetch_misses: Total,
     }
 }
@@ -80,10 +83,11 @@ pub struct VolumeStats {
     pub used_bytes: Counter,
     /// The size of the page files, without their known holes.
     pub page_bytes: Counter,
-    /// The space that `--disk` leaves for the page files plus `IoPacer::created_bytes`, or 0 without that limit. A new segment
-    /// thus counts before the directory is measured again.
+    /// The space that `--disk` leaves for the page files plus `IoPacer::created_bytes`, or 0
+    /// without that limit. A new segment thus counts before the directory is measured again.
     pub page_limit: Counter,
-    /// 1 from the moment that a checkpoint lacks space until one succeeds. The node gives up its older checkpoints meanwhile.
+    /// 1 from the moment that a checkpoint lacks space until one succeeds. The node gives up its
+    /// older checkpoints meanwhile.
     pub lacks_page_space: Counter,
     /// The size in bytes of the largest state that fits within `disk_limit`.
     pub state_limit: Counter,
@@ -94,9 +98,11 @@ pub struct VolumeStats {
     pub connected_peer_count: Counter,
     /// The index after which the log begins.
     pub log_base: Counter,
-    /// The index up to which this node can bring its state without help. It is 0 if the node has no state.
+    /// The index up to which this node can bring its state without help. It is 0 if the node has no
+    /// state.
     pub reachable_index: Counter,
-    /// The position of the command that is being applied. The index is 0 between commands, and while nothing is evicted.
+    /// The position of the command that is being applied. The index is 0 between commands, and
+    /// while nothing is evicted.
     pub command_index: Counter,
     pub command_offset: Counter,
     /// 1 while the apply stage waits, because memory is used up and no checkpoint can free any.
@@ -112,8 +118,8 @@ pub struct VolumeStats {
     pub unsaved_bytes: Counter,
     /// 1 while the state of a peer is being received.
     pub is_receiving: Counter,
-    /// The number of blocking reads of leaves from disk. It is an atomic instead of a `Counter`, because several threads write
-    /// it.
+    /// The number of blocking reads of leaves from disk. It is an atomic instead of a `Counter`,
+    /// because several threads write it.
     pub blocking_reads: AtomicU64,
     /// Whether `DamagedLeaves::reported` has entries.
     pub has_damage_reports: AtomicBool,
@@ -129,10 +135,12 @@ pub struct DamagedLeaves {
     pub reported: Vec<(Arc<Root>, LeafRequest)>,
     /// The reported leaves whose repair has not ended.
     pending: Vec<LeafRequest>,
-    /// The reported leaves for which no copy was found. The flag is set if the records are damaged on all members.
+    /// The reported leaves for which no copy was found. The flag is set if the records are damaged
+    /// on all members.
     pub(crate) failed: Vec<(LeafRequest, bool)>,
     pub lost_ranges: Vec<LostRange>,
-    /// The most recently repaired leaves. Read views need these copies, because they still refer to the damaged locations.
+    /// The most recently repaired leaves. Read views need these copies, because they still refer to
+    /// the damaged locations.
     repaired: VecDeque<(LeafRequest, Vec<u8>)>,
 }
 
@@ -143,7 +151,8 @@ impl DamagedLeaves {
 
     pub(crate) fn add_repaired(&mut self, leaf: LeafRequest, bytes: Vec<u8>) {
         self.repaired.truncate(REPAIRED_LEAVES_MAX);
-        while self.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX {
+        while self.repaired.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > REPAIRED_BYTES_MAX
+        {
             self.repaired.pop_back();
         }
         self.repaired.push_front((leaf, bytes));
@@ -164,8 +173,8 @@ impl VolumeStats {
         Arc::new(volume)
     }
 
-    /// When a checkpoint that has time to spare may take its next step. Without pauses, the steps would keep a core busy, and
-    /// each request would wait for several of them.
+    /// When a checkpoint that has time to spare may take its next step. Without pauses, the steps
+    /// would keep a core busy, and each request would wait for several of them.
     pub fn next_step_at(&self, now: Nanos, last_step_at: Nanos) -> Nanos {
         last_step_at.plus(self.pacer.pause_after(now, STEP_INTERVAL))
     }
@@ -174,31 +183,40 @@ impl VolumeStats {
     pub(crate) fn fits_pages(&self, bytes: u64) -> bool {
         let limit = self.page_limit.read();
         limit == 0
-            || bytes + self.spill_bytes.load(Ordering::Relaxed) + self.pacer.created_bytes.load(Ordering::Relaxed)
+            || bytes
+                + self.spill_bytes.load(Ordering::Relaxed)
+                + self.pacer.created_bytes.load(Ordering::Relaxed)
                 <= limit
     }
 
-    /// Whether the directory has used more than half of its limit. Pages and spill files count before the next measurement.
+    /// Whether the directory has used more than half of its limit. Pages and spill files count
+    /// before the next measurement.
     pub(crate) fn is_space_short(&self) -> bool {
         let limit = self.disk_limit.read();
         let spill_bytes = self.spill_bytes.load(Ordering::Relaxed);
         limit > 0 && self.used_bytes.read().max(self.page_bytes.read() + spill_bytes) > limit / 2
     }
 
-    /// The size that a checkpoint should keep, with its garbage. The rest of the page files is reserved for receiving a peer's
-    /// state or rewriting the whole state.
+    /// The size that a checkpoint should keep, with its garbage. The rest of the page files is
+    /// reserved for receiving a peer's state or rewriting the whole state.
     pub(crate) fn checkpoint_max(&self) -> u64 {
         (self.state_limit.read() / 6).saturating_mul(7)
     }
 
     /// See `LeafReader::repair`.
-    pub(crate) fn poll_repair(&self, root: &Arc<Root>, leaf: LeafRequest) -> Option<Result<Vec<u8>, Unreadable>> {
+    pub(crate) fn poll_repair(
+        &self,
+        root: &Arc<Root>,
+        leaf: LeafRequest,
+    ) -> Option<Result<Vec<u8>, Unreadable>> {
         let mut damage = self.damage();
         if let Some(bytes) = damage.find_repaired(leaf) {
             return Some(Ok(bytes));
         }
-        if let Some(range) =
-            damage.lost_ranges.iter().find(|range| range.checksum == { leaf.leaf_ref.location.checksum })
+        if let Some(range) = damage
+            .lost_ranges
+            .iter()
+            .find(|range| range.checksum == { leaf.leaf_ref.location.checksum })
         {
             return Some(Err(Unreadable::Lost(Some(range.clone().into()))));
         }

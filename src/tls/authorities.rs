@@ -1,6 +1,7 @@
-//! Verifies certificates against a CA file. Besides CAs, the file may list self-signed certificates of individual clients or
-//! servers. Such a certificate is valid itself, but must not issue other certificates. rustls lets every trust anchor issue
-//! certificates, so this module keeps two verifiers.
+//! Verifies certificates against a CA file. Besides CAs, the file may list self-signed certificates
+//! of individual clients or servers. Such a certificate is valid itself, but must not issue other
+//! certificates. rustls lets every trust anchor issue certificates, so this module keeps two
+//! verifiers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,23 +23,31 @@ const KEY_CERT_SIGN: u8 = 0x04;
 #[derive(Debug)]
 pub struct Verifiers<V: ?Sized> {
     listed_certs: Vec<CertificateDer<'static>>,
-    /// Trusts every certificate in the CA file as an anchor. Use it only to verify certificates that are themselves in that file.
+    /// Trusts every certificate in the CA file as an anchor. Use it only to verify certificates
+    /// that are themselves in that file.
     pub listed_verifier: Arc<V>,
     /// Verifies all other certificates against the listed CAs. `None` if the file contains no CA.
     issued_verifier: Option<Arc<V>>,
 }
 
 impl<V: ?Sized> Verifiers<V> {
-    /// Creates both verifiers with `build`. `listed_certs` holds the certificates from the file `ca`.
+    /// Creates both verifiers with `build`. `listed_certs` holds the certificates from the file
+    /// `ca`.
     pub fn new(
         ca: &Path,
         listed_certs: &[CertificateDer<'static>],
         build: impl Fn(Arc<RootCertStore>) -> Result<Arc<V>, TlsError>,
     ) -> Result<Arc<Verifiers<V>>, TlsError> {
-        let issuers: Vec<_> = listed_certs.iter().filter(|cert| can_issue(cert).unwrap_or(false)).cloned().collect();
+        let issuers: Vec<_> =
+            listed_certs.iter().filter(|cert| can_issue(cert).unwrap_or(false)).cloned().collect();
         let listed_verifier = build(root_store(ca, listed_certs)?)?;
-        let issued_verifier = if issuers.is_empty() { None } else { Some(build(root_store(ca, &issuers)?)?) };
-        Ok(Arc::new(Verifiers { listed_certs: listed_certs.to_vec(), listed_verifier, issued_verifier }))
+        let issued_verifier =
+            if issuers.is_empty() { None } else { Some(build(root_store(ca, &issuers)?)?) };
+        Ok(Arc::new(Verifiers {
+            listed_certs: listed_certs.to_vec(),
+            listed_verifier,
+            issued_verifier,
+        }))
     }
 
     pub fn is_listed(&self, certificate: &CertificateDer<'_>) -> bool {
@@ -56,7 +65,9 @@ impl<V: ?Sized> Verifiers<V> {
 
 /// Parses the elements of a DER sequence.
 fn elements(sequence: &[u8]) -> ASN1Result<Vec<TaggedDerValue>> {
-    yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|element| element.read_tagged_der()))
+    yasna::parse_der(sequence, |reader| {
+        reader.collect_sequence_of(|element| element.read_tagged_der())
+    })
 }
 
 /// Parses the elements of a nested DER sequence.
@@ -64,13 +75,15 @@ fn nested_elements(sequence: &TaggedDerValue) -> ASN1Result<Vec<TaggedDerValue>>
     elements(&yasna::construct_der(|writer| writer.write_tagged_der(sequence)))
 }
 
-/// Whether a certificate may issue other certificates. The rules are those of Go's `crypto/x509`: an issuer needs `CA:TRUE`, and
-/// also `keyCertSign` if it has a key usage extension. A version 1 certificate has no extensions, and may issue.
+/// Whether a certificate may issue other certificates. The rules are those of Go's `crypto/x509`:
+/// an issuer needs `CA:TRUE`, and also `keyCertSign` if it has a key usage extension. A version 1
+/// certificate has no extensions, and may issue.
 fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
     let Some(fields) = elements(certificate)?.first().map(nested_elements).transpose()? else {
         return Ok(false);
     };
-    let [version, extensions] = [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
+    let [version, extensions] =
+        [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
     let Some(extensions) = extensions else { return Ok(version.is_none()) };
     let mut is_authority = false;
     let mut can_sign = true;
@@ -78,11 +91,14 @@ fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
         let [name, .., value] = &nested_elements(&extension)?[..] else { return Ok(false) };
         match name.value() {
             BASIC_CONSTRAINTS => {
-                let is_true = |flag: &TaggedDerValue| flag.tag() == yasna::tags::TAG_BOOLEAN && flag.value() == [0xFF];
+                let is_true = |flag: &TaggedDerValue| {
+                    flag.tag() == yasna::tags::TAG_BOOLEAN && flag.value() == [0xFF]
+                };
                 is_authority = elements(value.value())?.first().is_some_and(is_true);
             }
             KEY_USAGE => {
-                let (bits, _) = yasna::parse_ber(value.value(), |reader| reader.read_bitvec_bytes())?;
+                let (bits, _) =
+                    yasna::parse_ber(value.value(), |reader| reader.read_bitvec_bytes())?;
                 can_sign = bits.first().is_some_and(|bits| bits & KEY_CERT_SIGN != 0);
             }
             _ => {}
@@ -100,7 +116,13 @@ impl ServerCertVerifier for Verifiers<WebPkiServerVerifier> {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verifier_for(end_entity)?.verify_server_cert(end_entity, intermediates, name, ocsp, now)
+        self.verifier_for(end_entity)?.verify_server_cert(
+            end_entity,
+            intermediates,
+            name,
+            ocsp,
+            now,
+        )
     }
 
     fn verify_tls12_signature(

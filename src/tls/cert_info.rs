@@ -1,10 +1,13 @@
-//! Extracts the subject, expiry and host names of certificates and revocation lists, for display to operators.
+//! Extracts the subject, expiry and host names of certificates and revocation lists, for display to
+//! operators.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
-use x509_parser::prelude::{ASN1Time, GeneralName, X509Certificate, parse_x509_certificate, parse_x509_crl};
+use x509_parser::prelude::{
+    ASN1Time, GeneralName, X509Certificate, parse_x509_certificate, parse_x509_crl,
+};
 
 use super::name::format_rfc2253;
 
@@ -16,13 +19,21 @@ pub struct CertInfo {
     pub file: PathBuf,
     /// The subject of a certificate, or the issuer of a revocation list.
     pub name: String,
-    /// The expiry time, such as `2026-12-31T23:59:59Z`. An expired revocation list should be replaced, but is still enforced.
+    /// The expiry time, such as `2026-12-31T23:59:59Z`. An expired revocation list should be
+    /// replaced, but is still enforced.
     pub expires_at: String,
 }
 
-pub fn describe_cert(kind: &'static str, file: &Path, certificate: &CertificateDer<'_>) -> CertInfo {
+pub fn describe_cert(
+    kind: &'static str,
+    file: &Path,
+    certificate: &CertificateDer<'_>,
+) -> CertInfo {
     let fields = parse_x509_certificate(certificate).map(|(_, certificate)| {
-        (format_rfc2253(certificate.subject().as_raw()), format_time(certificate.validity().not_after))
+        (
+            format_rfc2253(certificate.subject().as_raw()),
+            format_time(certificate.validity().not_after),
+        )
     });
     let (name, expires_at) = fields.unwrap_or_default();
     CertInfo { kind, file: file.to_owned(), name: name.unwrap_or_default(), expires_at }
@@ -40,7 +51,8 @@ pub fn subject(certificate: &[u8]) -> Option<&[u8]> {
     Some(parse_x509_certificate(certificate).ok()?.1.tbs_certificate.subject.as_raw())
 }
 
-/// Returns the encoded issuer of a revocation list, or `None` if the list is malformed or not of version 2.
+/// Returns the encoded issuer of a revocation list, or `None` if the list is malformed or not of
+/// version 2.
 pub fn crl_issuer(crl: &[u8]) -> Option<&[u8]> {
     let list = parse_x509_crl(crl).ok()?.1.tbs_cert_list;
     list.version.and(Some(list.issuer.as_raw()))
@@ -58,7 +70,9 @@ pub fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(bytes) => {
             let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-            ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
+            ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+                .ok()
+                .map(|address| address.to_string())
         }
         _ => None,
     };

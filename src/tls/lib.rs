@@ -1,12 +1,14 @@
-//! Loads and validates certificates, and builds the rustls configurations for doors, peers, clients and tools.
+//! Loads and validates certificates, and builds the rustls configurations for doors, peers, clients
+//! and tools.
 //!
-//! Start with [`Credentials`], which loads the files in [`TlsOptions`] and creates a node's server and client configurations.
-//! [`client_config`] creates the configuration for a tool, and [`identity`] reads the identity from the remote side's
-//! certificate.
+//! Start with [`Credentials`], which loads the files in [`TlsOptions`] and creates a node's server
+//! and client configurations. [`client_config`] creates the configuration for a tool, and
+//! [`identity`] reads the identity from the remote side's certificate.
 //!
-//! A node uses one certificate for all its connections. A DNS name such as `node-3.quorate` in the certificate proves the node's
-//! id to its peers, so a client certificate from the same CA cannot impersonate a node. A certificate for several nodes lists
-//! each name. `*.quorate` matches no node, because a wildcard directly below a top-level domain is not valid.
+//! A node uses one certificate for all its connections. A DNS name such as `node-3.quorate` in the
+//! certificate proves the node's id to its peers, so a client certificate from the same CA cannot
+//! impersonate a node. A certificate for several nodes lists each name. `*.quorate` matches no
+//! node, because a wildcard directly below a top-level domain is not valid.
 
 mod authorities;
 #[cfg(feature = "server")]
@@ -56,23 +58,33 @@ fn tls_error(file: &Path, reason: impl Into<String>) -> TlsError {
 }
 
 fn load_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let certs = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let certs =
+        CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match certs {
-        Ok(certs) if certs.is_empty() => Err(tls_error(file, "it contains no certificate in PEM format")),
+        Ok(certs) if certs.is_empty() => {
+            Err(tls_error(file, "it contains no certificate in PEM format"))
+        }
         Ok(certs) => Ok(certs),
         Err(error) => Err(tls_error(file, format!("no certificates can be read: {error}"))),
     }
 }
 
 fn load_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(file).map_err(|error| tls_error(file, format!("no private key can be read: {error}")))
+    PrivateKeyDer::from_pem_file(file)
+        .map_err(|error| tls_error(file, format!("no private key can be read: {error}")))
 }
 
-/// Builds the TLS configuration for a client of a door. The file `ca` holds the CA certificates against which servers are
-/// verified. `client_cert` holds the paths of the client's certificate and private key.
-pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, TlsError> {
+/// Builds the TLS configuration for a client of a door. The file `ca` holds the CA certificates
+/// against which servers are verified. `client_cert` holds the paths of the client's certificate
+/// and private key.
+pub fn client_config(
+    ca: &Path,
+    client_cert: Option<(&Path, &Path)>,
+) -> Result<Arc<ClientConfig>, TlsError> {
     let verifier = Verifiers::new(ca, &load_certificates(ca)?, |roots| {
-        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(|e| tls_error(ca, e.to_string()))
+        WebPkiServerVerifier::builder_with_provider(roots, provider())
+            .build()
+            .map_err(|e| tls_error(ca, e.to_string()))
     })?;
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -81,7 +93,9 @@ pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<A
         .with_custom_certificate_verifier(verifier);
     let Some((cert, key)) = client_cert else { return Ok(Arc::new(config.with_no_client_auth())) };
     let config = config.with_client_auth_cert(load_certificates(cert)?, load_private_key(key)?);
-    Ok(Arc::new(config.map_err(|e| tls_error(key, format!("not the key of {}: {e}", cert.display())))?))
+    Ok(Arc::new(
+        config.map_err(|e| tls_error(key, format!("not the key of {}: {e}", cert.display())))?,
+    ))
 }
 
 /// Describes a rustls error in terms that operators know.
@@ -91,8 +105,12 @@ pub fn describe_error(error: &Error) -> String {
         Error::InvalidCertificate(Certificate::Expired | Certificate::ExpiredContext { .. }) => {
             "the certificate has expired".into()
         }
-        Error::InvalidCertificate(Certificate::UnknownIssuer) => "the certificate was issued by an unknown CA".into(),
-        Error::InvalidCertificate(Certificate::Revoked) => "the certificate has been revoked".into(),
+        Error::InvalidCertificate(Certificate::UnknownIssuer) => {
+            "the certificate was issued by an unknown CA".into()
+        }
+        Error::InvalidCertificate(Certificate::Revoked) => {
+            "the certificate has been revoked".into()
+        }
         Error::General(error) => error.clone(),
         Error::NoCertificatesPresented => "no certificate was presented".into(),
         Error::InvalidMessage(_) => format!("the received data is not TLS ({error})"),
@@ -100,7 +118,10 @@ pub fn describe_error(error: &Error) -> String {
     }
 }
 
-fn root_store(ca: &Path, authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, TlsError> {
+fn root_store(
+    ca: &Path,
+    authorities: &[CertificateDer<'static>],
+) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in authorities {
         let result = roots.add(certificate.clone());

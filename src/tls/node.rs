@@ -10,8 +10,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
 use crate::{
-    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error, load_certificates,
-    load_private_key, name, provider, tls_error,
+    AllowedNames, CertInfo, ServerVerifier, TlsError, TrustStore, cert_info, describe_error,
+    load_certificates, load_private_key, name, provider, tls_error,
 };
 
 /// The TLS settings of a node. `cert` holds the node's certificate, followed by any intermediates.
@@ -59,8 +59,12 @@ impl Credentials {
     pub fn load(options: &TlsOptions) -> Result<Credentials, TlsError> {
         let key = load_private_key(&options.key)?;
         let chain = load_certificates(&options.cert)?;
-        let trust = options.ca.as_ref().map(|ca| TrustStore::load(ca, options.crl.as_deref()).map(Arc::new));
-        let credentials = Credentials { options: options.clone(), chain, key, trust: trust.transpose()? };
+        let trust = options
+            .ca
+            .as_ref()
+            .map(|ca| TrustStore::load(ca, options.crl.as_deref()).map(Arc::new));
+        let credentials =
+            Credentials { options: options.clone(), chain, key, trust: trust.transpose()? };
         credentials.server_config(true, false)?;
         Ok(credentials)
     }
@@ -69,13 +73,17 @@ impl Credentials {
     pub fn check(&self) -> Result<(), TlsError> {
         let Some(trust) = &self.trust else { return Ok(()) };
         let roots = trust.roots_for(&self.chain[0]);
-        roots.and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now())).map_err(|error| {
-            let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
-            let error = describe_error(&error);
-            let reason =
-                format!("verification against the CA in {ca} failed: {error}; have that CA issue a new certificate");
-            tls_error(&self.options.cert, reason)
-        })
+        roots
+            .and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now()))
+            .map_err(|error| {
+                let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
+                let error = describe_error(&error);
+                let reason = format!(
+                    "verification against the CA in {ca} failed: {error}; have that CA issue a \
+                    new certificate"
+                );
+                tls_error(&self.options.cert, reason)
+            })
     }
 
     /// Returns the node ids that this certificate proves (see `node_name`).
@@ -94,16 +102,23 @@ impl Credentials {
         [vec![cert_info], trust_info].concat()
     }
 
-    /// Builds the server configuration for a door. If `require_cert` is set, clients without a certificate are rejected. If
-    /// `offers_http2` is set, HTTP/2 is the preferred ALPN protocol.
-    pub fn server_config(&self, require_cert: bool, offers_http2: bool) -> Result<Arc<ServerConfig>, TlsError> {
+    /// Builds the server configuration for a door. If `require_cert` is set, clients without a
+    /// certificate are rejected. If `offers_http2` is set, HTTP/2 is the preferred ALPN protocol.
+    pub fn server_config(
+        &self,
+        require_cert: bool,
+        offers_http2: bool,
+    ) -> Result<Arc<ServerConfig>, TlsError> {
         let verifier = match &self.trust {
             Some(trust) => trust.client_verifier(require_cert, self.options.allowed_names.clone()),
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let config = ServerConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
-            config.with_client_cert_verifier(verifier).with_single_cert(self.chain.clone(), self.key.clone_key())
+            config
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(self.chain.clone(), self.key.clone_key())
         });
         let mut config = config.map_err(|e| self.key_mismatch(&e))?;
         // Send no TLS 1.3 session tickets, which would keep state for closed connections.
@@ -115,14 +130,19 @@ impl Credentials {
         Ok(Arc::new(config))
     }
 
-    /// Builds the configuration for connecting to peers, with this node's certificate as the client certificate. The handshake
-    /// does not check the remote node's id. The `peer` stage does that afterwards.
-    pub fn client_config(&self, allowed_names: &AllowedNames) -> Result<Arc<ClientConfig>, TlsError> {
+    /// Builds the configuration for connecting to peers, with this node's certificate as the client
+    /// certificate. The handshake does not check the remote node's id. The `peer` stage does that
+    /// afterwards.
+    pub fn client_config(
+        &self,
+        allowed_names: &AllowedNames,
+    ) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = match &self.trust {
             Some(trust) => trust.server_verifier(allowed_names.clone()),
             None => ServerVerifier::accept_any(),
         };
-        let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(self.options.versions());
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
             let builder = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
             builder.with_client_auth_cert(self.chain.clone(), self.key.clone_key())
@@ -141,25 +161,36 @@ impl Credentials {
 
 /// Builds a client configuration that encrypts the connection but does not authenticate the server.
 pub fn insecure_client_config() -> Arc<ClientConfig> {
-    let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let config =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config.expect("ring supports the default versions").dangerous();
-    Arc::new(config.with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any())).with_no_client_auth())
+    Arc::new(
+        config
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any()))
+            .with_no_client_auth(),
+    )
 }
 
 /// Returns the identity in a certificate chain that the handshake has verified.
 pub fn identity(chain: Option<&[CertificateDer<'_>]>) -> Option<Arc<Identity>> {
     let end_entity = chain?.first()?;
-    let fields = x509_parser::parse_x509_certificate(end_entity)
-        .map(|(_, certificate)| (name::format_rfc2253(certificate.subject().as_raw()), cert_info::hosts(&certificate)));
+    let fields = x509_parser::parse_x509_certificate(end_entity).map(|(_, certificate)| {
+        (name::format_rfc2253(certificate.subject().as_raw()), cert_info::hosts(&certificate))
+    });
     // A certificate that cannot be parsed has no subject and no hosts, so no ACL matches it.
     let (subject, hosts) = fields.unwrap_or_default();
-    Some(Arc::new(Identity { subject: subject.unwrap_or_default(), nodes: node_ids(end_entity), hosts }))
+    Some(Arc::new(Identity {
+        subject: subject.unwrap_or_default(),
+        nodes: node_ids(end_entity),
+        hosts,
+    }))
 }
 
 fn node_ids(certificate: &CertificateDer<'_>) -> Vec<NodeId> {
     let Ok(parsed_cert) = ParsedCertificate::try_from(certificate) else { return Vec::new() };
     let is_valid_for = |id: &NodeId| {
-        let name = ServerName::try_from(node_name(*id)).expect("a name of letters, digits and dots");
+        let name =
+            ServerName::try_from(node_name(*id)).expect("a name of letters, digits and dots");
         rustls::client::verify_server_name(&parsed_cert, &name).is_ok()
     };
     (1..=u8::MAX).map(NodeId).filter(is_valid_for).collect()
@@ -173,5 +204,11 @@ fn verify(
 ) -> Result<(), Error> {
     let parsed_cert = ParsedCertificate::try_from(certificate)?;
     let algorithms = provider().signature_verification_algorithms.all;
-    rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed_cert, roots, intermediates, now, algorithms)
+    rustls::client::verify_server_cert_signed_by_trust_anchor(
+        &parsed_cert,
+        roots,
+        intermediates,
+        now,
+        algorithms,
+    )
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-/// A TCP stream with optional TLS. The stream's timeouts apply to reads and writes, and a call that timed out can be retried
-/// without losing data.
+/// A TCP stream with optional TLS. The stream's timeouts apply to reads and writes, and a call that
+/// timed out can be retried without losing data.
 pub enum Socket {
     Plain(TcpStream),
     Tls(Box<(ClientConnection, TcpStream)>),
@@ -16,7 +16,11 @@ pub enum Socket {
 
 impl Socket {
     /// Wraps a connected stream. With `tls`, the server's certificate must be valid for `host`.
-    pub fn new(stream: TcpStream, host: &str, tls: Option<&Arc<ClientConfig>>) -> io::Result<Socket> {
+    pub fn new(
+        stream: TcpStream,
+        host: &str,
+        tls: Option<&Arc<ClientConfig>>,
+    ) -> io::Result<Socket> {
         let Some(config) = tls else { return Ok(Socket::Plain(stream)) };
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
@@ -62,12 +66,14 @@ impl Read for Socket {
         loop {
             match session.reader().read(buf) {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                // Treat a missing `close_notify` alert as a normal end of the stream, because a crashed server sends none. The
-                // protocols' messages carry their length, so the caller still detects truncation.
+                // Treat a missing `close_notify` alert as a normal end of the stream, because a
+                // crashed server sends none. The protocols' messages carry their length, so the
+                // caller still detects truncation.
                 Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 result => return result,
             }
-            // Keep reading even if the output is blocked, because the server may be waiting for this side to read.
+            // Keep reading even if the output is blocked, because the server may be waiting for
+            // this side to read.
             while session.wants_write() {
                 match session.write_tls(stream) {
                     Ok(_) => {}

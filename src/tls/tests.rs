@@ -15,15 +15,18 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-/// Returns whether the certificate is accepted, in this order, by a door as a client certificate, by a node that connects to a
-/// peer, and by a client as a server certificate.
+/// Returns whether the certificate is accepted, in this order, by a door as a client certificate,
+/// by a node that connects to a peer, and by a client as a server certificate.
 fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
     let trust = TrustStore::load(ca, None).unwrap();
     let now = UnixTime::now();
     let name = ServerName::try_from("localhost").unwrap();
-    let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let config = config.with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
+    let config =
+        config.with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
     let mut server = ServerConnection::new(config.into()).unwrap();
     let mut client = ClientConnection::new(client_config(ca, None).unwrap(), name.clone()).unwrap();
     let mut hello = Vec::new();
@@ -34,8 +37,14 @@ fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) 
     server.write_tls(&mut response).unwrap();
     client.read_tls(&mut &response[..]).unwrap();
     [
-        trust.client_verifier(true, AllowedNames::Any).verify_client_cert(certificate, &[], now).is_ok(),
-        trust.server_verifier(AllowedNames::Any).verify_server_cert(certificate, &[], &name, &[], now).is_ok(),
+        trust
+            .client_verifier(true, AllowedNames::Any)
+            .verify_client_cert(certificate, &[], now)
+            .is_ok(),
+        trust
+            .server_verifier(AllowedNames::Any)
+            .verify_server_cert(certificate, &[], &name, &[], now)
+            .is_ok(),
         client.process_new_packets().is_ok() && !client.is_handshaking(),
     ]
 }
@@ -59,20 +68,26 @@ fn only_an_authority_issues_certificates() {
         issuer_params.is_ca = is_ca;
         issuer_params.key_usages = usages;
         let issuer_cert = issuer_params.self_signed(&key).unwrap();
-        let issued_cert = params("root").signed_by(&key, &Issuer::from_params(&issuer_params, &key)).unwrap();
+        let issued_cert =
+            params("root").signed_by(&key, &Issuer::from_params(&issuer_params, &key)).unwrap();
         for extra_pem in ["", &other_ca] {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, issuer_cert.pem() + extra_pem).unwrap();
             assert_eq!(accepted_by(file.path(), issued_cert.der(), &key), [can_issue; 3], "{case}");
             let is_leaf = issuer_params.is_ca != authority();
-            assert_eq!(accepted_by(file.path(), issuer_cert.der(), &key), [true, true, is_leaf], "{case}, itself");
+            assert_eq!(
+                accepted_by(file.path(), issuer_cert.der(), &key),
+                [true, true, is_leaf],
+                "{case}, itself"
+            );
         }
     }
 }
 
 #[test]
 fn the_subject_hosts_and_expiry_are_read() {
-    let mut params = CertificateParams::new(["node-2.quorate", "10.0.0.2", "::1"].map(String::from)).unwrap();
+    let mut params =
+        CertificateParams::new(["node-2.quorate", "10.0.0.2", "::1"].map(String::from)).unwrap();
     params.distinguished_name.push(DnType::CommonName, "ann");
     params.distinguished_name.push(DnType::OrganizationName, "a,b");
     for (year, expires_at) in [(2027, "2027-12-31T00:00:00Z"), (9999, "9999-12-31T00:00:00Z")] {

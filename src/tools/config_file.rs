@@ -11,7 +11,8 @@ use crate::tools::error::Hint;
 /// The flags that configure a node.
 #[derive(Default, clap::Args)]
 pub struct ConfigArgs {
-    /// The node's configuration file, in TOML with the flags below as keys. Flags override the file.
+    /// The node's configuration file, in TOML with the flags below as keys. Flags override the
+    /// file.
     #[arg(long)]
     pub config: Option<PathBuf>,
     #[command(flatten)]
@@ -23,10 +24,12 @@ impl ConfigArgs {
         self.load_with_defaults(config::Args::default())
     }
 
-    /// Merges the flags, the file and `defaults`, in this order of precedence, and validates the result.
+    /// Merges the flags, the file and `defaults`, in this order of precedence, and validates the
+    /// result.
     pub fn load_with_defaults(&self, defaults: config::Args) -> Result<Config> {
         let file_args = read_args_file(self.config.as_deref(), "--config")?;
-        let config = self.flags.clone().or(file_args).or(defaults).check(quorate_runtime::detect_topology());
+        let config =
+            self.flags.clone().or(file_args).or(defaults).check(quorate_runtime::detect_topology());
         match &self.config {
             Some(file) => config.with_context(|| file.display().to_string()),
             None => Ok(config?),
@@ -34,7 +37,8 @@ impl ConfigArgs {
     }
 }
 
-/// Reads `quorate serve` settings from an optional TOML file. `flag` is the option that supplied the path, for error messages.
+/// Reads `quorate serve` settings from an optional TOML file. `flag` is the option that supplied
+/// the path, for error messages.
 pub fn read_args_file(file: Option<&Path>, flag: &str) -> Result<config::Args> {
     let Some(file) = file else { return Ok(config::Args::default()) };
     config::Args::from_toml(&read_text(file, flag)?).with_context(|| file.display().to_string())
@@ -42,7 +46,8 @@ pub fn read_args_file(file: Option<&Path>, flag: &str) -> Result<config::Args> {
 
 /// Reads the file that the option `flag` names.
 pub fn read_text(file: &Path, flag: &str) -> Result<String> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()));
+    let text =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()));
     text.hint(format!("check {flag}"))
 }
 

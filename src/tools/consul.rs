@@ -1,5 +1,5 @@
-//! `quorate consul agent` runs a server or a client agent as a drop-in replacement for Consul, with Consul's flags and
-//! configuration files.
+//! `quorate consul agent` runs a server or a client agent as a drop-in replacement for Consul, with
+//! Consul's flags and configuration files.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -37,7 +37,8 @@ pub fn run(args: &[String]) -> Result<()> {
             return Ok(());
         }
         _ => bail!(
-            "the only supported Consul command is `agent`; for the others use Consul's own program, which works with this server"
+            "the only supported Consul command is `agent`; for the others use Consul's own \
+             program, which works with this server"
         ),
     };
     let (settings, warnings) = match read_settings(flags) {
@@ -51,7 +52,8 @@ pub fn run(args: &[String]) -> Result<()> {
     let flags = flags.to_vec();
     let reload_settings = move || read_settings(&flags);
     if !settings.is_server && !settings.is_dev {
-        let config = client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
+        let config =
+            client::AgentConfig::from_settings(settings, warnings).context(serve::InvalidConfig)?;
         serve::init_logging(config.log_level, &config.warnings);
         let reload_config = move || {
             let (settings, warnings) = reload_settings()?;
@@ -63,7 +65,8 @@ pub fn run(args: &[String]) -> Result<()> {
     let mut plan = build_plan(settings, warnings).context(serve::InvalidConfig)?;
     serve::init_logging(plan.config.log, &plan.warnings);
     if plan.is_ephemeral {
-        // Fail if the directory already exists, because another user may have created it to gain access to the data.
+        // Fail if the directory already exists, because another user may have created it to gain
+        // access to the data.
         let result = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
         result.with_context(|| format!("cannot create {}", plan.config.data_dir.display()))?;
     }
@@ -75,7 +78,9 @@ pub fn run(args: &[String]) -> Result<()> {
         let (settings, warnings) = reload_settings()?;
         let plan = self::build_plan(settings, warnings)?;
         token.set(&plan.config.doors.consul.secrets.default.get());
-        registrar.send(plan.definitions).map_err(|_| anyhow!("there is no HTTP port to register services"))
+        registrar
+            .send(plan.definitions)
+            .map_err(|_| anyhow!("there is no HTTP port to register services"))
     };
     let data_dir = plan.config.data_dir.clone();
     let reloader = runtime::Reloader::new(Vec::new(), move || reload().map_err(error::message));
@@ -94,7 +99,8 @@ fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
 }
 
 fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
-    let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "-quorate-config")?;
+    let extra_args =
+        config_file::read_args_file(settings.extra_config.as_deref(), "-quorate-config")?;
     let mut plan = settings.into_plan(extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
@@ -109,13 +115,17 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     if data_dir.join("raft").is_dir() || data_dir.join("serf").is_dir() {
         let path = data_dir.display();
         let error = anyhow!(
-            "{path} holds data that Consul wrote, so the server will not start there. While Consul still runs, run `consul \
-             snapshot save FILE`, then `quorate import consul FILE --data NEW`, and start this again with -data-dir NEW"
+            "{path} holds data that Consul wrote, so the server will not start there. While Consul \
+             still runs, run `consul snapshot save FILE`, then `quorate import consul FILE --data \
+             NEW`, and start this again with -data-dir NEW"
         );
         return Err(error.context(serve::InvalidConfig));
     }
     let (cluster, _) = runtime::format(&plan.config, false)?;
-    tracing::info!("{} was empty, and has been formatted for cluster {cluster}", data_dir.display());
+    tracing::info!(
+        "{} was empty, and has been formatted for cluster {cluster}",
+        data_dir.display()
+    );
     Ok(())
 }
 
@@ -130,10 +140,12 @@ fn help() -> String {
         names.collect::<String>()
     };
     format!(
-        "Runs a server (-server) or a client agent in Consul's place, with Consul's own flags and agent files (-config-file, -config-dir).\n\n\
-         These are supported, as flags or in files:\n{}\nThese are rejected, with an error that names an alternative:\n\
-         {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
-         of `quorate serve`.\n",
+        "Runs a server (-server) or a client agent in Consul's place, with Consul's own flags and \
+         agent files (-config-file, -config-dir).\n\n\
+         These are supported, as flags or in files:\n{}\nThese are rejected, with an error that \
+         names an alternative:\n\
+         {}\nAll other Consul settings are accepted and reported as having no effect. \
+         -quorate-config names a file with keys of `quorate serve`.\n",
         format_keys(|effect| matches!(effect, keys::Effect::Set(_))),
         format_keys(|effect| matches!(effect, keys::Effect::Rejected(_)))
     )

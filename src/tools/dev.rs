@@ -1,7 +1,8 @@
 //! `quorate dev` runs a local cluster as child processes, which exit with the parent.
 //!
-//! The cluster's directory contains a configuration file, a log file and a data directory for each node. While the nodes run, it
-//! also contains `cluster.json`, and a socket on which the parent listens for `quorate dev restart`.
+//! The cluster's directory contains a configuration file, a log file and a data directory for each
+//! node. While the nodes run, it also contains `cluster.json`, and a socket on which the parent
+//! listens for `quorate dev restart`.
 
 mod control;
 mod nodes;
@@ -57,7 +58,8 @@ enum Action {
     Restart {
         /// The node's id.
         id: u8,
-        /// The binary to start, for example to try another release on one node [default: the one that runs the others]
+        /// The binary to start, for example to try another release on one node [default: the one
+        /// that runs the others]
         #[arg(long)]
         program: Option<PathBuf>,
     },
@@ -77,20 +79,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(args: Args) -> Result<()> {
     if let Some(Action::Restart { id, program }) = &args.action {
-        let program = program.as_ref().map(|path| path.canonicalize().with_context(|| path.display().to_string()));
+        let program = program
+            .as_ref()
+            .map(|path| path.canonicalize().with_context(|| path.display().to_string()));
         let program = program.transpose()?.unwrap_or_default();
         let request = format!("restart {id} {}", program.display());
-        return control::send_request(&args.data, request.trim()).map(|response| println!("{response}"));
+        return control::send_request(&args.data, request.trim())
+            .map(|response| println!("{response}"));
     }
     let stop_requested = signals::register_flag(&[SIGTERM, SIGINT, SIGHUP])?;
-    DirBuilder::new().recursive(true).mode(0o700).create(&args.data).map_err(|e| path_error(&args.data, e))?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&args.data)
+        .map_err(|e| path_error(&args.data, e))?;
     let dir = args.data.canonicalize().map_err(|e| path_error(&args.data, e))?;
     let _lock = lock(&dir)?;
     let _ = std::fs::remove_file(dir.join("cluster.json"));
     let specs = nodes::prepare_cluster(&dir, &args)?;
     let control = ControlSocket::open(&dir)?;
 
-    let mut nodes = specs.iter().map(|spec| Node::start(spec, nodes::SELF_EXE)).collect::<Result<Vec<_>>>()?;
+    let mut nodes =
+        specs.iter().map(|spec| Node::start(spec, nodes::SELF_EXE)).collect::<Result<Vec<_>>>()?;
     if let Err(error) = await_ready(&mut nodes, &stop_requested) {
         stop(&mut nodes);
         return Err(error);
@@ -106,7 +116,8 @@ pub fn run(args: Args) -> Result<()> {
                 let log = node.spec.log.display();
                 let dir = dir.display();
                 eprintln!(
-                    "node {id} has died ({exit_status}); its log is {log}; start it with `quorate dev restart {id} --data {dir}`"
+                    "node {id} has died ({exit_status}); its log is {log}; start it with `quorate \
+                     dev restart {id} --data {dir}`"
                 );
             }
         }
@@ -127,17 +138,24 @@ fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
             bail!("stopped before every node was ready");
         }
         if started_at.elapsed() > READY_TIMEOUT {
-            let unready_nodes: Vec<_> = nodes.iter().zip(&is_ready).filter(|(_, is_ready)| !**is_ready).collect();
-            let log_paths: Vec<_> = unready_nodes.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
+            let unready_nodes: Vec<_> =
+                nodes.iter().zip(&is_ready).filter(|(_, is_ready)| !**is_ready).collect();
+            let log_paths: Vec<_> =
+                unready_nodes.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
             bail!("not ready after {READY_TIMEOUT:?}; see {}", log_paths.join(", "));
         }
         for (node, is_ready) in nodes.iter_mut().zip(&mut is_ready) {
             if let Some(exit_status) = node.poll_exit() {
-                bail!("node {} did not start ({exit_status}): {}", node.spec.id, node.last_log_line());
+                bail!(
+                    "node {} did not start ({exit_status}): {}",
+                    node.spec.id,
+                    node.last_log_line()
+                );
             }
             let endpoint = AdminEndpoint::plain(node.spec.admin_address());
             let response = http::request(&endpoint, "GET", "/readyz", Duration::from_secs(2));
-            *is_ready = *is_ready || response.is_ok_and(|(code, _)| code == 200) && node.owns_admin_port();
+            *is_ready =
+                *is_ready || response.is_ok_and(|(code, _)| code == 200) && node.owns_admin_port();
         }
     }
     Ok(())
@@ -164,8 +182,8 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
     Ok(response)
 }
 
-/// Stops all nodes with SIGTERM, so that the leader transfers leadership and clients are notified. Nodes that do not stop in time
-/// are killed.
+/// Stops all nodes with SIGTERM, so that the leader transfers leadership and clients are notified.
+/// Nodes that do not stop in time are killed.
 fn stop(nodes: &mut [Node]) {
     nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(Signal::TERM));
     let started_at = Instant::now();
@@ -186,7 +204,9 @@ fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<()> {
     let path = dir.join("cluster.json");
     let node_objects: Vec<_> = nodes.iter().map(Node::to_json).collect();
     let text = format!("{:#}\n", serde_json::json!({ "nodes": node_objects }));
-    std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, &path)).map_err(|e| path_error(&path, e))
+    std::fs::write(&temp_path, text)
+        .and_then(|()| std::fs::rename(&temp_path, &path))
+        .map_err(|e| path_error(&path, e))
 }
 
 fn format_table(nodes: &[Node]) -> String {
@@ -194,7 +214,10 @@ fn format_table(nodes: &[Node]) -> String {
     nodes[0].spec.ports.iter().for_each(|(door, _)| text += &format!("  {door:>6}"));
     for node in nodes {
         text += &format!("\n{:>4} {:>8}", node.spec.id, node.pid());
-        node.spec.ports.iter().for_each(|(door, port)| text += &format!("  {port:>0$}", door.len().max(6)));
+        node.spec
+            .ports
+            .iter()
+            .for_each(|(door, port)| text += &format!("  {port:>0$}", door.len().max(6)));
     }
     text + "\n"
 }
@@ -202,8 +225,12 @@ fn format_table(nodes: &[Node]) -> String {
 /// Locks the directory, so that only one `quorate dev` runs in it.
 fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("dev.lock");
-    let file =
-        File::options().write(true).create(true).truncate(false).open(&path).map_err(|e| path_error(&path, e))?;
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path)
+        .map_err(|e| path_error(&path, e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {

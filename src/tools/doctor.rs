@@ -1,4 +1,5 @@
-//! `quorate doctor`: checks that this host has what a node needs, and reports problems of the cluster that its node belongs to.
+//! `quorate doctor`: checks that this host has what a node needs, and reports problems of the
+//! cluster that its node belongs to.
 
 mod bundle;
 mod disk;
@@ -30,8 +31,8 @@ pub struct Args {
     /// Print the findings as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Write an archive for support: these findings, status and metrics, the configuration and the newest lines of the log,
-    /// without passwords, secrets and keys.
+    /// Write an archive for support: these findings, status and metrics, the configuration and the
+    /// newest lines of the log, without passwords, secrets and keys.
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
     /// A log file to add to the archive. Repeat the flag for more files.
@@ -67,24 +68,40 @@ impl Report {
         self.add(topic, "critical", message, remedy);
     }
 
-    fn add(&mut self, topic: &str, severity: &str, message: impl Into<String>, remedy: impl Into<String>) {
+    fn add(
+        &mut self,
+        topic: &str,
+        severity: &str,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) {
         let message = message.into();
         let remedy = remedy.into();
-        self.0.push(json!({ "topic": topic, "severity": severity, "message": message, "remedy": remedy }));
+        self.0.push(
+            json!({ "topic": topic, "severity": severity, "message": message, "remedy": remedy }),
+        );
     }
 
-    /// Adds a finding from an error message. The text before the first semicolon is the problem, and the rest is the remedy.
+    /// Adds a finding from an error message. The text before the first semicolon is the problem,
+    /// and the rest is the remedy.
     fn error(&mut self, topic: &str, severity: &str, error: &dyn std::fmt::Display) {
         let error = error.to_string();
-        let (message, remedy) = error.split_once("; ").unwrap_or((&error, "See the log of the node."));
+        let (message, remedy) =
+            error.split_once("; ").unwrap_or((&error, "See the log of the node."));
         self.add(topic, severity, message, remedy);
     }
 
     fn render(&self) -> String {
         let format_finding = |finding: &Value| {
             let text = |key: &str| json::text(&finding[key]);
-            let lines =
-                format!("{:<8} {}: {}\n{:9}{}", text("severity"), text("topic"), text("message"), "", text("remedy"));
+            let lines = format!(
+                "{:<8} {}: {}\n{:9}{}",
+                text("severity"),
+                text("topic"),
+                text("message"),
+                "",
+                text("remedy")
+            );
             format!("{}\n", lines.trim_end())
         };
         self.0.iter().map(format_finding).collect()
@@ -107,7 +124,10 @@ pub fn run(args: Args) -> Result<ExitCode> {
     }
     disk::check_latency(&config, &mut report);
     disk::check_space(&config, &mut report);
-    report.ok("threads", format!("a node that is started from here runs {}", config.describe_layout()));
+    report.ok(
+        "threads",
+        format!("a node that is started from here runs {}", config.describe_layout()),
+    );
     host::check_clock(&mut report);
     host::check_io_uring(&config, &mut report);
     host::check_limits(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);
@@ -115,7 +135,9 @@ pub fn run(args: Args) -> Result<ExitCode> {
     ports::check(&config, running_node.as_ref(), &mut report);
     check_credentials(&config, &mut report);
     match &fetch("/cluster") {
-        Ok(text) => add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report),
+        Ok(text) => {
+            add_cluster_findings(&serde_json::from_str(text).unwrap_or_default(), &mut report)
+        }
         Err(error) if error.is::<Denied>() => {
             report.info(
                 "cluster",
@@ -124,9 +146,17 @@ pub fn run(args: Args) -> Result<ExitCode> {
             );
         }
         Err(error) if running_node.is_some() => {
-            report.warn("cluster", format!("the node does not report its status: {error}"), "See its log.");
+            report.warn(
+                "cluster",
+                format!("the node does not report its status: {error}"),
+                "See its log.",
+            );
         }
-        Err(_) => report.info("cluster", "no node of this configuration runs here: only the host was checked", ""),
+        Err(_) => report.info(
+            "cluster",
+            "no node of this configuration runs here: only the host was checked",
+            "",
+        ),
     }
     let findings = Value::Array(report.0.clone());
     if args.json {
@@ -135,8 +165,9 @@ pub fn run(args: Args) -> Result<ExitCode> {
         print!("{}", report.render());
     }
     if let Some(file) = &args.bundle {
-        let pages = ["/status", "/cluster", "/metrics", "/log"]
-            .map(|path| (path, fetch(path).unwrap_or_else(|error| format!("unavailable: {error}\n"))));
+        let pages = ["/status", "/cluster", "/metrics", "/log"].map(|path| {
+            (path, fetch(path).unwrap_or_else(|error| format!("unavailable: {error}\n")))
+        });
         bundle::write(file, &config, args.node.config.as_deref(), &findings, &pages, &args.logs)?;
         eprintln!("{} is written; review it before you share it", file.display());
     }
@@ -150,15 +181,17 @@ struct RunningNode {
 }
 
 impl RunningNode {
-    /// Detects a running node by the lock on its data directory. Also queries the admin port, because only the node's user and
-    /// root can see the lock.
+    /// Detects a running node by the lock on its data directory. Also queries the admin port,
+    /// because only the node's user and root can see the lock.
     fn find(config: &Config, endpoint: Option<&AdminEndpoint>) -> Option<RunningNode> {
         let status = endpoint.and_then(|endpoint| fetch_page(endpoint, "/status").ok());
         let status: Option<Value> = status.and_then(|text| serde_json::from_str(&text).ok());
         let is_responding = status.is_some_and(|status| status["node"] == config.node.0);
-        let listener_pid = config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
+        let listener_pid =
+            config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
         match DataDir::open_read_only(&config.data_dir) {
-            // Prefer the pid of the admin port's owner, because the pid in the lock file may be from a container's pid namespace.
+            // Prefer the pid of the admin port's owner, because the pid in the lock file may be
+            // from a container's pid namespace.
             Err(DirError::InUse { pid, .. }) => {
                 Some(RunningNode { pid: listener_pid.or_else(|| pid.trim().parse().ok()) })
             }
@@ -167,11 +200,16 @@ impl RunningNode {
     }
 }
 
-/// Returns the endpoint of the node's admin port. With TLS, the node's certificate serves as the client certificate.
+/// Returns the endpoint of the node's admin port. With TLS, the node's certificate serves as the
+/// client certificate.
 fn admin_endpoint(config: &Config) -> Option<AdminEndpoint> {
     let address = config.admin?;
     let is_wildcard = address.ip().is_unspecified();
-    let address = if is_wildcard { SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port()) } else { address };
+    let address = if is_wildcard {
+        SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port())
+    } else {
+        address
+    };
     let Some((options, _)) = &config.tls else { return Some(AdminEndpoint::plain(address)) };
     let host = if is_wildcard { tls::node_name(config.node) } else { address.ip().to_string() };
     let tls = tls::client_config(options.ca.as_ref()?, Some((&options.cert, &options.key))).ok()?;
@@ -206,8 +244,8 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(Some(_)) => report.ok("secret", "the members' secret can be read"),
     }
     let Some((options, _)) = &config.tls else { return };
-    let certs =
-        tls::Credentials::load(options).and_then(|credentials| credentials.check().map(|()| credentials.describe()));
+    let certs = tls::Credentials::load(options)
+        .and_then(|credentials| credentials.check().map(|()| credentials.describe()));
     let certs = match certs {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "critical", &error),
@@ -221,21 +259,30 @@ fn check_credentials(config: &Config, report: &mut Report) {
             Some(expiry_ms) if expiry_ms < now_ms => {
                 report.critical("certificates", format!("{message}: it has expired"), remedy)
             }
-            Some(expiry_ms) if expiry_ms < warning_cutoff_ms => report.warn("certificates", message, remedy),
+            Some(expiry_ms) if expiry_ms < warning_cutoff_ms => {
+                report.warn("certificates", message, remedy)
+            }
             _ => report.ok("certificates", message),
         }
     }
 }
 
-/// Adds the findings that the cluster reports, and the maximum clock skew between this node and the others.
+/// Adds the findings that the cluster reports, and the maximum clock skew between this node and the
+/// others.
 fn add_cluster_findings(cluster: &Value, report: &mut Report) {
     for finding in json::items(&cluster["findings"]) {
         let text = |key: &str| json::text(&finding[key]);
         report.add("cluster", text("severity"), text("message"), text("remedy"));
     }
-    let clock_offsets = json::items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
+    let clock_offsets =
+        json::items(&cluster["members"]).filter_map(|member| member["clock_ahead_ms"].as_i64());
     if let Some(max_skew_ms) = clock_offsets.map(i64::unsigned_abs).max() {
-        report.ok("clock", format!("the other members' clocks differ from this one by {max_skew_ms} ms at the most"));
+        report.ok(
+            "clock",
+            format!(
+                "the other members' clocks differ from this one by {max_skew_ms} ms at the most"
+            ),
+        );
     }
     if json::items(&cluster["findings"]).next().is_none() {
         report.ok("cluster", "all members respond, and report no problems");
@@ -251,7 +298,8 @@ mod tests {
         let mut report = Report::default();
         report.ok("disk", "it is fast");
         report.error("port", "critical", &"port 1 is taken; pass another");
-        let expected = "ok       disk: it is fast\ncritical port: port 1 is taken\n         pass another\n";
+        let expected =
+            "ok       disk: it is fast\ncritical port: port 1 is taken\n         pass another\n";
         assert_eq!(report.render(), expected);
     }
 }

@@ -1,11 +1,13 @@
-//! Error messages of the commands. A message is a single line that states what failed, where, and how to fix it.
+//! Error messages of the commands. A message is a single line that states what failed, where, and
+//! how to fix it.
 
 use std::fmt::Display;
 
 use anyhow::{Error, Result, anyhow};
 
 pub trait Hint<T> {
-    /// Appends advice to the error's message. This complements `anyhow::Context::context`, which prepends text.
+    /// Appends advice to the error's message. This complements `anyhow::Context::context`, which
+    /// prepends text.
     fn hint(self, advice: impl Display) -> Result<T>;
 }
 
@@ -15,7 +17,8 @@ impl<T, E: Into<Error>> Hint<T> for Result<T, E> {
     }
 }
 
-/// Formats an error with its causes, as `{:#}` does, but omits a cause if the enclosing error already quotes it.
+/// Formats an error with its causes, as `{:#}` does, but omits a cause if the enclosing error
+/// already quotes it.
 pub fn message(error: Error) -> String {
     let mut text = error.to_string();
     for (outer, cause) in error.chain().zip(error.chain().skip(1)) {
@@ -35,7 +38,9 @@ mod tests {
 
     #[test]
     fn a_message_names_each_cause_once() {
-        let result = Err::<(), _>(anyhow!("no space")).context("write failed: no space").context("cannot format d");
+        let result = Err::<(), _>(anyhow!("no space"))
+            .context("write failed: no space")
+            .context("cannot format d");
         let error = result.hint("check --data").unwrap_err();
         assert_eq!(message(error), "cannot format d: write failed: no space; check --data");
     }

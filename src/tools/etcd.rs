@@ -1,4 +1,5 @@
-//! `quorate etcd` runs a node as a drop-in replacement for etcd, with etcd's flags, environment variables and configuration file.
+//! `quorate etcd` runs a node as a drop-in replacement for etcd, with etcd's flags, environment
+//! variables and configuration file.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -41,10 +42,16 @@ pub fn run(args: &[String]) -> Result<()> {
     let mut plan = match build_plan(args) {
         Ok(plan) => plan,
         Err(error) => {
-            match error.downcast::<EarlyExit>().map_err(|error| error.context(serve::InvalidConfig))? {
+            match error
+                .downcast::<EarlyExit>()
+                .map_err(|error| error.context(serve::InvalidConfig))?
+            {
                 EarlyExit::Help => print!("{}", help()),
                 EarlyExit::Version => {
-                    println!("etcd Version: {VERSION}\nquorate {}, in its place", env!("CARGO_PKG_VERSION"))
+                    println!(
+                        "etcd Version: {VERSION}\nquorate {}, in its place",
+                        env!("CARGO_PKG_VERSION")
+                    )
                 }
                 EarlyExit::Usage(error) => {
                     eprintln!("{error}\n`quorate etcd --help` lists the flags.");
@@ -60,12 +67,14 @@ pub fn run(args: &[String]) -> Result<()> {
         self_signed::generate(&options.cert, &options.key, hosts, years)?;
     }
     match runtime::serve(plan.config, Vec::new()) {
-        Err(runtime::ServeError::Removed) => Ok(()), // etcd exits with status 0, and existing service units rely on that.
+        // etcd exits with status 0, and existing service units rely on that.
+        Err(runtime::ServeError::Removed) => Ok(()),
         result => Ok(result?),
     }
 }
 
-/// Builds the node configuration from etcd flags and the environment. `quorate import etcd` calls this function.
+/// Builds the node configuration from etcd flags and the environment. `quorate import etcd` calls
+/// this function.
 pub fn build_config(args: &[String]) -> Result<Config> {
     Ok(build_plan(args)?.config)
 }
@@ -76,7 +85,8 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
         .collect();
     let raw_values = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
     let (settings, mut warnings) = apply_settings(raw_values)?;
-    let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "--quorate-config")?;
+    let extra_args =
+        config_file::read_args_file(settings.extra_config.as_deref(), "--quorate-config")?;
     let mut plan = settings.into_plan(extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
@@ -89,23 +99,32 @@ fn apply_settings(raw_values: RawSettings) -> Result<(Settings, Vec<String>)> {
     let mut ignored_flags = Vec::new();
     for (flag, value) in raw_values.values {
         match flag.effect {
-            Effect::Set(setter) => setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?,
+            Effect::Set(setter) => {
+                setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?
+            }
             _ if value == flag.default => {}
             Effect::Ignored => ignored_flags.push(flag.name.to_owned()),
-            Effect::Unsupported(hint) => warnings.push(format!("--{} has no effect: {hint}", flag.name)),
+            Effect::Unsupported(hint) => {
+                warnings.push(format!("--{} has no effect: {hint}", flag.name))
+            }
             Effect::Rejected(hint) => bail!("--{} is not supported: {hint}", flag.name),
         }
     }
     if !ignored_flags.is_empty() {
-        warnings.push(format!("ignoring tuning flags that do not apply: --{}", ignored_flags.join(", --")));
+        warnings.push(format!(
+            "ignoring tuning flags that do not apply: --{}",
+            ignored_flags.join(", --")
+        ));
     }
     if !raw_values.unknown_names.is_empty() {
-        warnings.push(format!("ignoring unknown settings: {}", raw_values.unknown_names.join(", ")));
+        warnings
+            .push(format!("ignoring unknown settings: {}", raw_values.unknown_names.join(", ")));
     }
     Ok((settings, warnings))
 }
 
-/// Ensures that the data directory belongs to this node. Formats an empty directory after checking with the other members.
+/// Ensures that the data directory belongs to this node. Formats an empty directory after checking
+/// with the other members.
 fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     let data_dir = plan.config.data_dir.clone();
     force_new_cluster::complete(&data_dir)?;
@@ -125,29 +144,37 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
     let (cluster, _) = runtime::format(&plan.config, plan.is_joining)?;
     let data_dir = data_dir.display();
     let node = plan.config.node;
-    tracing::info!("{data_dir} was empty, and has been formatted for node {node} of cluster {cluster}");
+    tracing::info!(
+        "{data_dir} was empty, and has been formatted for node {node} of cluster {cluster}"
+    );
     Ok(())
 }
 
 fn etcd_data_error(plan: &StartupPlan) -> anyhow::Error {
     let data_dir = plan.config.data_dir.display();
-    let cluster_hint = if plan.peer_urls.is_empty() { "" } else { ", on every member with the same file" };
+    let cluster_hint =
+        if plan.peer_urls.is_empty() { "" } else { ", on every member with the same file" };
     anyhow!(
-        "{data_dir} holds data that etcd wrote, so the node will not start there. Import it{cluster_hint}: `quorate import etcd \
-         {data_dir}/member/snap/db -- FLAGS`, with the flags of this command, then start again"
+        "{data_dir} holds data that etcd wrote, so the node will not start there. Import \
+         it{cluster_hint}: `quorate import etcd {data_dir}/member/snap/db -- FLAGS`, with the \
+         flags of this command, then start again"
     )
 }
 
 fn help() -> String {
     let names = |matches: fn(&Effect) -> bool| {
-        let names = FLAGS.iter().filter(|flag| matches(&flag.effect)).map(|flag| format!("  --{}\n", flag.name));
+        let names = FLAGS
+            .iter()
+            .filter(|flag| matches(&flag.effect))
+            .map(|flag| format!("  --{}\n", flag.name));
         names.collect::<String>()
     };
     format!(
         "Runs a node in etcd's place, with etcd's own flags, ETCD_ variables or --config-file.\n\n\
          These are supported:\n{}\nThese are rejected, with an error that names an alternative:\n\
          {}\nAll other etcd flags are accepted and reported as having no effect.\n\
-         --quorate-config names a file with keys of `quorate serve`, such as disk, admin and peer-secret.\n",
+         --quorate-config names a file with keys of `quorate serve`, such as disk, admin and \
+         peer-secret.\n",
         names(|effect| matches!(effect, Effect::Set(_))),
         names(|effect| matches!(effect, Effect::Rejected(_)))
     )

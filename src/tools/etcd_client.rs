@@ -27,19 +27,28 @@ pub struct EtcdClient {
 }
 
 impl EtcdClient {
-    /// Connects to `endpoint`, which is `HOST:PORT`. If `user` gives a name and a password, also logs in.
-    pub fn connect(endpoint: &str, tls: Option<TlsFiles<'_>>, user: Option<(&str, &str)>) -> Result<EtcdClient> {
-        let mut tls = tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
+    /// Connects to `endpoint`, which is `HOST:PORT`. If `user` gives a name and a password, also
+    /// logs in.
+    pub fn connect(
+        endpoint: &str,
+        tls: Option<TlsFiles<'_>>,
+        user: Option<(&str, &str)>,
+    ) -> Result<EtcdClient> {
+        let mut tls =
+            tls.map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
         tls.iter_mut().for_each(|tls| Arc::make_mut(tls).alpn_protocols = vec![b"h2".to_vec()]);
         let open = || {
             let address = endpoint.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6);
-            let stream = TcpStream::connect_timeout(&address.ok_or(io::ErrorKind::NotFound)?, IO_TIMEOUT)?;
+            let stream =
+                TcpStream::connect_timeout(&address.ok_or(io::ErrorKind::NotFound)?, IO_TIMEOUT)?;
             stream.set_read_timeout(Some(IO_TIMEOUT))?;
             Socket::new(stream, host_of(endpoint), tls.as_ref())
         };
-        let socket =
-            open().map_err(|error| anyhow!("{endpoint}: {error}; check the address, and whether it needs TLS"))?;
-        let mut client = EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
+        let socket = open().map_err(|error| {
+            anyhow!("{endpoint}: {error}; check the address, and whether it needs TLS")
+        })?;
+        let mut client =
+            EtcdClient { socket, grpc: GrpcClient::default(), endpoint: endpoint.to_owned() };
         client.grpc.authority = endpoint.to_owned();
         let preface = client.grpc.connect();
         client.send(&preface)?;
@@ -72,17 +81,22 @@ impl EtcdClient {
         loop {
             self.send(&out)?;
             out.clear();
-            let endpoint_error = |error: &dyn std::fmt::Display| anyhow!("{}: {error}; try again", self.endpoint);
+            let endpoint_error =
+                |error: &dyn std::fmt::Display| anyhow!("{}: {error}; try again", self.endpoint);
             let count = self.socket.read(&mut buf).map_err(|error| endpoint_error(&error))?;
             if count == 0 {
                 return Err(endpoint_error(&"it closed the connection"));
             }
-            for event in self.grpc.receive(&buf[..count], &mut out).map_err(|error| endpoint_error(&error))? {
+            for event in self
+                .grpc
+                .receive(&buf[..count], &mut out)
+                .map_err(|error| endpoint_error(&error))?
+            {
                 match event {
                     GrpcEvent::Ready => {}
-                    GrpcEvent::Message(_, message) => {
-                        on_message(Response::decode(&message[..]).map_err(|error| endpoint_error(&error))?)?
-                    }
+                    GrpcEvent::Message(_, message) => on_message(
+                        Response::decode(&message[..]).map_err(|error| endpoint_error(&error))?,
+                    )?,
                     GrpcEvent::Ended(_, 0, _) => return Ok(()),
                     GrpcEvent::Ended(_, code, text) => {
                         bail!("{} rejected the request: {text} (code {code})", self.endpoint);
@@ -92,7 +106,8 @@ impl EtcdClient {
         }
     }
 
-    /// Passes a snapshot to `write` as it arrives. Verifies the snapshot's checksum, and returns the snapshot's length.
+    /// Passes a snapshot to `write` as it arrives. Verifies the snapshot's checksum, and returns
+    /// the snapshot's length.
     pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<u64> {
         let mut checksum = ChecksumVerifier::default();
         let mut length = 0;
@@ -103,7 +118,9 @@ impl EtcdClient {
         })?;
         match checksum.is_valid() {
             true => Ok(length),
-            false => bail!("the snapshot from {} does not match its checksum; try again", self.endpoint),
+            false => {
+                bail!("the snapshot from {} does not match its checksum; try again", self.endpoint)
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
-//! `quorate export` writes data for another system. `quorate export etcd FILE` saves a running cluster's keys, leases, users and
-//! roles in the format of `etcdctl snapshot save`. `etcdutl snapshot restore` creates an etcd cluster from that file.
+//! `quorate export` writes data for another system. `quorate export etcd FILE` saves a running
+//! cluster's keys, leases, users and roles in the format of `etcdctl snapshot save`.
+//! `etcdutl snapshot restore` creates an etcd cluster from that file.
 
 mod zookeeper;
 
@@ -50,14 +51,19 @@ fn export_etcd(args: Args) -> Result<()> {
         Ok(size_bytes)
     });
     let size_bytes = size_bytes.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
-    println!("{}: {size_bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`", path.display());
+    println!(
+        "{}: {size_bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`",
+        path.display()
+    );
     Ok(())
 }
 
 /// Writes the snapshot to a file, and returns its length.
 fn save(args: &Args, temp_path: &Path) -> Result<u64> {
-    let endpoint = args.endpoint.split_once("://").map_or(&args.endpoint[..], |(_, address)| address);
-    let user = args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
+    let endpoint =
+        args.endpoint.split_once("://").map_or(&args.endpoint[..], |(_, address)| address);
+    let user =
+        args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
     let mut client = EtcdClient::connect(endpoint, args.tls.files(), user.transpose()?)?;
     let error_context = || format!("cannot write {}", temp_path.display());
     let mut file = private_file::create(temp_path).with_context(error_context)?;

@@ -1,7 +1,8 @@
 //! `quorate format` creates the data directory of a new node.
 //!
-//! A founding member may vote from the start. A joining node must not vote at first, because it may replace a node that voted
-//! before losing its disk. A joining node therefore gets a new incarnation, and stays a learner until it is promoted.
+//! A founding member may vote from the start. A joining node must not vote at first, because it may
+//! replace a node that voted before losing its disk. A joining node therefore gets a new
+//! incarnation, and stays a learner until it is promoted.
 
 use anyhow::Result;
 use quorate_runtime as runtime;
@@ -14,7 +15,8 @@ pub struct Args {
     /// Join a cluster that exists already, or replace a member that lost its disk.
     #[arg(long)]
     join: bool,
-    /// Succeed without changes if the directory is already formatted. Useful for scripts that run before each start.
+    /// Succeed without changes if the directory is already formatted. Useful for scripts that run
+    /// before each start.
     #[arg(long)]
     ignore_formatted: bool,
     #[command(flatten)]
@@ -35,8 +37,13 @@ pub fn run(args: Args) -> Result<()> {
     println!("this is its incarnation {incarnation}");
     if args.join {
         let id = config.node;
-        println!("if node {id} has lost its disk and is still a member, run `quorate member remove {id}`");
-        println!("start the node, then run `quorate member add {id} HOST:PORT` and `quorate member promote {id}`");
+        println!(
+            "if node {id} has lost its disk and is still a member, run `quorate member remove {id}`"
+        );
+        println!(
+            "start the node, then run `quorate member add {id} HOST:PORT` and `quorate member \
+             promote {id}`"
+        );
     }
     Ok(())
 }

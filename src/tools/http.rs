@@ -28,13 +28,19 @@ impl AdminEndpoint {
 const BODY_BYTES_MAX: u64 = 64 << 20;
 
 /// Sends a request and returns the status code and the body.
-pub fn request(endpoint: &AdminEndpoint, method: &str, target: &str, timeout: Duration) -> io::Result<(u16, String)> {
+pub fn request(
+    endpoint: &AdminEndpoint,
+    method: &str,
+    target: &str,
+    timeout: Duration,
+) -> io::Result<(u16, String)> {
     let (code, body) = open(endpoint, method, target, timeout)?;
     Ok((code, io::read_to_string(body.take(BODY_BYTES_MAX))?))
 }
 
-/// Sends a request, and returns the status code and a reader for the body. If the node demands its admin token, repeats the request
-/// with a proof that this client knows the token. `timeout` applies to each read and write.
+/// Sends a request, and returns the status code and a reader for the body. If the node demands its
+/// admin token, repeats the request with a proof that this client knows the token. `timeout`
+/// applies to each read and write.
 pub fn open(
     endpoint: &AdminEndpoint,
     method: &str,
@@ -55,8 +61,8 @@ pub fn open(
     Ok((response.status().as_u16(), Box::new(response.into_body().into_reader())))
 }
 
-/// Returns the proof that answers a node's challenge for its admin token. Returns `None` if `challenge` is not such a challenge,
-/// or if this client does not know the token.
+/// Returns the proof that answers a node's challenge for its admin token. Returns `None` if
+/// `challenge` is not such a challenge, or if this client does not know the token.
 fn prove_token(endpoint: &AdminEndpoint, challenge: &Value, request_line: &str) -> Option<String> {
     let file = challenge["token_file"].as_str()?;
     let nonce = challenge["nonce"].as_str()?.parse().ok()?;
@@ -64,9 +70,17 @@ fn prove_token(endpoint: &AdminEndpoint, challenge: &Value, request_line: &str) 
     Some(token::prove(&token, endpoint.address, nonce, request_line))
 }
 
-fn send(endpoint: &AdminEndpoint, request: &HttpRequest, timeout: Duration) -> io::Result<Response> {
+fn send(
+    endpoint: &AdminEndpoint,
+    request: &HttpRequest,
+    timeout: Duration,
+) -> io::Result<Response> {
     let stream = TcpStream::connect_timeout(&endpoint.address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
-    http_client::send(Socket::new(stream, &endpoint.host, endpoint.tls.as_ref())?, request, Limits::default())
+    http_client::send(
+        Socket::new(stream, &endpoint.host, endpoint.tls.as_ref())?,
+        request,
+        Limits::default(),
+    )
 }

@@ -18,7 +18,8 @@ pub enum Import {
     Consul(consul::Args),
     /// A snapshot of etcd, a copy of its data file, or a running cluster.
     Etcd(etcd::Args),
-    /// A ZooKeeper server's snapshot and transaction log. The server must be stopped, or the files a copy.
+    /// A ZooKeeper server's snapshot and transaction log. The server must be stopped, or the files
+    /// a copy.
     Zookeeper(zookeeper::Args),
 }
 
@@ -30,7 +31,8 @@ pub fn run(import: Import) -> Result<()> {
     }
 }
 
-/// Creates the data directory with `machine` as its initial state. Returns the message for the user.
+/// Creates the data directory with `machine` as its initial state. Returns the message for the
+/// user.
 fn create_data_dir(config: &Config, mut machine: Machine) -> Result<String> {
     let encoder = machine.freeze(Index(1));
     drop(machine);

@@ -1,4 +1,5 @@
-//! `quorate log inspect DIR` shows the content of a data directory as recovery would see it. The command never writes.
+//! `quorate log inspect DIR` shows the content of a data directory as recovery would see it. The
+//! command never writes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +8,9 @@ use anyhow::{Result, bail};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index, Member};
 use quorate_journal::superblock::{self, CopyError};
-use quorate_journal::{ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot};
+use quorate_journal::{
+    ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot,
+};
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_storage::snapshot_files;
 
@@ -33,27 +36,45 @@ pub fn run(args: Args) -> Result<()> {
     }
 }
 
-/// Verifies the whole checkpoint if the snapshot file at `index` is a checkpoint root. Returns false if the checkpoint is
-/// damaged.
-fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: Index, out: &mut Vec<String>) -> bool {
+/// Verifies the whole checkpoint if the snapshot file at `index` is a checkpoint root. Returns
+/// false if the checkpoint is damaged.
+fn describe_checkpoint(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    index: Index,
+    out: &mut Vec<String>,
+) -> bool {
     let mut files = [File::Snapshot(index), File::AltSnapshot(index)].into_iter();
-    let Some((base, Some(root))) = files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok()) else {
+    let Some((base, Some(root))) =
+        files.find_map(|file| snapshot_files::read_info(disk, cluster, file).ok())
+    else {
         return true;
     };
-    let load_result = quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
-    let verdict =
-        load_result.as_ref().map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
+    let load_result =
+        quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
+    let verdict = load_result
+        .as_ref()
+        .map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
     let extents = root.extents.len();
     let bytes = root.total_bytes();
     out.push(format!("  the root of a checkpoint of {extents} extents, {bytes} bytes: {verdict}"));
     load_result.is_ok()
 }
 
-/// Appends the lines of the report to `out`, and returns whether everything is intact. On error, `out` holds the findings so far.
-fn describe(disk: &mut impl BlockingDisk, lists_all_batches: bool, out: &mut Vec<String>) -> Result<bool, OpenError> {
+/// Appends the lines of the report to `out`, and returns whether everything is intact. On error,
+/// `out` holds the findings so far.
+fn describe(
+    disk: &mut impl BlockingDisk,
+    lists_all_batches: bool,
+    out: &mut Vec<String>,
+) -> Result<bool, OpenError> {
     let mut is_intact = true;
     disk.wait_for_prior_writes()?;
-    if disk.files()?.iter().any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES) {
+    if disk
+        .files()?
+        .iter()
+        .any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES)
+    {
         for (copy_index, copy) in superblock::read(disk).iter().enumerate() {
             let offset = Superblock::offset(copy_index as u16);
             is_intact &= copy.is_ok();
@@ -66,7 +87,11 @@ fn describe(disk: &mut impl BlockingDisk, lists_all_batches: bool, out: &mut Vec
     for &index in &recovery.snapshots {
         match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
             Ok(verified_snapshot) => {
-                out.push(format!("{}: {} bytes, intact", File::Snapshot(index), verified_snapshot.trailer.length));
+                out.push(format!(
+                    "{}: {} bytes, intact",
+                    File::Snapshot(index),
+                    verified_snapshot.trailer.length
+                ));
                 is_intact &= describe_checkpoint(disk, recovery.superblock.cluster, index, out);
             }
             Err(reason) => {
@@ -77,12 +102,21 @@ fn describe(disk: &mut impl BlockingDisk, lists_all_batches: bool, out: &mut Vec
     }
     let report = &recovery.report;
     if let Some(truncation) = report.truncation {
-        let reason = if truncation.had_intact_frame { "unproven: the only voter" } else { "torn by power loss" };
-        out.push(format!("opening would truncate the log after batch {} ({reason})", truncation.after));
+        let reason = if truncation.had_intact_frame {
+            "unproven: the only voter"
+        } else {
+            "torn by power loss"
+        };
+        out.push(format!(
+            "opening would truncate the log after batch {} ({reason})",
+            truncation.after
+        ));
     }
-    is_intact &= report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
+    is_intact &=
+        report.unknown_slots.is_empty() && report.bad_frames == 0 && report.unreadable_pages == 0;
     out.push(format!(
-        "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; durable watermark {}",
+        "{} batches intact, {} unknown, {} frames damaged, {} to rewrite, {} pages unreadable; \
+         durable watermark {}",
         report.present_slots,
         report.unknown_slots.len(),
         report.bad_frames,
@@ -96,7 +130,10 @@ fn describe(disk: &mut impl BlockingDisk, lists_all_batches: bool, out: &mut Vec
 fn describe_copy(copy: &Result<Superblock, CopyError>) -> String {
     match copy {
         Ok(superblock) => {
-            format!("generation {}, era {} after batch {}", superblock.generation, superblock.era, superblock.era_start)
+            format!(
+                "generation {}, era {} after batch {}",
+                superblock.generation, superblock.era, superblock.era_start
+            )
         }
         Err(CopyError::Blank) => "never written".into(),
         Err(CopyError::BadMagic) => "not a superblock".into(),
@@ -125,20 +162,31 @@ fn describe_superblock(superblock: &Superblock, out: &mut Vec<String>) {
 }
 
 /// Describes the log, file by file. Returns whether every batch is intact.
-fn describe_segments(recovery: &RecoveryPlan, lists_all_batches: bool, out: &mut Vec<String>) -> bool {
+fn describe_segments(
+    recovery: &RecoveryPlan,
+    lists_all_batches: bool,
+    out: &mut Vec<String>,
+) -> bool {
     let log = &recovery.log;
     for scan in &recovery.files {
-        let is_in_file = |slot: &&Slot| log.location(slot.index).is_some_and(|location| location.file == scan.file);
+        let is_in_file = |slot: &&Slot| {
+            log.location(slot.index).is_some_and(|location| location.file == scan.file)
+        };
         let mut slots = log.slots().filter(is_in_file).map(|slot| slot.index);
         let name = File::Segment(scan.file);
-        let usage = format!("use {}, {} frames, {} damaged", scan.sequence, scan.frames, scan.bad_frames);
+        let usage =
+            format!("use {}, {} frames, {} damaged", scan.sequence, scan.frames, scan.bad_frames);
         out.push(match (slots.next(), slots.last()) {
             (None, _) => format!("{name}: spare; {usage}"),
-            (Some(first), last) => format!("{name}: batches {first} to {}; {usage}", last.unwrap_or(first)),
+            (Some(first), last) => {
+                format!("{name}: batches {first} to {}; {usage}", last.unwrap_or(first))
+            }
         });
     }
     out.extend(
-        log.slots().filter(|slot| lists_all_batches || !slot.is_present()).map(|slot| describe_slot(recovery, slot)),
+        log.slots()
+            .filter(|slot| lists_all_batches || !slot.is_present())
+            .map(|slot| describe_slot(recovery, slot)),
     );
     log.slots().all(|slot| slot.is_present())
 }
@@ -159,7 +207,8 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
         SlotState::Unknown { torn: true } => "UNKNOWN, perhaps torn by power loss",
         SlotState::Unknown { torn: false } => "UNKNOWN, was durable once",
     };
-    let base_note = if *index <= recovery.superblock.hard_state.base.index { ", below the base" } else { "" };
+    let base_note =
+        if *index <= recovery.superblock.hard_state.base.index { ", below the base" } else { "" };
     format!("batch {index}: {state}{base_note}; {summary}; {position}")
 }
 
@@ -184,7 +233,12 @@ mod tests {
     fn an_intact_log_is_described() {
         let mut lines = Vec::new();
         assert_eq!(describe(&mut sample_disk(), true, &mut lines), Ok(true));
-        let parts = ["generation 5", "segment-00000: batches 1 to 4", "batch 6: intact", "6 batches intact, 0 unknown"];
+        let parts = [
+            "generation 5",
+            "segment-00000: batches 1 to 4",
+            "batch 6: intact",
+            "6 batches intact, 0 unknown",
+        ];
         assert_contains(&lines.join("\n"), &parts);
     }
 
@@ -200,7 +254,10 @@ mod tests {
         let mut lines = Vec::new();
         assert_eq!(describe(&mut disk, false, &mut lines), Ok(false));
         let text = lines.join("\n");
-        assert_contains(&text, &["superblock copy 0 at 0: damaged", "batch 3: UNKNOWN, was durable once"]);
+        assert_contains(
+            &text,
+            &["superblock copy 0 at 0: damaged", "batch 3: UNKNOWN, was durable once"],
+        );
         assert!(!text.contains("batch 4: intact") && disk.files == original_files);
     }
 }

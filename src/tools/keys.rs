@@ -1,4 +1,5 @@
-//! `quorate get`, `put` and related commands, which access the key-value store behind the native and etcd doors.
+//! `quorate get`, `put` and related commands, which access the key-value store behind the native
+//! and etcd doors.
 
 mod lease;
 pub mod lock;
@@ -21,8 +22,10 @@ use crate::tools::nodes::{TlsArgs, read_cluster_file};
 
 /// The help text that explains the exit statuses to the authors of scripts.
 pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
-    Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is unknown.\n\
-    `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but needs attention.";
+    Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is \
+    unknown.\n\
+    `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but \
+    needs attention.";
 
 /// The exit status if there is no such key, or a condition does not hold.
 const EXIT_NO_MATCH: u8 = 3;
@@ -58,7 +61,8 @@ pub struct ConnectArgs {
 
 #[derive(clap::Args, Clone, Copy)]
 pub struct OutputFormat {
-    /// Print one JSON object per line. Keys and values that are not UTF-8 are printed as `key_base64` and `value_base64`.
+    /// Print one JSON object per line. Keys and values that are not UTF-8 are printed as
+    /// `key_base64` and `value_base64`.
     #[arg(long, global = true)]
     json: bool,
 }
@@ -81,12 +85,14 @@ pub enum Command {
     Put(Args<write::Put>),
     /// Delete a key, or all with a prefix; exit status 3 if there was none.
     Del(Args<write::Del>),
-    /// Run several operations atomically if conditions hold. Reads the transaction as JSON from standard input.
+    /// Run several operations atomically if conditions hold. Reads the transaction as JSON from
+    /// standard input.
     #[command(after_help = txn::INPUT_HELP)]
     Txn(Args<txn::Args>),
     /// Manage leases. Keys attached to a lease are deleted when it expires.
     Lease(Args<lease::Args>),
-    /// Run a command while holding a lock, which also excludes users of `etcdctl lock`. The exit status is the command's.
+    /// Run a command while holding a lock, which also excludes users of `etcdctl lock`. The exit
+    /// status is the command's.
     #[command(after_help = lock::HELP)]
     Lock(Args<lock::Lock>),
 }
@@ -123,7 +129,8 @@ impl ConnectArgs {
     }
 }
 
-/// Returns the exclusive end of the range of keys with `prefix`. A single zero byte means that the range has no upper bound.
+/// Returns the exclusive end of the range of keys with `prefix`. A single zero byte means that the
+/// range has no upper bound.
 fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

@@ -1,5 +1,5 @@
-//! `quorate move` moves a live etcd cluster to this cluster, or back. The leader executes each step, and this command shows the
-//! progress.
+//! `quorate move` moves a live etcd cluster to this cluster, or back. The leader executes each
+//! step, and this command shows the progress.
 
 mod status;
 
@@ -59,7 +59,8 @@ enum Step {
         /// Confirm that only this cluster can reach etcd's client port. Needed if etcd has users.
         #[arg(long)]
         port_closed: bool,
-        /// Confirm that no other client has a certificate with the common name `root`. Needed if etcd uses client certificates.
+        /// Confirm that no other client has a certificate with the common name `root`. Needed if
+        /// etcd uses client certificates.
         #[arg(long)]
         no_root_cert: bool,
         #[command(flatten)]
@@ -76,13 +77,15 @@ enum Step {
     },
     /// End the move and leave etcd fenced. This cannot be undone.
     Finish {
-        /// End the move while etcd is the primary. Both clusters continue independently, and this one keeps its copy.
+        /// End the move while etcd is the primary. Both clusters continue independently, and this
+        /// one keeps its copy.
         #[arg(long)]
         detach: bool,
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Send a sample of the clients' reads to both systems. Without a flag, show the differences so far.
+    /// Send a sample of the clients' reads to both systems. Without a flag, show the differences so
+    /// far.
     Compare {
         /// Compare one in N reads from now on.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -96,8 +99,9 @@ enum Step {
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(Args { step, nodes }: Args) -> Result<()> {
-    let build_query =
-        |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
+    let build_query = |flags: &[(&str, bool)]| {
+        flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&")
+    };
     match step {
         Step::Check => run_command(&nodes, "check").map(|_| println!("nothing blocks a move")),
         Step::Start { reload } => {
@@ -105,10 +109,11 @@ pub fn run(Args { step, nodes }: Args) -> Result<()> {
             await_verification(&nodes)
         }
         Step::Status { json: true } => fetch_report(&nodes).map(|report| println!("{report:#}")),
-        Step::Status { json: false } => fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report))),
-        Step::Rehearse => {
-            run_command(&nodes, "rehearse").map(|result| println!("predicted: no writes for {} ms", result["pause_ms"]))
+        Step::Status { json: false } => {
+            fetch_report(&nodes).map(|report| print!("{}", status::format_status(&report)))
         }
+        Step::Rehearse => run_command(&nodes, "rehearse")
+            .map(|result| println!("predicted: no writes for {} ms", result["pause_ms"])),
         Step::Switch { ignore_clients, port_closed, no_root_cert, pause, confirmation } => {
             confirmation.confirm("Fence etcd, and make this cluster the primary?")?;
             let flags = build_query(&[
@@ -116,14 +121,18 @@ pub fn run(Args { step, nodes }: Args) -> Result<()> {
                 ("port-closed", port_closed),
                 ("no-root-cert", no_root_cert),
             ]);
-            let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
+            let result = run_command(
+                &nodes,
+                &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms),
+            )?;
             println!("this cluster is the primary; no writes for {} ms", result["pause_ms"]);
             Ok(())
         }
         Step::Back { pause, confirmation } => {
             confirmation.confirm("Make etcd the primary again?")?;
-            run_command(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms))
-                .map(|result| println!("etcd is the primary; no writes for {} ms", result["pause_ms"]))
+            run_command(&nodes, &format!("back?max-pause-ms={}", pause.max_pause_ms)).map(
+                |result| println!("etcd is the primary; no writes for {} ms", result["pause_ms"]),
+            )
         }
         Step::Finish { detach, confirmation } => {
             confirmation.confirm("End the move? This cannot be undone.")?;
@@ -167,7 +176,10 @@ fn fetch_report(nodes: &AdminTargets) -> Result<Value> {
     loop {
         match nodes::send_command(&nodes.node_with_leader()?.endpoint, "GET", "/move") {
             Ok(report) if report["phase"].is_null() => bail!("{}", json::text(&report["errors"])),
-            Err(error) if started_at.elapsed() < SETTLE_TIMEOUT && error.to_string().contains("the leader") => {
+            Err(error)
+                if started_at.elapsed() < SETTLE_TIMEOUT
+                    && error.to_string().contains("the leader") =>
+            {
                 std::thread::sleep(4 * POLL_INTERVAL)
             }
             result => return result,
@@ -176,36 +188,49 @@ fn fetch_report(nodes: &AdminTargets) -> Result<Value> {
 }
 
 fn fetch_data(nodes: &AdminTargets) -> Result<Value> {
-    // Prefer the leader, which has applied the latest step. Fall back to another node if the leader's admin address is unknown.
+    // Prefer the leader, which has applied the latest step. Fall back to another node if the
+    // leader's admin address is unknown.
     let node = nodes.leader().or_else(|_| nodes.node_with_leader())?;
     nodes::send_command(&node.endpoint, "GET", "/move/data")
 }
 
-/// Prints the credentials of the seal, which is the password protection that the move puts on etcd. The operator needs them to
-/// remove that protection if this cluster is lost.
+/// Prints the credentials of the seal, which is the password protection that the move puts on etcd.
+/// The operator needs them to remove that protection if this cluster is lost.
 fn print_seal(nodes: &AdminTargets) {
     if let Some(user) = fetch_data(nodes).ok().as_ref().and_then(|data| data["seal"].as_str()) {
         println!(
-            "etcd is sealed by a password. Keep it: `etcdctl --user {user} auth disable` removes the seal by hand"
+            "etcd is sealed by a password. Keep it: `etcdctl --user {user} auth disable` removes \
+             the seal by hand"
         );
     }
 }
 
-/// Starts the move command `target` (its name and query string), and prints its steps until it finishes. Returns the command's
-/// report.
+/// Starts the move command `target` (its name and query string), and prints its steps until it
+/// finishes. Returns the command's report.
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
-    let id =
-        nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["command"].take();
+    let id = nodes::send_command(
+        &nodes.node_with_leader()?.endpoint,
+        "POST",
+        &format!("/move/{target}"),
+    )?["command"]
+        .take();
     let mut step_count = 0;
     let mut note_count = 0;
     loop {
         let command = fetch_report(nodes)?["command"].take();
         if command["id"] != id {
-            bail!("the leader has changed during the step; see `quorate move status` for what has taken effect");
+            bail!(
+                "the leader has changed during the step; see `quorate move status` for what has \
+                 taken effect"
+            );
         }
         for step in json::items(&command["steps"]).skip(step_count) {
             step_count += 1;
-            println!("{:>9.1} ms  {}", step["ms"].as_f64().unwrap_or_default(), json::text(&step["name"]));
+            println!(
+                "{:>9.1} ms  {}",
+                step["ms"].as_f64().unwrap_or_default(),
+                json::text(&step["name"])
+            );
             if step["name"] == "preparing the seal" {
                 print_seal(nodes);
             }
@@ -232,7 +257,9 @@ fn await_verification(nodes: &AdminTargets) -> Result<()> {
             bail!("verification has failed: {error}");
         }
         let line = status::summary(&report);
-        if report["verification"]["equal"] == true && !report["lag"]["ms"].is_null() || report["phase"] == "none" {
+        if report["verification"]["equal"] == true && !report["lag"]["ms"].is_null()
+            || report["phase"] == "none"
+        {
             println!("{line}");
             return Ok(());
         }

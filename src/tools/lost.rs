@@ -1,4 +1,5 @@
-//! `quorate lost` lists the key ranges of which no member has an intact copy, and drops them on request.
+//! `quorate lost` lists the key ranges of which no member has an intact copy, and drops them on
+//! request.
 
 use std::process::ExitCode;
 
@@ -12,7 +13,8 @@ pub const EXIT_DATA_LOST: u8 = 3;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Delete the listed ranges on all members, so that clients can write these keys again. The listing shows the id.
+    /// Delete the listed ranges on all members, so that clients can write these keys again. The
+    /// listing shows the id.
     #[arg(long, value_name = "ID")]
     drop: Option<String>,
     #[command(flatten)]
@@ -27,7 +29,9 @@ pub fn run(args: &Args) -> Result<ExitCode> {
             node.number("applied") >= index
                 && node.status.as_ref().is_ok_and(|status| status["checkpoint"]["lost_ranges"] == 0)
         };
-        args.nodes.wait_until("the drop", |nodes| nodes.iter().all(is_done)).hint("run `quorate lost` again")?;
+        args.nodes
+            .wait_until("the drop", |nodes| nodes.iter().all(is_done))
+            .hint("run `quorate lost` again")?;
         println!("the ranges are dropped");
         return Ok(ExitCode::SUCCESS);
     }
@@ -37,17 +41,23 @@ pub fn run(args: &Args) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     for range in json::items(&list["ranges"]) {
-        println!("lost: {}; records: {}", range["text"].as_str().unwrap_or_default(), range["records"]);
+        println!(
+            "lost: {}; records: {}",
+            range["text"].as_str().unwrap_or_default(),
+            range["records"]
+        );
     }
     if list["has_history"] == true {
         println!(
-            "No checkpoint can be written until the old versions are dropped. All writes stop once the log is full."
+            "No checkpoint can be written until the old versions are dropped. All writes stop once \
+             the log is full."
         );
     }
     if let Some(index) = list["blocked_batch"].as_u64() {
         println!(
-            "All writes wait, because batch {index} needs these keys. If it was applied before a restart, conditional writes from \
-             there on may get other results after a drop, also for other keys."
+            "All writes wait, because batch {index} needs these keys. If it was applied before a \
+             restart, conditional writes from there on may get other results after a drop, also \
+             for other keys."
         );
     }
     match list["objection"].as_str() {

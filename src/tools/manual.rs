@@ -48,7 +48,9 @@ mod tests {
 
     /// Collects the names of all subcommands, each prefixed with the names of its parents.
     fn collect_names(command: &clap::Command, parent: &str, names: &mut Vec<String>) {
-        for subcommand in command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help") {
+        for subcommand in
+            command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help")
+        {
             let name = format!("{parent}-{}", subcommand.get_name());
             collect_names(subcommand, &name, names);
             names.push(name);
@@ -64,7 +66,10 @@ mod tests {
         assert!(names.len() > 30 && names.contains(&"quorate-snapshot-save".into()), "{names:?}");
         for name in names {
             let page = std::fs::read_to_string(dir.path().join("man1").join(format!("{name}.1")));
-            assert!(page.unwrap_or_else(|error| panic!("{name}: {error}")).contains(".SH SYNOPSIS"), "{name}");
+            assert!(
+                page.unwrap_or_else(|error| panic!("{name}: {error}")).contains(".SH SYNOPSIS"),
+                "{name}"
+            );
         }
     }
 
@@ -76,16 +81,25 @@ mod tests {
             let mut file = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut file);
             let text = String::from_utf8(file).unwrap();
-            let missing_name = names.iter().find(|name| !text.contains(name.rsplit('-').next().unwrap()));
+            let missing_name =
+                names.iter().find(|name| !text.contains(name.rsplit('-').next().unwrap()));
             assert_eq!(missing_name, None, "{shell}");
             if shell == Shell::Bash {
                 let dir = tempfile::tempdir().unwrap();
                 let file = dir.path().join("quorate");
                 std::fs::write(&file, &text).unwrap();
                 // The shell runs this when a user types `quorate snapshot s` and presses Tab.
-                let completion_call = "COMP_WORDS=(quorate snapshot s); COMP_CWORD=2; _quorate quorate s snapshot";
-                let script = format!("set -e; . {}; {completion_call}; echo ${{COMPREPLY[@]}}", file.display());
-                let bash = Command::new("bash").args(["-c", &script]).stdin(Stdio::null()).output().unwrap();
+                let completion_call =
+                    "COMP_WORDS=(quorate snapshot s); COMP_CWORD=2; _quorate quorate s snapshot";
+                let script = format!(
+                    "set -e; . {}; {completion_call}; echo ${{COMPREPLY[@]}}",
+                    file.display()
+                );
+                let bash = Command::new("bash")
+                    .args(["-c", &script])
+                    .stdin(Stdio::null())
+                    .output()
+                    .unwrap();
                 assert!(bash.status.success() && bash.stderr.is_empty(), "{bash:?}");
                 assert_eq!(String::from_utf8_lossy(&bash.stdout).trim(), "save");
             }

@@ -18,7 +18,8 @@ pub struct Args {
 enum Action {
     /// Print the members, as the leader knows them.
     List,
-    /// Add a node as a learner, which receives all data but does not vote. `quorate format --join` creates its data directory.
+    /// Add a node as a learner, which receives all data but does not vote. `quorate format --join`
+    /// creates its data directory.
     Add {
         /// The new node's id, from 1 to 255. It must not be in use.
         #[arg(value_parser = clap::value_parser!(u8).range(1..))]
@@ -46,7 +47,10 @@ pub fn run(Args { action, nodes }: &Args) -> Result<()> {
         Action::Add { id, address } => {
             if let Some(member) = find_member(&leader, *id) {
                 let address = json::text(&member["address"]);
-                bail!("node {id} is already a member, at {address}; `quorate member promote` makes a learner a voter");
+                bail!(
+                    "node {id} is already a member, at {address}; `quorate member promote` makes a \
+                     learner a voter"
+                );
             }
             change_members(nodes, "POST", &format!("/member/{id}?role=learner&address={address}"))
         }
@@ -78,13 +82,16 @@ fn find_member(leader: &NodeStatus, id: u8) -> Option<&Value> {
     json::items(&leader.status.as_ref().ok()?["members"]).find(|member| member["id"] == id)
 }
 
-/// Sends a membership change to the leader, waits until it is committed, and prints the resulting members.
+/// Sends a membership change to the leader, waits until it is committed, and prints the resulting
+/// members.
 fn change_members(nodes: &AdminTargets, method: &str, target: &str) -> Result<()> {
     let (leader, _) = nodes.send_to_leader(method, target)?;
-    // The leader's log already contains the change. The change is therefore committed once any node's commit index reaches the
-    // leader's current last index.
-    let last_index = crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
-    let is_committed = |status: &NodeStatus| status.number("commit").is_some_and(|commit| commit >= last_index);
+    // The leader's log already contains the change. The change is therefore committed once any
+    // node's commit index reaches the leader's current last index.
+    let last_index =
+        crate::tools::nodes::fetch_status(&leader.endpoint)?["last"].as_u64().unwrap_or(0);
+    let is_committed =
+        |status: &NodeStatus| status.number("commit").is_some_and(|commit| commit >= last_index);
     let statuses = nodes.wait_until("the change", |statuses| statuses.iter().any(is_committed))?;
     statuses.iter().find(|status| is_committed(status)).map_or(Ok(()), print_members)
 }
@@ -96,7 +103,11 @@ fn print_members(node: &NodeStatus) -> Result<()> {
         let leader_suffix = if member["id"] == status["leader"] { "  leader" } else { "" };
         let address = member["address"].as_str().filter(|address| !address.is_empty());
         let address = address.unwrap_or("none: a cluster of one");
-        println!("{:>4}  {:<8}  {address}{leader_suffix}", member["id"], json::text(&member["role"]));
+        println!(
+            "{:>4}  {:<8}  {address}{leader_suffix}",
+            member["id"],
+            json::text(&member["role"])
+        );
     }
     Ok(())
 }

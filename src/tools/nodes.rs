@@ -67,13 +67,16 @@ impl NodeStatus {
     }
 }
 
-/// Reads each node's address for the listener `door` from the file `cluster.json` that `quorate dev` writes.
+/// Reads each node's address for the listener `door` from the file `cluster.json` that
+/// `quorate dev` writes.
 pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
     let read_json = || anyhow::Ok(serde_json::from_str(&std::fs::read_to_string(file)?)?);
-    let value: Value =
-        read_json().with_context(|| format!("cannot read {}", file.display())).hint("check --cluster")?;
+    let value: Value = read_json()
+        .with_context(|| format!("cannot read {}", file.display()))
+        .hint("check --cluster")?;
     let nodes = json::items(&value["nodes"]);
-    let addresses: Vec<_> = nodes.filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
+    let addresses: Vec<_> =
+        nodes.filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
     ensure!(!addresses.is_empty(), "{} names no {door} port; check --cluster", file.display());
     Ok(addresses)
 }
@@ -89,12 +92,21 @@ impl AdminTargets {
 
     pub fn endpoints(&self) -> Result<Vec<AdminEndpoint>> {
         let addresses = self.addresses()?;
-        let tls = self.tls.files().map(|(ca, client_cert)| tls::client_config(ca, client_cert)).transpose()?;
+        let tls = self
+            .tls
+            .files()
+            .map(|(ca, client_cert)| tls::client_config(ca, client_cert))
+            .transpose()?;
         let resolve = |name: &String| {
             let address = name.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
-            let endpoint =
-                address.map(|address| AdminEndpoint { address, host: host_of(name).into(), tls: tls.clone() });
-            endpoint.with_context(|| format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470"))
+            let endpoint = address.map(|address| AdminEndpoint {
+                address,
+                host: host_of(name).into(),
+                tls: tls.clone(),
+            });
+            endpoint.with_context(|| {
+                format!("--admin {name}: not an ADDRESS:PORT, such as 127.0.0.1:7470")
+            })
         };
         addresses.iter().map(resolve).collect()
     }
@@ -105,11 +117,15 @@ impl AdminTargets {
             std::thread::spawn(move || NodeStatus { status: fetch_status(&endpoint), endpoint })
         };
         let threads: Vec<_> = self.endpoints()?.into_iter().map(spawn_request).collect();
-        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a request thread panicked"))).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| anyhow!("a request thread panicked")))
+            .collect()
     }
 
-    /// Fetches the status of all members from the first node that responds, and moves that node to the front of the address list.
-    /// Also appends the admin addresses that the node reports to that list, as fallbacks for later calls.
+    /// Fetches the status of all members from the first node that responds, and moves that node to
+    /// the front of the address list. Also appends the admin addresses that the node reports to
+    /// that list, as fallbacks for later calls.
     pub fn overview(&mut self) -> Result<Value> {
         let mut addresses_to_try = self.addresses()?;
         let mut failures = Vec::new();
@@ -118,12 +134,20 @@ impl AdminTargets {
                 Ok(cluster) => {
                     addresses_to_try[..=index].rotate_right(1);
                     let members = json::items(&cluster["members"]);
-                    for (_, admin) in members.filter_map(|member| member["admin"].as_str()?.split_once("://")) {
-                        let address = admin.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
+                    for (_, admin) in
+                        members.filter_map(|member| member["admin"].as_str()?.split_once("://"))
+                    {
+                        let address = admin
+                            .to_socket_addrs()
+                            .ok()
+                            .and_then(|mut candidates| candidates.next());
                         // Another host's loopback address cannot be reached from here.
-                        let is_reachable =
-                            |address: SocketAddr| endpoint.address.ip().is_loopback() || !address.ip().is_loopback();
-                        if address.is_some_and(is_reachable) && !addresses_to_try.iter().any(|name| name == admin) {
+                        let is_reachable = |address: SocketAddr| {
+                            endpoint.address.ip().is_loopback() || !address.ip().is_loopback()
+                        };
+                        if address.is_some_and(is_reachable)
+                            && !addresses_to_try.iter().any(|name| name == admin)
+                        {
                             addresses_to_try.push(admin.to_owned());
                         }
                     }
@@ -137,20 +161,28 @@ impl AdminTargets {
         bail!(failures.join("\n"))
     }
 
-    /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership, picks the node with the highest
-    /// epoch.
+    /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership,
+    /// picks the node with the highest epoch.
     pub fn leader(&self) -> Result<NodeStatus> {
         self.wait_for_node(|statuses| {
-            statuses.into_iter().filter(|status| status.leader_epoch().is_some()).max_by_key(NodeStatus::leader_epoch)
+            statuses
+                .into_iter()
+                .filter(|status| status.leader_epoch().is_some())
+                .max_by_key(NodeStatus::leader_epoch)
         })
     }
 
     /// Waits until some node knows a leader, and returns that node.
     pub fn node_with_leader(&self) -> Result<NodeStatus> {
-        self.wait_for_node(|statuses| statuses.into_iter().find(|status| status.number("leader").is_some()))
+        self.wait_for_node(|statuses| {
+            statuses.into_iter().find(|status| status.number("leader").is_some())
+        })
     }
 
-    fn wait_for_node(&self, choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>) -> Result<NodeStatus> {
+    fn wait_for_node(
+        &self,
+        choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>,
+    ) -> Result<NodeStatus> {
         let started_at = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
@@ -173,9 +205,13 @@ impl AdminTargets {
         Ok((leader, response))
     }
 
-    /// Polls the status of all nodes until `is_done` returns true. After `SETTLE_TIMEOUT`, fails with an error that names
-    /// `action`.
-    pub fn wait_until(&self, action: &str, is_done: impl Fn(&[NodeStatus]) -> bool) -> Result<Vec<NodeStatus>> {
+    /// Polls the status of all nodes until `is_done` returns true. After `SETTLE_TIMEOUT`, fails
+    /// with an error that names `action`.
+    pub fn wait_until(
+        &self,
+        action: &str,
+        is_done: impl Fn(&[NodeStatus]) -> bool,
+    ) -> Result<Vec<NodeStatus>> {
         let started_at = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
@@ -183,7 +219,10 @@ impl AdminTargets {
                 return Ok(statuses);
             }
             if started_at.elapsed() > SETTLE_TIMEOUT {
-                bail!("{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see `quorate status`");
+                bail!(
+                    "{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see \
+                     `quorate status`"
+                );
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -197,7 +236,11 @@ pub fn send_command(endpoint: &AdminEndpoint, method: &str, target: &str) -> Res
     let value: Value = serde_json::from_str(&body).unwrap_or_default();
     match code {
         200 => Ok(value),
-        _ => bail!("{} rejected the request: {}", endpoint.address, value["error"].as_str().unwrap_or(body.trim())),
+        _ => bail!(
+            "{} rejected the request: {}",
+            endpoint.address,
+            value["error"].as_str().unwrap_or(body.trim())
+        ),
     }
 }
 
@@ -205,27 +248,39 @@ pub fn fetch_status(endpoint: &AdminEndpoint) -> Result<Value> {
     fetch_json(endpoint, "/status", "node")
 }
 
-/// Fetches JSON from `path`. The response counts as valid only if it contains the field `required_key`.
+/// Fetches JSON from `path`. The response counts as valid only if it contains the field
+/// `required_key`.
 fn fetch_json(endpoint: &AdminEndpoint, path: &str, required_key: &str) -> Result<Value> {
     let address = endpoint.address;
-    let (code, body) =
-        http::request(endpoint, "GET", path, REQUEST_TIMEOUT).map_err(|e| unreachable_error(address, &e))?;
+    let (code, body) = http::request(endpoint, "GET", path, REQUEST_TIMEOUT)
+        .map_err(|e| unreachable_error(address, &e))?;
     let value: Option<Value> = serde_json::from_str(&body).ok();
     match (code, value) {
         (200, Some(value)) if !value[required_key].is_null() => Ok(value),
         (404, Some(_)) => {
-            bail!("{address} runs an older release, which has no page {path}; name the admin port of a newer member")
+            bail!(
+                "{address} runs an older release, which has no page {path}; name the admin port of \
+                 a newer member"
+            )
         }
-        (_, Some(value)) if value["error"].is_string() => bail!("{address}: {}", json::text(&value["error"])),
-        _ => bail!("{address} responds, but it is not a quorate admin port; check --admin (usually port 7470)"),
+        (_, Some(value)) if value["error"].is_string() => {
+            bail!("{address}: {}", json::text(&value["error"]))
+        }
+        _ => bail!(
+            "{address} responds, but it is not a quorate admin port; check --admin (usually port \
+             7470)"
+        ),
     }
 }
 
 pub fn unreachable_error(address: SocketAddr, error: &std::io::Error) -> anyhow::Error {
     match error.kind() {
-        std::io::ErrorKind::InvalidData => anyhow!("{address}: no TLS: {error}; check --tls-ca and --tls-cert"),
+        std::io::ErrorKind::InvalidData => {
+            anyhow!("{address}: no TLS: {error}; check --tls-ca and --tls-cert")
+        }
         _ => anyhow!(
-            "{address} does not respond: {error}; check --admin, whether the node runs, and whether it needs --tls-ca"
+            "{address} does not respond: {error}; check --admin, whether the node runs, and \
+             whether it needs --tls-ca"
         ),
     }
 }
@@ -237,20 +292,25 @@ struct NoLeaderReason {
 
 /// Explains why none of the nodes in `statuses` is the leader, and whether waiting may help.
 fn explain_no_leader(statuses: &[NodeStatus]) -> NoLeaderReason {
-    let failures: Vec<String> =
-        statuses.iter().filter_map(|status| status.status.as_ref().err()).map(|error| format!("{error:#}")).collect();
+    let failures: Vec<String> = statuses
+        .iter()
+        .filter_map(|status| status.status.as_ref().err())
+        .map(|error| format!("{error:#}"))
+        .collect();
     if failures.len() == statuses.len() {
         return NoLeaderReason { text: failures.join("\n"), is_transient: false };
     }
     if let Some(leader) = statuses.iter().find_map(|status| status.number("leader")) {
         let is_listed = statuses.iter().any(|status| status.number("node") == Some(leader));
         let text = format!("node {leader} is the leader; name its admin port too, with --admin");
-        // Waiting may help in two cases. If the reported leader responded but does not claim leadership, an election is in
-        // progress. If a node did not respond, it may be a leader that has just died.
+        // Waiting may help in two cases. If the reported leader responded but does not claim
+        // leadership, an election is in progress. If a node did not respond, it may be a leader
+        // that has just died.
         return NoLeaderReason { text, is_transient: is_listed || !failures.is_empty() };
     }
     let text = format!(
-        "there is no leader: {} of {} named nodes respond; a majority of the voters must run and reach each other",
+        "there is no leader: {} of {} named nodes respond; a majority of the voters must run and \
+         reach each other",
         statuses.len() - failures.len(),
         statuses.len()
     );

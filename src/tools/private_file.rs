@@ -5,9 +5,11 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Creates an empty file at `path` that only this user can read. An existing regular file is removed first.
+/// Creates an empty file at `path` that only this user can read. An existing regular file is
+/// removed first.
 ///
-/// Another user may have prepared a file or a symbolic link at `path`, so this function never opens an existing file.
+/// Another user may have prepared a file or a symbolic link at `path`, so this function never opens
+/// an existing file.
 pub fn create(path: &Path) -> io::Result<File> {
     if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file()) {
         fs::remove_file(path)?;
@@ -24,7 +26,8 @@ mod tests {
     #[test]
     fn existing_files_and_links_are_not_opened() {
         let dir = tempfile::tempdir().unwrap();
-        let [target, soft_link, hard_link] = ["target", "soft", "hard"].map(|name| dir.path().join(name));
+        let [target, soft_link, hard_link] =
+            ["target", "soft", "hard"].map(|name| dir.path().join(name));
         fs::write(&target, "unchanged").unwrap();
         symlink(&target, &soft_link).unwrap();
         fs::hard_link(&target, &hard_link).unwrap();

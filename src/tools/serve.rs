@@ -26,7 +26,8 @@ use crate::tools::zoo_cfg::ZooCfgArgs;
 pub fn run(args: ZooCfgArgs) -> Result<()> {
     runtime::use_huge_pages();
     let (config, warnings) = args.load(false).context(InvalidConfig)?;
-    let warnings: Vec<String> = warnings.iter().map(|warning| format!("zoo.cfg: {warning}")).collect();
+    let warnings: Vec<String> =
+        warnings.iter().map(|warning| format!("zoo.cfg: {warning}")).collect();
     init_logging(config.log, &warnings);
     let file = args.base.config.clone();
     let initial_config = config.clone();
@@ -53,15 +54,17 @@ pub fn report_exit(result: Result<()>) -> ExitCode {
     ExitCode::from(status as u8)
 }
 
-/// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
+/// Reloads the configuration of a running node. Only the admin permissions and the log level take
+/// effect.
 fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
     let (config, _) = args.load(false)?;
-    // Reject the reload if the admin address or the TLS settings have changed. The admin port would keep listening on the old
-    // address, but get the permissions of the new one, and the defaults for a loopback address are far more generous.
+    // Reject the reload if the admin address or the TLS settings have changed. The admin port would
+    // keep listening on the old address, but get the permissions of the new one, and the defaults
+    // for a loopback address are far more generous.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
         bail!(
-            "the configuration changes the address or certificates of the admin port; restart the node to apply these and the \
-             new permissions"
+            "the configuration changes the address or certificates of the admin port; restart the \
+             node to apply these and the new permissions"
         );
     }
     if let Some(filter) = LOG_FILTER.get() {
@@ -69,7 +72,8 @@ fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
     }
     initial_config.permissions.replace(config.permissions.current());
     tracing::info!(
-        "the configuration was reloaded: admin permissions and the log level apply now, all other settings after a restart"
+        "the configuration was reloaded: admin permissions and the log level apply now, all other \
+         settings after a restart"
     );
     Ok(())
 }
@@ -77,13 +81,17 @@ fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
 /// The handle for changing the log level at run time.
 static LOG_FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP client `ureq` is silenced,
-/// because its log lines would show requests that contain tokens.
+/// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP
+/// client `ureq` is silenced, because its log lines would show requests that contain tokens.
 fn log_filter(level: Level) -> Targets {
-    Targets::new().with_default(level).with_target(audit::TARGET, Level::INFO).with_target("ureq", LevelFilter::OFF)
+    Targets::new()
+        .with_default(level)
+        .with_target(audit::TARGET, Level::INFO)
+        .with_target("ureq", LevelFilter::OFF)
 }
 
-/// Sets up logging to standard error, and then logs `warnings`, which were collected before logging was available.
+/// Sets up logging to standard error, and then logs `warnings`, which were collected before logging
+/// was available.
 pub fn init_logging(level: Level, warnings: &[String]) {
     let (filter, handle) = reload::Layer::new(log_filter(level));
     let _ = LOG_FILTER.set(handle);
@@ -118,8 +126,8 @@ pub fn raise_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Returns whether the data directory is already formatted. If so, sets `config.node` to the node id on disk, and clears
-/// `config.cluster`, so that the cluster id on disk applies.
+/// Returns whether the data directory is already formatted. If so, sets `config.node` to the node
+/// id on disk, and clears `config.cluster`, so that the cluster id on disk applies.
 pub fn load_owner(config: &mut Config) -> Result<bool> {
     let owner = runtime::data_dir_owner(config)?;
     if let Some(node) = owner {

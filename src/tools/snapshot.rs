@@ -1,5 +1,5 @@
-//! `quorate snapshot` saves the state of a running cluster to a file, verifies such a file, rolls it forward with the log, or
-//! restores a cluster from it.
+//! `quorate snapshot` saves the state of a running cluster to a file, verifies such a file, rolls
+//! it forward with the log, or restores a cluster from it.
 
 mod backup;
 mod replay;
@@ -22,7 +22,8 @@ use crate::tools::nodes::AdminTargets;
 
 #[derive(clap::Subcommand)]
 pub enum Action {
-    /// Take a snapshot of the cluster, and write it to FILE; or keep backups in a folder, with --to.
+    /// Take a snapshot of the cluster, and write it to FILE; or keep backups in a folder, with
+    /// --to.
     Save {
         /// The output file, which must not exist.
         #[arg(required_unless_present_any = ["to", "to_command"])]
@@ -39,8 +40,8 @@ pub enum Action {
     Verify { file: PathBuf },
     /// Roll a snapshot forward by replaying the log. The result can be passed to `restore`.
     Replay(replay::Args),
-    /// Create a data directory for a new cluster from FILE. Run this for each founding member, with the same file, cluster and
-    /// members.
+    /// Create a data directory for a new cluster from FILE. Run this for each founding member, with
+    /// the same file, cluster and members.
     Restore {
         file: PathBuf,
         #[command(flatten)]
@@ -50,14 +51,20 @@ pub enum Action {
 
 pub fn run(action: Action) -> Result<()> {
     match action {
-        Action::Save { file: Some(file), stale, nodes, .. } => save::save_to_file(&file, stale, &nodes),
+        Action::Save { file: Some(file), stale, nodes, .. } => {
+            save::save_to_file(&file, stale, &nodes)
+        }
         Action::Save { file: None, stale, backup, nodes } => backup.run(stale, nodes),
         Action::Verify { file } => {
-            let (_, verified_snapshot, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
+            let (_, verified_snapshot, _, (records, bytes)) =
+                standalone::read(&file, runtime::budget::default() / 2)?;
             let file = file.display();
             let cluster = verified_snapshot.trailer.cluster;
             let index = verified_snapshot.trailer.index;
-            println!("{file}: cluster {cluster}, batch {index}, {records} records, {bytes} bytes of state: intact");
+            println!(
+                "{file}: cluster {cluster}, batch {index}, {records} records, {bytes} bytes of \
+                 state: intact"
+            );
             Ok(())
         }
         Action::Replay(args) => replay::run(&args),

@@ -33,10 +33,12 @@ pub fn run(mut args: Args) -> Result<ExitCode> {
 
 /// Whether any of `findings` is critical, and whether any is a warning.
 fn has_severities(findings: &Value) -> [bool; 2] {
-    ["critical", "warning"].map(|severity| json::items(findings).any(|finding| finding["severity"] == severity))
+    ["critical", "warning"]
+        .map(|severity| json::items(findings).any(|finding| finding["severity"] == severity))
 }
 
-/// Returns the exit status for these findings: 1 if any is critical, `EXIT_WARNING` if any is a warning, and 0 otherwise.
+/// Returns the exit status for these findings: 1 if any is critical, `EXIT_WARNING` if any is a
+/// warning, and 0 otherwise.
 pub fn exit_code(findings: &Value) -> ExitCode {
     match has_severities(findings) {
         [true, _] => ExitCode::FAILURE,
@@ -57,7 +59,8 @@ fn to_json(cluster: &Value) -> Value {
         }
         node
     };
-    let mut output = json!({ "nodes": json::items(&cluster["members"]).map(node).collect::<Vec<_>>() });
+    let mut output =
+        json!({ "nodes": json::items(&cluster["members"]).map(node).collect::<Vec<_>>() });
     for key in ["cluster", "leader", "epoch", "commit", "queried_node", "findings"] {
         output[key] = cluster[key].clone();
     }
@@ -75,8 +78,12 @@ pub fn headline(cluster: &Value) -> String {
         [false, false] => ", and all is well.",
     };
     let name = cluster["cluster"].as_str().unwrap_or("unknown");
-    let [epoch, commit, queried_node] = ["epoch", "commit", "queried_node"].map(|key| &cluster[key]);
-    format!("{leader_text}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node {queried_node}.\n")
+    let [epoch, commit, queried_node] =
+        ["epoch", "commit", "queried_node"].map(|key| &cluster[key]);
+    format!(
+        "{leader_text}{state}\nCluster {name}, epoch {epoch}, batch {commit}, as seen by node \
+         {queried_node}.\n"
+    )
 }
 
 pub fn format_members(cluster: &Value) -> String {
@@ -114,7 +121,9 @@ pub fn format_members(cluster: &Value) -> String {
 
 /// Formats a node's checkpoint progress. Returns `-` for older releases, which have no checkpoints.
 fn format_checkpoint(status: &Value) -> String {
-    match ["disk_only_leaves", "running_bytes", "running_done_bytes", "changed_bytes"].map(|key| status[key].as_u64()) {
+    match ["disk_only_leaves", "running_bytes", "running_done_bytes", "changed_bytes"]
+        .map(|key| status[key].as_u64())
+    {
         [_, Some(total @ 1..), Some(done), _] => {
             format!("{} % of {}", (100 * done / total).min(100), format_bytes(total))
         }
@@ -155,17 +164,26 @@ mod tests {
     #[test]
     fn all_members_are_shown_with_their_problems() {
         let overview = sample_cluster(&["warning", "info"]);
-        let text = [headline(&overview), format_members(&overview), format_findings(&overview)].concat();
+        let text =
+            [headline(&overview), format_members(&overview), format_findings(&overview)].concat();
         let leader_row = "12  2.0 KiB  1.0 MiB of 1.0 GiB  25 % of 4.0 KiB";
-        testkit::assert_contains(&text, &["Node 1 leads, and the cluster", leader_row, "unreachable", "  Do this."]);
+        testkit::assert_contains(
+            &text,
+            &["Node 1 leads, and the cluster", leader_row, "unreachable", "  Do this."],
+        );
         let json = to_json(&overview);
         assert_eq!(json["nodes"][0]["certificates"][0]["expires_at"], "2027");
-        assert_eq!((&json["nodes"][1]["node"], &json["nodes"][1]["role"]), (&json!(2), &json!("unreachable")));
+        assert_eq!(
+            (&json["nodes"][1]["node"], &json["nodes"][1]["role"]),
+            (&json!(2), &json!("unreachable"))
+        );
     }
 
     #[test]
     fn the_exit_status_reflects_health() {
-        let status = |severities: &[&str]| format!("{:?}", exit_code(&sample_cluster(severities)["findings"]));
+        let status = |severities: &[&str]| {
+            format!("{:?}", exit_code(&sample_cluster(severities)["findings"]))
+        };
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
         assert_eq!(status(&[]), code(0));
         assert_eq!(status(&["info"]), code(0));

@@ -2,7 +2,8 @@
 
 /// Formats a table. A column whose header begins with `>` is right-aligned.
 pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
-    let names: Vec<String> = headers.iter().map(|header| header.trim_start_matches('>').to_owned()).collect();
+    let names: Vec<String> =
+        headers.iter().map(|header| header.trim_start_matches('>').to_owned()).collect();
     let all_rows = || std::iter::once(&names).chain(rows);
     let widths: Vec<usize> = (0..headers.len())
         .map(|column| all_rows().map(|row| row[column].chars().count()).max().unwrap_or_default())
@@ -10,7 +11,11 @@ pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
     let mut text = String::new();
     for row in all_rows() {
         let cells = row.iter().zip(headers).zip(&widths).map(|((cell, header), &width)| {
-            if header.starts_with('>') { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+            if header.starts_with('>') {
+                format!("{cell:>width$}")
+            } else {
+                format!("{cell:<width$}")
+            }
         });
         text += cells.collect::<Vec<_>>().join("  ").trim_end();
         text.push('\n');
@@ -47,7 +52,10 @@ mod tests {
     #[test]
     fn numbers_are_right_aligned() {
         let rows = [["a", "7"], ["long", "1200"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(format_table(&["name", ">count"], &rows), "name  count\na         7\nlong   1200\n");
+        assert_eq!(
+            format_table(&["name", ">count"], &rows),
+            "name  count\na         7\nlong   1200\n"
+        );
         let sizes = [0, 1023, 1024, 20 << 20, 3 << 40].map(format_bytes);
         assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "20 MiB", "3.0 TiB"]);
         assert_eq!([0.0, 0.2, 17.6].map(format_rate), ["0", "< 1", "18"]);

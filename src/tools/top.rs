@@ -1,5 +1,5 @@
-//! `quorate top` shows a live view of the cluster in a terminal. It polls one member and fails over to another if that member
-//! dies.
+//! `quorate top` shows a live view of the cluster in a terminal. It polls one member and fails over
+//! to another if that member dies.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::Ordering;
@@ -45,14 +45,18 @@ pub fn run(mut args: Args) -> Result<()> {
         let overview = args.nodes.overview();
         let result = match (&screen, &overview) {
             (Some(screen), Ok(cluster)) => screen.draw(&render(cluster)),
-            (Some(screen), Err(error)) => screen.draw(&format!("No node responds; retrying.\n\n{error:#}\n")),
+            (Some(screen), Err(error)) => {
+                screen.draw(&format!("No node responds; retrying.\n\n{error:#}\n"))
+            }
             (None, Ok(cluster)) => print_overview(cluster, args.json),
             (None, Err(error)) => writeln!(io::stderr(), "quorate: {error:#}; retrying"),
         };
         if result.is_err() {
             return Ok(()); // The output has been closed.
         }
-        while started_at.elapsed() < Duration::from_secs(args.interval) && !stop_requested.load(Ordering::Relaxed) {
+        while started_at.elapsed() < Duration::from_secs(args.interval)
+            && !stop_requested.load(Ordering::Relaxed)
+        {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -66,9 +70,16 @@ fn print_overview(cluster: &Value, json: bool) -> io::Result<()> {
     }
 }
 
-/// Renders one screen. The findings come before the tables, because the terminal may cut off the bottom.
+/// Renders one screen. The findings come before the tables, because the terminal may cut off the
+/// bottom.
 fn render(cluster: &Value) -> String {
-    let parts = [headline(cluster), format_findings(cluster), "\n".into(), format_members(cluster), "\n".into()];
+    let parts = [
+        headline(cluster),
+        format_findings(cluster),
+        "\n".into(),
+        format_members(cluster),
+        "\n".into(),
+    ];
     parts.concat() + &format_operations(cluster)
 }
 
@@ -84,10 +95,14 @@ fn format_operations(cluster: &Value) -> String {
     if rows.is_empty() {
         return "No client requests in the last ten seconds.\n".into();
     }
-    format_table(&["protocol", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">max ms"], &rows)
+    format_table(
+        &["protocol", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">max ms"],
+        &rows,
+    )
 }
 
-/// A guard that switches the terminal to its alternate screen. Dropping it restores the previous content.
+/// A guard that switches the terminal to its alternate screen. Dropping it restores the previous
+/// content.
 struct Screen;
 
 impl Screen {
@@ -96,10 +111,13 @@ impl Screen {
         Ok(Screen)
     }
 
-    /// Shows `text` on the screen. To avoid flicker, overwrites the old text without clearing the screen first.
+    /// Shows `text` on the screen. To avoid flicker, overwrites the old text without clearing the
+    /// screen first.
     fn draw(&self, text: &str) -> io::Result<()> {
-        let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
-        let (rows, columns) = size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()));
+        let size =
+            tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
+        let (rows, columns) =
+            size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()));
         let mut out = io::stdout().lock();
         out.write_all(frame(text, rows, columns).as_bytes())?;
         out.flush()
@@ -112,10 +130,11 @@ impl Drop for Screen {
     }
 }
 
-/// Returns the terminal output that draws `text`, clipped to `rows` and `columns`. Removes control characters, because parts of
-/// the text come from the nodes.
+/// Returns the terminal output that draws `text`, clipped to `rows` and `columns`. Removes control
+/// characters, because parts of the text come from the nodes.
 fn frame(text: &str, rows: usize, columns: usize) -> String {
-    let clip = |line: &str| line.chars().filter(|c| !c.is_control()).take(columns).collect::<String>();
+    let clip =
+        |line: &str| line.chars().filter(|c| !c.is_control()).take(columns).collect::<String>();
     let lines: Vec<String> = text.lines().take(rows).map(clip).collect();
     format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))
 }

@@ -10,14 +10,16 @@ use serde_json::Value;
 use crate::tools::http;
 use crate::tools::nodes::{AdminTargets, unreachable_error};
 
-/// The timeout of a trace request. The contacted node queries all members, which may take several seconds.
+/// The timeout of a trace request. The contacted node queries all members, which may take several
+/// seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
     nodes: AdminTargets,
-    /// Show the slowest batches of one minute (UTC) in the last hour, such as 14:03 or 2026-01-31T14:03
+    /// Show the slowest batches of one minute (UTC) in the last hour, such as 14:03 or
+    /// 2026-01-31T14:03
     #[arg(long, value_name = "TIME", conflicts_with = "last")]
     at: Option<String>,
     /// Show the last batches instead of the slowest.
@@ -34,7 +36,10 @@ pub fn run(args: &Args) -> Result<()> {
         None => "slowest".to_owned(),
         Some(time) => {
             let minute = parse_minute(time, quorate_runtime::wall_ms());
-            format!("minute-{}", minute.with_context(|| format!("--at {time}: not a time such as 14:03"))?)
+            format!(
+                "minute-{}",
+                minute.with_context(|| format!("--at {time}: not a time such as 14:03"))?
+            )
         }
     };
     let target = format!("/trace?select={selector}");
@@ -54,8 +59,12 @@ pub fn run(args: &Args) -> Result<()> {
         }
         match response["batches"].as_array() {
             _ if args.json => println!("{response:#}"),
-            Some(batches) if batches.is_empty() => println!("no leader has recorded a batch for that time"),
-            batches => batches.into_iter().flatten().for_each(|batch| print!("{}", describe_batch(batch))),
+            Some(batches) if batches.is_empty() => {
+                println!("no leader has recorded a batch for that time")
+            }
+            batches => {
+                batches.into_iter().flatten().for_each(|batch| print!("{}", describe_batch(batch)))
+            }
         }
         return Ok(());
     }
@@ -77,7 +86,8 @@ fn format_duration(seconds: &Value) -> String {
     seconds.as_f64().map_or_else(|| "-".to_owned(), |seconds| format!("{:.1} ms", seconds * 1e3))
 }
 
-/// Formats a batch's timestamp, total latency and longest wait, followed by the duration of each step.
+/// Formats a batch's timestamp, total latency and longest wait, followed by the duration of each
+/// step.
 fn describe_batch(batch: &Value) -> String {
     let timestamp = date::format(batch["at_ms"].as_u64().unwrap_or(0)).replace('T', " ");
     let longest = &batch["longest"];
@@ -103,9 +113,12 @@ fn describe_batch(batch: &Value) -> String {
     }
     text += &format!("; committed {committed}, applied {applied}\n");
     for member in json::items(&batch["members"]) {
-        let [disk, committed, applied] = ["disk", "committed", "applied"].map(|key| format_duration(&member[key]));
+        let [disk, committed, applied] =
+            ["disk", "committed", "applied"].map(|key| format_duration(&member[key]));
         let node = &member["node"];
-        text += &format!("    node {node} since arrival: disk {disk}, committed {committed}, applied {applied}\n");
+        text += &format!(
+            "    node {node} since arrival: disk {disk}, committed {committed}, applied {applied}\n"
+        );
     }
     text
 }
@@ -121,7 +134,10 @@ mod tests {
         let now = date::parse("2026-12-21T16:00:30Z").unwrap();
         assert_eq!(parse_minute("15:59", now), Some(now / 60_000 - 1));
         assert_eq!(parse_minute("2026-12-20T16:00", now), Some(now / 60_000 - 24 * 60));
-        assert_eq!([parse_minute("quarter past", now), parse_minute("", now), parse_minute("25:99", now)], [None; 3]);
+        assert_eq!(
+            [parse_minute("quarter past", now), parse_minute("", now), parse_minute("25:99", now)],
+            [None; 3]
+        );
     }
 
     #[test]
@@ -137,8 +153,10 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "2026-12-31 23:59:59.250  batch 812, 214 commands: 41.2 ms, of which 38.9 ms for the acknowledgement of node 2",
-                "    queue 0.3 ms, then own disk 1.1 ms, node 2 38.9 ms, node 3 44.0 ms; committed 38.9 ms, applied 40.9 ms",
+                "2026-12-31 23:59:59.250  batch 812, 214 commands: 41.2 ms, of which 38.9 ms for \
+                 the acknowledgement of node 2",
+                "    queue 0.3 ms, then own disk 1.1 ms, node 2 38.9 ms, node 3 44.0 ms; committed \
+                 38.9 ms, applied 40.9 ms",
                 "    node 2 since arrival: disk 38.1 ms, committed 39.2 ms, applied -",
             ]
         );

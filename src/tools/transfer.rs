@@ -27,8 +27,9 @@ pub fn run(args: &Args) -> Result<()> {
         let is_later_epoch = status.number("epoch") > epoch;
         status.number("leader").filter(|leader| is_later_epoch && Some(*leader) != old_id)
     };
-    let statuses =
-        args.nodes.wait_until("the transfer", |statuses| statuses.iter().any(|status| new_leader(status).is_some()))?;
+    let statuses = args.nodes.wait_until("the transfer", |statuses| {
+        statuses.iter().any(|status| new_leader(status).is_some())
+    })?;
     let (new_leader, epoch) = statuses
         .iter()
         .find_map(|status| Some((new_leader(status)?, status.number("epoch")?)))

@@ -22,16 +22,23 @@ pub fn take_chunk<'a>(input: &mut &'a [u8], len_max: usize) -> Result<Chunk<'a>,
     let error = |reason: &str| Err(DecodeError(reason.into()));
     let (header_len, length) = match httparse::parse_chunk_size(input) {
         Ok(Status::Complete(sizes)) => sizes,
-        Ok(Status::Partial) if input.len() < LINE_MAX => return Ok(Chunk::Incomplete(input.len() + 1)),
+        Ok(Status::Partial) if input.len() < LINE_MAX => {
+            return Ok(Chunk::Incomplete(input.len() + 1));
+        }
         _ => return error("a chunk does not begin with its length"),
     };
     if length == 0 {
-        return match httparse::parse_headers(&input[header_len..], &mut [httparse::EMPTY_HEADER; 16]) {
+        return match httparse::parse_headers(
+            &input[header_len..],
+            &mut [httparse::EMPTY_HEADER; 16],
+        ) {
             Ok(Status::Complete((trailers_len, _))) => {
                 *input = &input[header_len + trailers_len..];
                 Ok(Chunk::Last)
             }
-            Ok(Status::Partial) if input.len() < TRAILERS_MAX => Ok(Chunk::Incomplete(input.len() + 1)),
+            Ok(Status::Partial) if input.len() < TRAILERS_MAX => {
+                Ok(Chunk::Incomplete(input.len() + 1))
+            }
             _ => error("the trailers after the last chunk are invalid"),
         };
     }
@@ -75,15 +82,28 @@ mod tests {
         assert_eq!((take_chunk(&mut input, 300), input), (Ok(Chunk::Last), &b"GET"[..]));
         for end in 0..10 {
             let result = take_chunk(&mut &stream[..end], 300);
-            assert!(matches!(result, Ok(Chunk::Incomplete(needed)) if needed > end), "{end}: {result:?}");
+            assert!(
+                matches!(result, Ok(Chunk::Incomplete(needed)) if needed > end),
+                "{end}: {result:?}"
+            );
         }
     }
 
     #[test]
     fn malformed_chunks_are_rejected() {
-        for input in ["x\r\n", "-1\r\n", "5\r\nhellohello", "fffffffffffffffff\r\n", "12d\r\n", "0\r\n\0\r\n\r\n"] {
+        for input in [
+            "x\r\n",
+            "-1\r\n",
+            "5\r\nhellohello",
+            "fffffffffffffffff\r\n",
+            "12d\r\n",
+            "0\r\n\0\r\n\r\n",
+        ] {
             assert!(take_chunk(&mut input.as_bytes(), 300).is_err(), "{input:?}");
         }
-        assert!(take_chunk(&mut &[b'0'; 200][..], 300).is_err(), "the line with the length never ends");
+        assert!(
+            take_chunk(&mut &[b'0'; 200][..], 300).is_err(),
+            "the line with the length never ends"
+        );
     }
 }

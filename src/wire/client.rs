@@ -1,13 +1,14 @@
-//! A gRPC client without I/O, for the mover, tools, tests and the simulator. These callers always consume all received data at
-//! once, so the client grants the server the largest possible flow-control windows.
+//! A gRPC client without I/O, for the mover, tools, tests and the simulator. These callers always
+//! consume all received data at once, so the client grants the server the largest possible
+//! flow-control windows.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::DecodeError;
 use super::hpack::{self, Decoder};
 use super::http2::{
-    INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_reset, put_settings,
-    put_window_update, setting,
+    INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_reset,
+    put_settings, put_window_update, setting,
 };
 
 #[derive(Debug)]
@@ -62,7 +63,8 @@ pub struct GrpcClient {
     queued_streams: VecDeque<u32>,
     /// The maximum number of concurrent calls that the server allows.
     calls_max: usize,
-    /// Whether calls carry etcd's `hasleader` header. A server that has no leader rejects such calls.
+    /// Whether calls carry etcd's `hasleader` header. A server that has no leader rejects such
+    /// calls.
     pub needs_leader: bool,
     /// The bytes received since the last window update for the connection.
     unacked_bytes: u32,
@@ -70,7 +72,8 @@ pub struct GrpcClient {
     pub token: Vec<u8>,
     /// The `:authority` header to send with each call. If it is empty, the header is omitted.
     pub authority: String,
-    /// The `grpc-timeout` header to send with each call, such as `500m` for half a second. If it is empty, the header is omitted.
+    /// The `grpc-timeout` header to send with each call, such as `500m` for half a second. If it is
+    /// empty, the header is omitted.
     pub timeout: String,
 }
 
@@ -98,7 +101,8 @@ impl GrpcClient {
         out
     }
 
-    /// Whether the connection's send window has space for a message of this size, with a margin for its framing.
+    /// Whether the connection's send window has space for a message of this size, with a margin for
+    /// its framing.
     pub fn has_window(&self, bytes: usize) -> bool {
         self.window > bytes as i64 + 100
     }
@@ -112,7 +116,8 @@ impl GrpcClient {
     pub fn start_call(&mut self, out: &mut Vec<u8>, path: &str) -> u32 {
         let stream = self.next_stream_id;
         self.next_stream_id += 2;
-        let mut header_block = vec![0x83, 0x86]; // The HPACK static entries `:method: POST` and `:scheme: http`.
+        // The HPACK static entries `:method: POST` and `:scheme: http`.
+        let mut header_block = vec![0x83, 0x86];
         if !self.authority.is_empty() {
             hpack::put_header(&mut header_block, (1, b""), self.authority.as_bytes());
         }
@@ -133,21 +138,34 @@ impl GrpcClient {
         stream
     }
 
-    /// Writes a message immediately, without flow control. The caller must check `has_window` first, or use `send` instead.
+    /// Writes a message immediately, without flow control. The caller must check `has_window`
+    /// first, or use `send` instead.
     pub fn write_message(&mut self, out: &mut Vec<u8>, stream: u32, message: &[u8], is_last: bool) {
         let framed_message = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let frame_count = framed_message.len().div_ceil(frame::SIZE_MAX);
         self.window -= framed_message.len() as i64;
         for (index, part) in framed_message.chunks(frame::SIZE_MAX).enumerate() {
             let end_stream = is_last && index + 1 == frame_count;
-            put_frame_header(out, part.len(), frame::DATA, u8::from(end_stream) * frame::END_STREAM, stream);
+            put_frame_header(
+                out,
+                part.len(),
+                frame::DATA,
+                u8::from(end_stream) * frame::END_STREAM,
+                stream,
+            );
             out.extend_from_slice(part);
         }
     }
 
-    /// Queues `messages` and writes as much as flow control allows. `receive` writes the rest when the window grows. `end_stream`
-    /// half-closes the stream.
-    pub fn send(&mut self, out: &mut Vec<u8>, stream: u32, messages: &[impl AsRef<[u8]>], end_stream: bool) {
+    /// Queues `messages` and writes as much as flow control allows. `receive` writes the rest when
+    /// the window grows. `end_stream` half-closes the stream.
+    pub fn send(
+        &mut self,
+        out: &mut Vec<u8>,
+        stream: u32,
+        messages: &[impl AsRef<[u8]>],
+        end_stream: bool,
+    ) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         for message in messages.iter().map(AsRef::as_ref) {
             call.output.push_back(0);
@@ -163,9 +181,19 @@ impl GrpcClient {
         self.queued_streams.retain(|stream| {
             let Some(call) = self.calls.get_mut(stream) else { return false };
             while !call.output.is_empty() && self.window.min(call.window) > 0 {
-                let size = call.output.len().min(frame::SIZE_MAX).min(self.window.min(call.window) as usize);
+                let size = call
+                    .output
+                    .len()
+                    .min(frame::SIZE_MAX)
+                    .min(self.window.min(call.window) as usize);
                 let end_stream = call.end_stream && size == call.output.len();
-                put_frame_header(out, size, frame::DATA, u8::from(end_stream) * frame::END_STREAM, *stream);
+                put_frame_header(
+                    out,
+                    size,
+                    frame::DATA,
+                    u8::from(end_stream) * frame::END_STREAM,
+                    *stream,
+                );
                 out.extend_from_slice(&call.output.make_contiguous()[..size]);
                 call.output.drain(..size);
                 self.window -= size as i64;
@@ -193,7 +221,8 @@ impl GrpcClient {
             match u16::from_be_bytes([id_high, id_low]) {
                 setting::MAX_CONCURRENT_STREAMS => self.calls_max = value as usize,
                 setting::INITIAL_WINDOW_SIZE => {
-                    let increment = i64::from(value) - std::mem::replace(&mut self.initial_window, value.into());
+                    let increment = i64::from(value)
+                        - std::mem::replace(&mut self.initial_window, value.into());
                     self.calls.values_mut().for_each(|call| call.window += increment);
                 }
                 _ => {}
@@ -209,7 +238,11 @@ impl GrpcClient {
     }
 
     /// Processes bytes from the server. Appends acknowledgements and unblocked messages to `out`.
-    pub fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Vec<GrpcEvent>, GrpcError> {
+    pub fn receive(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<Vec<GrpcEvent>, GrpcError> {
         self.input.extend_from_slice(bytes);
         let input = std::mem::take(&mut self.input);
         let mut events = Vec::new();
@@ -241,7 +274,10 @@ impl GrpcClient {
                     let mut code = None;
                     let mut text = String::new();
                     let on_header = |name: &[u8], value: &[u8]| match name {
-                        b"grpc-status" => code = std::str::from_utf8(value).ok().and_then(|code| code.parse().ok()),
+                        b"grpc-status" => {
+                            code =
+                                std::str::from_utf8(value).ok().and_then(|code| code.parse().ok())
+                        }
                         b"grpc-message" => text = String::from_utf8_lossy(value).into_owned(),
                         _ => {}
                     };
@@ -256,7 +292,9 @@ impl GrpcClient {
                     let Some(call) = self.calls.get_mut(&stream) else { continue };
                     refill_window(out, stream, &mut call.unacked_bytes, frame.body.len());
                     call.input.extend_from_slice(frame.content()?);
-                    while let Some((&[_compressed_flag, length @ ..], body)) = call.input.split_first_chunk::<5>() {
+                    while let Some((&[_compressed_flag, length @ ..], body)) =
+                        call.input.split_first_chunk::<5>()
+                    {
                         let length = u32::from_be_bytes(length) as usize;
                         let Some(message) = body.get(..length) else { break };
                         events.push(GrpcEvent::Message(stream, message.to_vec()));
@@ -272,7 +310,8 @@ impl GrpcClient {
     }
 }
 
-/// Adds `bytes` to the count of received bytes, and writes a window update once that count reaches `WINDOW_UPDATE_BYTES`.
+/// Adds `bytes` to the count of received bytes, and writes a window update once that count reaches
+/// `WINDOW_UPDATE_BYTES`.
 fn refill_window(out: &mut Vec<u8>, stream: u32, unacked_bytes: &mut u32, bytes: usize) {
     *unacked_bytes += bytes as u32;
     if *unacked_bytes >= WINDOW_UPDATE_BYTES {

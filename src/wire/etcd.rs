@@ -1,6 +1,8 @@
-//! The messages of etcd's API and of its data file, and the gRPC methods that this project's clients call.
+//! The messages of etcd's API and of its data file, and the gRPC methods that this project's
+//! clients call.
 //!
-//! The messages have etcd's names. Messages with identical fields share one type. [`crate::schema`] explains the notation.
+//! The messages have etcd's names. Messages with identical fields share one type. [`crate::schema`]
+//! explains the notation.
 
 use std::marker::PhantomData;
 
@@ -34,8 +36,8 @@ messages! {
     }
     /// Any request without fields.
     EmptyRequest {}
-    /// Any response that has only a header. All responses keep their header in field 1, so this type can decode any response's
-    /// header.
+    /// Any response that has only a header. All responses keep their header in field 1, so this
+    /// type can decode any response's header.
     EmptyResponse { header: ResponseHeader = 1 as HEADER }
     KeyValue {
         key: bytes = 1 as KEY,
@@ -94,7 +96,8 @@ messages! {
         delete_range "request_delete_range": DeleteRangeRequest = 3 as DELETE_RANGE,
         txn "request_txn": TxnRequest = 4 as TXN,
     }
-    /// The response to a [`RequestOp`]. Each kind of response has the same field number as its request.
+    /// The response to a [`RequestOp`]. Each kind of response has the same field number as its
+    /// request.
     ResponseOp oneof(1, 4) {
         range "response_range": RangeResponse = 1 as RANGE,
         put "response_put": PutResponse = 2 as PUT,
@@ -251,7 +254,8 @@ messages! {
     User { name: bytes = 1, password: bytes = 2, roles: [bytes] = 3, options: UserAddOptions = 4 }
     /// A stored role. Its permissions are sorted by key.
     Role { name: bytes = 1, permissions "keyPermission": [Permission] = 2 }
-    /// A stored lease. `remaining_ttl` is the time that was left at etcd's last lease checkpoint, or 0. Both TTLs are in seconds.
+    /// A stored lease. `remaining_ttl` is the time that was left at etcd's last lease checkpoint,
+    /// or 0. Both TTLs are in seconds.
     Lease { id "ID": as_u64 = 1, ttl "TTL": as_u64 = 2, remaining_ttl "RemainingTTL": as_u64 = 3 }
 }
 
@@ -291,41 +295,63 @@ pub mod rpc {
     }
 
     pub const RANGE: Rpc<RangeRequest, RangeResponse> = method("/etcdserverpb.KV/Range");
-    pub const RANGE_STREAM: Rpc<RangeRequest, RangeStreamResponse> = method("/etcdserverpb.KV/RangeStream");
+    pub const RANGE_STREAM: Rpc<RangeRequest, RangeStreamResponse> =
+        method("/etcdserverpb.KV/RangeStream");
     pub const PUT: Rpc<PutRequest, PutResponse> = method("/etcdserverpb.KV/Put");
-    pub const DELETE_RANGE: Rpc<DeleteRangeRequest, DeleteRangeResponse> = method("/etcdserverpb.KV/DeleteRange");
+    pub const DELETE_RANGE: Rpc<DeleteRangeRequest, DeleteRangeResponse> =
+        method("/etcdserverpb.KV/DeleteRange");
     pub const TXN: Rpc<TxnRequest, TxnResponse> = method("/etcdserverpb.KV/Txn");
     pub const COMPACT: Rpc<CompactionRequest, EmptyResponse> = method("/etcdserverpb.KV/Compact");
     pub const WATCH: Rpc<WatchRequest, WatchResponse> = method("/etcdserverpb.Watch/Watch");
-    pub const LEASE_GRANT: Rpc<LeaseGrantRequest, LeaseGrantResponse> = method("/etcdserverpb.Lease/LeaseGrant");
+    pub const LEASE_GRANT: Rpc<LeaseGrantRequest, LeaseGrantResponse> =
+        method("/etcdserverpb.Lease/LeaseGrant");
     pub const LEASE_REVOKE: Rpc<LeaseId, EmptyResponse> = method("/etcdserverpb.Lease/LeaseRevoke");
-    pub const LEASE_KEEP_ALIVE: Rpc<LeaseId, LeaseKeepAliveResponse> = method("/etcdserverpb.Lease/LeaseKeepAlive");
+    pub const LEASE_KEEP_ALIVE: Rpc<LeaseId, LeaseKeepAliveResponse> =
+        method("/etcdserverpb.Lease/LeaseKeepAlive");
     pub const LEASE_TIME_TO_LIVE: Rpc<LeaseTimeToLiveRequest, LeaseTimeToLiveResponse> =
         method("/etcdserverpb.Lease/LeaseTimeToLive");
-    pub const LEASE_LEASES: Rpc<EmptyRequest, LeaseLeasesResponse> = method("/etcdserverpb.Lease/LeaseLeases");
+    pub const LEASE_LEASES: Rpc<EmptyRequest, LeaseLeasesResponse> =
+        method("/etcdserverpb.Lease/LeaseLeases");
     pub const LOCK: Rpc<LockRequest, LockResponse> = method("/v3lockpb.Lock/Lock");
     pub const UNLOCK: Rpc<UnlockRequest, EmptyResponse> = method("/v3lockpb.Lock/Unlock");
-    pub const MEMBER_LIST: Rpc<MemberListRequest, MemberListResponse> = method("/etcdserverpb.Cluster/MemberList");
+    pub const MEMBER_LIST: Rpc<MemberListRequest, MemberListResponse> =
+        method("/etcdserverpb.Cluster/MemberList");
     pub const MEMBER_UPDATE: Rpc<MemberUpdateRequest, MemberListResponse> =
         method("/etcdserverpb.Cluster/MemberUpdate");
-    pub const MEMBER_REMOVE: Rpc<MemberId, MemberListResponse> = method("/etcdserverpb.Cluster/MemberRemove");
-    pub const MOVE_LEADER: Rpc<MoveLeaderRequest, EmptyResponse> = method("/etcdserverpb.Maintenance/MoveLeader");
-    pub const STATUS: Rpc<EmptyRequest, StatusResponse> = method("/etcdserverpb.Maintenance/Status");
+    pub const MEMBER_REMOVE: Rpc<MemberId, MemberListResponse> =
+        method("/etcdserverpb.Cluster/MemberRemove");
+    pub const MOVE_LEADER: Rpc<MoveLeaderRequest, EmptyResponse> =
+        method("/etcdserverpb.Maintenance/MoveLeader");
+    pub const STATUS: Rpc<EmptyRequest, StatusResponse> =
+        method("/etcdserverpb.Maintenance/Status");
     pub const ALARM: Rpc<AlarmRequest, AlarmResponse> = method("/etcdserverpb.Maintenance/Alarm");
-    pub const HASH_KV: Rpc<HashKvRequest, HashKvResponse> = method("/etcdserverpb.Maintenance/HashKV");
-    pub const SNAPSHOT: Rpc<EmptyRequest, SnapshotResponse> = method("/etcdserverpb.Maintenance/Snapshot");
-    pub const AUTHENTICATE: Rpc<AuthenticateRequest, AuthenticateResponse> = method("/etcdserverpb.Auth/Authenticate");
-    pub const AUTH_ENABLE: Rpc<EmptyRequest, EmptyResponse> = method("/etcdserverpb.Auth/AuthEnable");
-    pub const AUTH_DISABLE: Rpc<EmptyRequest, EmptyResponse> = method("/etcdserverpb.Auth/AuthDisable");
-    pub const AUTH_STATUS: Rpc<EmptyRequest, AuthStatusResponse> = method("/etcdserverpb.Auth/AuthStatus");
-    pub const USER_ADD: Rpc<AuthUserAddRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserAdd");
-    pub const USER_GET: Rpc<AuthNameRequest, AuthRoleListResponse> = method("/etcdserverpb.Auth/UserGet");
-    pub const USER_LIST: Rpc<EmptyRequest, AuthUserListResponse> = method("/etcdserverpb.Auth/UserList");
-    pub const USER_DELETE: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserDelete");
+    pub const HASH_KV: Rpc<HashKvRequest, HashKvResponse> =
+        method("/etcdserverpb.Maintenance/HashKV");
+    pub const SNAPSHOT: Rpc<EmptyRequest, SnapshotResponse> =
+        method("/etcdserverpb.Maintenance/Snapshot");
+    pub const AUTHENTICATE: Rpc<AuthenticateRequest, AuthenticateResponse> =
+        method("/etcdserverpb.Auth/Authenticate");
+    pub const AUTH_ENABLE: Rpc<EmptyRequest, EmptyResponse> =
+        method("/etcdserverpb.Auth/AuthEnable");
+    pub const AUTH_DISABLE: Rpc<EmptyRequest, EmptyResponse> =
+        method("/etcdserverpb.Auth/AuthDisable");
+    pub const AUTH_STATUS: Rpc<EmptyRequest, AuthStatusResponse> =
+        method("/etcdserverpb.Auth/AuthStatus");
+    pub const USER_ADD: Rpc<AuthUserAddRequest, EmptyResponse> =
+        method("/etcdserverpb.Auth/UserAdd");
+    pub const USER_GET: Rpc<AuthNameRequest, AuthRoleListResponse> =
+        method("/etcdserverpb.Auth/UserGet");
+    pub const USER_LIST: Rpc<EmptyRequest, AuthUserListResponse> =
+        method("/etcdserverpb.Auth/UserList");
+    pub const USER_DELETE: Rpc<AuthNameRequest, EmptyResponse> =
+        method("/etcdserverpb.Auth/UserDelete");
     pub const USER_GRANT_ROLE: Rpc<AuthUserGrantRoleRequest, EmptyResponse> =
         method("/etcdserverpb.Auth/UserGrantRole");
     pub const ROLE_ADD: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/RoleAdd");
-    pub const ROLE_LIST: Rpc<EmptyRequest, AuthRoleListResponse> = method("/etcdserverpb.Auth/RoleList");
-    pub const ROLE_DELETE: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/RoleDelete");
-    pub const HEALTH_CHECK: Rpc<HealthCheckRequest, HealthCheckResponse> = method("/grpc.health.v1.Health/Check");
+    pub const ROLE_LIST: Rpc<EmptyRequest, AuthRoleListResponse> =
+        method("/etcdserverpb.Auth/RoleList");
+    pub const ROLE_DELETE: Rpc<AuthNameRequest, EmptyResponse> =
+        method("/etcdserverpb.Auth/RoleDelete");
+    pub const HEALTH_CHECK: Rpc<HealthCheckRequest, HealthCheckResponse> =
+        method("/grpc.health.v1.Health/Check");
 }

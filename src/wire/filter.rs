@@ -1,5 +1,5 @@
-//! Consul's filter language, such as `Service.Tags contains "eu" and not Meta.canary is empty`. An expression is type-checked
-//! against the endpoint's schema before it is evaluated on any row.
+//! Consul's filter language, such as `Service.Tags contains "eu" and not Meta.canary is empty`. An
+//! expression is type-checked against the endpoint's schema before it is evaluated on any row.
 
 mod parse;
 
@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use super::pattern::{self, Pattern, PatternError};
 
-/// The type of a field that a filter can select. If a row omits a field, the field has its type's zero value.
+/// The type of a field that a filter can select. If a row omits a field, the field has its type's
+/// zero value.
 #[derive(Debug, PartialEq)]
 pub enum FieldType {
     Text,
@@ -101,12 +102,16 @@ impl Filter {
             }
             Ok(predicate)
         };
-        let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut check_term)).map_err(FilterError)?;
+        let expr = parse::parse(text)
+            .and_then(|expr| expr.try_map(&mut check_term))
+            .map_err(FilterError)?;
         Ok(Filter { expr, cost: pattern_count.max(1) + term_count / 8, pattern_bytes })
     }
 
     pub fn matches(&self, row: &Value) -> bool {
-        self.expr.evaluate(&|predicate| predicate.matches_field(predicate.fields, &predicate.path, Some(row)))
+        self.expr.evaluate(&|predicate| {
+            predicate.matches_field(predicate.fields, &predicate.path, Some(row))
+        })
     }
 }
 
@@ -115,7 +120,8 @@ impl Predicate {
         let parse::Comparison { path, operator, is_negated, value } = term;
         let selector = path.join(".");
         let field_type = type_at_path(fields, &path)?;
-        let coercion_error = || Reason::WrongType { value: value.clone(), selector: selector.clone() };
+        let coercion_error =
+            || Reason::WrongType { value: value.clone(), selector: selector.clone() };
         let condition = match (operator, field_type) {
             (Operator::Equal, FieldType::Text) => Condition::Equal(value.into()),
             (Operator::Equal, FieldType::Integer) => {
@@ -124,30 +130,50 @@ impl Predicate {
             (Operator::Equal, FieldType::Bool) => {
                 Condition::Equal(parse_bool(&value).ok_or_else(coercion_error)?.into())
             }
-            (Operator::In, FieldType::Text | FieldType::StringList | FieldType::Map(_)) => Condition::Contains(value),
-            (Operator::Matches, FieldType::Text) => {
-                Condition::Matches(pattern::compile(&value).map_err(|error| Reason::Pattern(value, error))?)
+            (Operator::In, FieldType::Text | FieldType::StringList | FieldType::Map(_)) => {
+                Condition::Contains(value)
             }
-            (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => Condition::Empty,
-            _ => return Err(Reason::WrongOperator { operator: operator.name(is_negated), selector }),
+            (Operator::Matches, FieldType::Text) => Condition::Matches(
+                pattern::compile(&value).map_err(|error| Reason::Pattern(value, error))?,
+            ),
+            (Operator::Empty, FieldType::StringList | FieldType::List(_) | FieldType::Map(_)) => {
+                Condition::Empty
+            }
+            _ => {
+                return Err(Reason::WrongOperator {
+                    operator: operator.name(is_negated),
+                    selector,
+                });
+            }
         };
         Ok(Predicate { path, fields, condition, is_negated })
     }
 
-    fn matches_field(&self, fields: &'static Fields, path: &[String], value: Option<&Value>) -> bool {
+    fn matches_field(
+        &self,
+        fields: &'static Fields,
+        path: &[String],
+        value: Option<&Value>,
+    ) -> bool {
         let Some((name, rest)) = path.split_first() else { return false };
         let value = value.and_then(|value| value.get(name));
-        field_type(fields, name).is_some_and(|field_type| self.matches_path(field_type, rest, value))
+        field_type(fields, name)
+            .is_some_and(|field_type| self.matches_path(field_type, rest, value))
     }
 
-    fn matches_path(&self, field_type: &'static FieldType, path: &[String], value: Option<&Value>) -> bool {
+    fn matches_path(
+        &self,
+        field_type: &'static FieldType,
+        path: &[String],
+        value: Option<&Value>,
+    ) -> bool {
         match field_type {
             _ if path.is_empty() => self.matches_value(field_type, value) != self.is_negated,
             FieldType::Struct(fields) => self.matches_field(fields, path, value),
             // An empty list never matches, even if the predicate is negated.
-            FieldType::List(fields) => value
-                .and_then(Value::as_array)
-                .is_some_and(|items| items.iter().any(|item| self.matches_field(fields, path, Some(item)))),
+            FieldType::List(fields) => value.and_then(Value::as_array).is_some_and(|items| {
+                items.iter().any(|item| self.matches_field(fields, path, Some(item)))
+            }),
             FieldType::Map(value_type) => match value.and_then(|value| value.get(&path[0])) {
                 Some(value) => self.matches_path(value_type, &path[1..], Some(value)),
                 // As in Consul, `matches` is true for an absent key, even if it is negated.
@@ -168,12 +194,16 @@ impl Predicate {
             (Condition::Equal(expected), FieldType::Bool) => {
                 *expected == value.and_then(Value::as_bool).unwrap_or(false)
             }
-            (Condition::Equal(expected), _) => *expected == value.and_then(Value::as_i64).unwrap_or(0),
-            (Condition::Contains(part), FieldType::Text) => text().contains(&**part),
-            (Condition::Contains(key), FieldType::Map(_)) => value.is_some_and(|value| value.get(key).is_some()),
-            (Condition::Contains(item), _) => {
-                value.and_then(Value::as_array).is_some_and(|items| items.iter().any(|value| value == item))
+            (Condition::Equal(expected), _) => {
+                *expected == value.and_then(Value::as_i64).unwrap_or(0)
             }
+            (Condition::Contains(part), FieldType::Text) => text().contains(&**part),
+            (Condition::Contains(key), FieldType::Map(_)) => {
+                value.is_some_and(|value| value.get(key).is_some())
+            }
+            (Condition::Contains(item), _) => value
+                .and_then(Value::as_array)
+                .is_some_and(|items| items.iter().any(|value| value == item)),
             (Condition::Matches(pattern), _) => pattern.is_match(text()),
             (Condition::Empty, _) => match value {
                 Some(Value::Array(items)) => items.is_empty(),

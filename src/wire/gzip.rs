@@ -1,5 +1,5 @@
-//! Streaming gzip compression. Each part of a stream is compressed independently, so a stream keeps only its checksum between
-//! parts. Any number of streams can therefore share one compressor.
+//! Streaming gzip compression. Each part of a stream is compressed independently, so a stream keeps
+//! only its checksum between parts. Any number of streams can therefore share one compressor.
 
 use flate2::{Compress, Compression, Crc, FlushCompress, Status};
 
@@ -26,7 +26,8 @@ impl Compressor {
             out.reserve(64 + bytes.len() / 4);
             let rest = &bytes[deflate.total_in() as usize..];
             let status = deflate.compress_vec(rest, out, flush).expect("compression cannot fail");
-            let is_done = if is_last { status == Status::StreamEnd } else { out.len() < out.capacity() };
+            let is_done =
+                if is_last { status == Status::StreamEnd } else { out.len() < out.capacity() };
             if is_done {
                 return;
             }
@@ -36,7 +37,13 @@ impl Compressor {
 
 impl GzipStream {
     /// Compresses the next part and appends it to `out`.
-    pub fn put(&mut self, compressor: &mut Compressor, part: &[u8], is_last: bool, out: &mut Vec<u8>) {
+    pub fn put(
+        &mut self,
+        compressor: &mut Compressor,
+        part: &[u8],
+        is_last: bool,
+        out: &mut Vec<u8>,
+    ) {
         if !std::mem::replace(&mut self.has_written_header, true) {
             out.extend_from_slice(HEADER);
         }
@@ -57,7 +64,8 @@ mod tests {
 
     #[test]
     fn parts_decompress_to_one_text() {
-        let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
+        let text: Vec<u8> =
+            (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
         for part_len in [1_000, 70_000, text.len()] {
             let mut compressor = Compressor::default();
             let mut gzip = GzipStream::default();

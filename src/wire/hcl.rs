@@ -1,5 +1,6 @@
-//! Parses HCL version 1, the language of Consul's rules and configuration files, into the equivalent JSON. A block with labels
-//! becomes nested objects, and repeated blocks become a list. JSON input is accepted too.
+//! Parses HCL version 1, the language of Consul's rules and configuration files, into the
+//! equivalent JSON. A block with labels becomes nested objects, and repeated blocks become a list.
+//! JSON input is accepted too.
 
 use serde_json::{Map, Number, Value};
 
@@ -11,7 +12,8 @@ const DEPTH_MAX: u32 = 64;
 
 pub fn parse(text: &str) -> Result<Map<String, Value>, DecodeError> {
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(text).map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
+        return serde_json::from_str(text)
+            .map_err(|error| DecodeError(format!("invalid JSON object: {error}")));
     }
     let mut parser = Parser { input: Scanner { text, position: 0 } };
     let items = parser.parse_items(DEPTH_MAX)?;
@@ -37,7 +39,9 @@ impl Parser<'_> {
             if rest.starts_with('#') || rest.starts_with("//") {
                 self.input.position += rest.find('\n').unwrap_or(rest.len());
             } else if rest.starts_with("/*") {
-                let Some(end) = rest.find("*/") else { return self.syntax_error("the end of this comment") };
+                let Some(end) = rest.find("*/") else {
+                    return self.syntax_error("the end of this comment");
+                };
                 self.input.position += end + 2;
             } else {
                 return Ok(());
@@ -53,7 +57,8 @@ impl Parser<'_> {
             let Some(name) = self.parse_name()? else { return Ok(items) };
             let mut labels = Vec::new();
             let value = loop {
-                // Each label wraps the value in another object, so labels count towards the nesting limit.
+                // Each label wraps the value in another object, so labels count towards the nesting
+                // limit.
                 let Some(remaining_depth) = remaining_depth.checked_sub(labels.len() as u32) else {
                     return self.syntax_error("less nesting");
                 };
@@ -71,7 +76,10 @@ impl Parser<'_> {
                 }
             };
             let label_count = labels.len();
-            let value = labels.into_iter().rev().fold(value, |value, label| Map::from_iter([(label, value)]).into());
+            let value = labels
+                .into_iter()
+                .rev()
+                .fold(value, |value, label| Map::from_iter([(label, value)]).into());
             insert_item(&mut items, name, value, label_count);
             self.skip_whitespace()?;
             self.input.consume(",");
@@ -83,7 +91,9 @@ impl Parser<'_> {
         if rest.starts_with('"') {
             return self.parse_string().map(Some);
         }
-        let end = rest.find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.')).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | '-' | '.'))
+            .unwrap_or(rest.len());
         self.input.position += end;
         Ok(Some(rest[..end].to_string()).filter(|name| !name.is_empty()))
     }
@@ -101,13 +111,18 @@ impl Parser<'_> {
         }
         if self.input.consume("{") {
             let items = self.parse_items(remaining_depth - 1)?;
-            return if self.input.consume("}") { Ok(items.into()) } else { self.syntax_error("a name or \"}\"") };
+            return if self.input.consume("}") {
+                Ok(items.into())
+            } else {
+                self.syntax_error("a name or \"}\"")
+            };
         }
         if self.input.consume("[") {
             return self.parse_list(remaining_depth - 1);
         }
-        let end =
-            rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.')).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.'))
+            .unwrap_or(rest.len());
         let word = &rest[..end];
         let value = match word {
             "true" => Some(Value::Bool(true)),
@@ -115,7 +130,9 @@ impl Parser<'_> {
             _ => parse_number(word).map(Value::Number),
         };
         let Some(value) = value else {
-            return self.syntax_error("a value: a quoted string, a number, true, false, a list or an object");
+            return self.syntax_error(
+                "a value: a quoted string, a number, true, false, a list or an object",
+            );
         };
         self.input.position += end;
         Ok(value)
@@ -154,11 +171,13 @@ impl Parser<'_> {
         Ok(text)
     }
 
-    /// Parses a heredoc after its `<<`. With `<<-`, the indentation of the closing line is removed from every line.
+    /// Parses a heredoc after its `<<`. With `<<-`, the indentation of the closing line is removed
+    /// from every line.
     fn parse_heredoc(&mut self) -> Result<String, DecodeError> {
         let is_indented = self.input.consume("-");
         let rest = self.input.rest();
-        let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty()) else {
+        let Some((name, body)) = rest.split_once('\n').filter(|(name, _)| !name.trim().is_empty())
+        else {
             return self.syntax_error("a heredoc delimiter");
         };
         let delimiter = name.trim();
@@ -182,11 +201,13 @@ fn parse_number(word: &str) -> Option<Number> {
         None => word.parse().ok(),
     };
     let is_number = word.starts_with(|c: char| c.is_ascii_digit() || c == '-');
-    integer.map(Number::from).or_else(|| word.parse().ok().filter(|_| is_number).and_then(Number::from_f64))
+    integer
+        .map(Number::from)
+        .or_else(|| word.parse().ok().filter(|_| is_number).and_then(Number::from_f64))
 }
 
-/// Inserts an item. If the name is already present, labelled blocks are merged by label, unlabelled blocks form a list, and any
-/// other value replaces the old one.
+/// Inserts an item. If the name is already present, labelled blocks are merged by label, unlabelled
+/// blocks form a list, and any other value replaces the old one.
 fn insert_item(items: &mut Map<String, Value>, name: String, value: Value, label_count: usize) {
     match (items.get_mut(&name), value) {
         (Some(Value::Object(old_value)), Value::Object(additions)) if label_count > 0 => {
@@ -225,8 +246,9 @@ mod tests {
                 "operator": "read",
             })
         );
-        let config_file = "ports { http = 8500, dns = -1 }\nservice { name = \"web\" }\nservice {\n  name = \"db\"\n  \
-            tags = [\"a\", \"b\",]\n  weight = 0.5\n  on = true }\nnote = <<-END\n    two\n      lines\n    END\n\
+        let config_file = "ports { http = 8500, dns = -1 }\nservice { name = \"web\" }\nservice \
+            {\n  name = \"db\"\n  tags = [\"a\", \"b\",]\n  weight = 0.5\n  on = true }\nnote = \
+            <<-END\n    two\n      lines\n    END\n\
             \"quoted.key\" = \"a \\\"b\\\" \\u00e9\"\nhex = 0x1F // as C has it";
         assert_eq!(
             Value::from(parse(config_file).unwrap()),

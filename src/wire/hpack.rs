@@ -1,7 +1,7 @@
 //! HPACK, the header compression of HTTP/2 (RFC 7541).
 //!
-//! The decoder supports the dynamic table and Huffman coding. The encoder uses neither: a gRPC response has just three headers,
-//! so they would save little.
+//! The decoder supports the dynamic table and Huffman coding. The encoder uses neither: a gRPC
+//! response has just three headers, so they would save little.
 
 use std::collections::VecDeque;
 
@@ -22,7 +22,8 @@ pub struct Decoder {
     /// The dynamic table, newest entry first.
     entries: VecDeque<Entry>,
     table_bytes: usize,
-    /// The maximum size in bytes that the peer has chosen for the dynamic table. `None` stands for `DEFAULT_TABLE_BYTES`.
+    /// The maximum size in bytes that the peer has chosen for the dynamic table. `None` stands for
+    /// `DEFAULT_TABLE_BYTES`.
     table_limit: Option<usize>,
     scratch: Vec<u8>,
 }
@@ -49,22 +50,30 @@ impl Decoder {
         self.table_bytes + self.scratch.capacity()
     }
 
-    /// Calls `on_header` with every name and value of a complete block. After an error the connection must close, because the
-    /// dynamic table no longer matches the peer's.
-    pub fn decode(&mut self, mut block: &[u8], mut on_header: impl FnMut(&[u8], &[u8])) -> Result<(), DecodeError> {
-        // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit allows any use of the static
-        // table, but only a few repetitions of large dynamic entries.
+    /// Calls `on_header` with every name and value of a complete block. After an error the
+    /// connection must close, because the dynamic table no longer matches the peer's.
+    pub fn decode(
+        &mut self,
+        mut block: &[u8],
+        mut on_header: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), DecodeError> {
+        // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit
+        // allows any use of the static table, but only a few repetitions of large dynamic entries.
         let mut decoded_bytes = 0;
         let decoded_max = BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len());
         while let Some(&first_byte) = block.first() {
             if first_byte & 0x80 != 0 {
-                let index = take_int(&mut block, 7).ok_or_else(|| decode_error("malformed index"))?;
+                let index =
+                    take_int(&mut block, 7).ok_or_else(|| decode_error("malformed index"))?;
                 let (name, value) = self.entry(index)?;
                 decoded_bytes += name.len() + value.len() + ENTRY_OVERHEAD;
                 on_header(name, value);
             } else if first_byte & 0xe0 == 0x20 {
-                let table_limit = take_int(&mut block, 5).filter(|table_limit| *table_limit <= DEFAULT_TABLE_BYTES);
-                self.table_limit = Some(table_limit.ok_or_else(|| decode_error("the dynamic table is too large"))?);
+                let table_limit = take_int(&mut block, 5)
+                    .filter(|table_limit| *table_limit <= DEFAULT_TABLE_BYTES);
+                self.table_limit = Some(
+                    table_limit.ok_or_else(|| decode_error("the dynamic table is too large"))?,
+                );
                 self.evict(0);
             } else {
                 let adds_to_table = first_byte & 0x40 != 0;
@@ -73,11 +82,13 @@ impl Decoder {
                 let mut text = std::mem::take(&mut self.scratch);
                 text.clear();
                 match index {
-                    0 => take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed name"))?,
+                    0 => take_string(&mut block, &mut text)
+                        .ok_or_else(|| decode_error("malformed name"))?,
                     _ => text.extend_from_slice(self.entry(index)?.0),
                 }
                 let name_len = text.len();
-                take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed value"))?;
+                take_string(&mut block, &mut text)
+                    .ok_or_else(|| decode_error("malformed value"))?;
                 decoded_bytes += text.len() + ENTRY_OVERHEAD;
                 on_header(&text[..name_len], &text[name_len..]);
                 match adds_to_table {
@@ -97,14 +108,17 @@ impl Decoder {
         if let Some((name, value)) = static_entry {
             return Ok((name.as_bytes(), value.as_bytes()));
         }
-        let dynamic_entry = index.checked_sub(STATIC_TABLE.len() + 1).and_then(|position| self.entries.get(position));
+        let dynamic_entry = index
+            .checked_sub(STATIC_TABLE.len() + 1)
+            .and_then(|position| self.entries.get(position));
         let entry = dynamic_entry.ok_or_else(|| decode_error("unknown table index"))?;
         Ok(entry.text.split_at(entry.name_len))
     }
 
     fn insert(&mut self, entry: Entry) {
         self.evict(entry.size_bytes());
-        if self.table_bytes + entry.size_bytes() <= self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES) {
+        if self.table_bytes + entry.size_bytes() <= self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES)
+        {
             self.table_bytes += entry.size_bytes();
             self.entries.push_front(entry);
         }
@@ -121,8 +135,8 @@ impl Decoder {
     }
 }
 
-/// Appends a literal header that is not added to the dynamic table. `name` is either `(index, _)` for a name in the static table,
-/// or `(0, text)` for a literal name.
+/// Appends a literal header that is not added to the dynamic table. `name` is either `(index, _)`
+/// for a name in the static table, or `(0, text)` for a literal name.
 pub fn put_header(block: &mut Vec<u8>, name: (u8, &[u8]), value: &[u8]) {
     match name {
         (0, text) => {
@@ -177,8 +191,8 @@ fn take_string(input: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// All Huffman codes that are `bits` bits long. When left-aligned in 32 bits, these codes lie in `first..end`. `first_symbol` is
-/// the index in `SYMBOLS` of the first code's symbol.
+/// All Huffman codes that are `bits` bits long. When left-aligned in 32 bits, these codes lie in
+/// `first..end`. `first_symbol` is the index in `SYMBOLS` of the first code's symbol.
 #[derive(Clone, Copy)]
 struct CodeRange {
     bits: u32,
@@ -232,17 +246,21 @@ fn huffman_decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
             bit_buffer |= u64::from(byte) << (56 - bit_count);
             bit_count += 8;
         }
-        // The Huffman code is canonical, so left-aligned codes increase with their length. The first range that ends above the
-        // next 32 bits gives the length of the next code.
+        // The Huffman code is canonical, so left-aligned codes increase with their length. The
+        // first range that ends above the next 32 bits gives the length of the next code.
         let code = (bit_buffer >> 32) as u32;
-        let range =
-            CODE_RANGES.iter().find(|range| u64::from(code) < range.end).filter(|range| range.bits <= bit_count);
+        let range = CODE_RANGES
+            .iter()
+            .find(|range| u64::from(code) < range.end)
+            .filter(|range| range.bits <= bit_count);
         let Some(range) = range else {
             // No complete code remains. Valid padding has fewer than 8 bits, all of them ones.
             let padding = !(u64::MAX >> bit_count.min(63));
             return (bit_count < 8 && bit_buffer == padding).then_some(());
         };
-        out.push(SYMBOLS[range.first_symbol + ((code - range.first) >> (32 - range.bits)) as usize]);
+        out.push(
+            SYMBOLS[range.first_symbol + ((code - range.first) >> (32 - range.bits)) as usize],
+        );
         bit_buffer <<= range.bits;
         bit_count -= range.bits;
     }
@@ -256,19 +274,26 @@ mod tests {
         let mut headers = Vec::new();
         let text = |raw: &[u8]| String::from_utf8(raw.to_vec()).unwrap();
         let block = hex::decode(hex.replace(' ', "")).unwrap();
-        decoder.decode(&block, |name, value| headers.push(format!("{}: {}", text(name), text(value)))).unwrap();
+        decoder
+            .decode(&block, |name, value| headers.push(format!("{}: {}", text(name), text(value))))
+            .unwrap();
         headers
     }
 
-    /// Decodes the example in appendix C.4 of RFC 7541: three Huffman-coded requests on one connection.
+    /// Decodes the example in appendix C.4 of RFC 7541: three Huffman-coded requests on one
+    /// connection.
     #[test]
     fn the_examples_of_the_rfc_are_decoded() {
         let mut decoder = Decoder::default();
         let first_headers = decode_hex(&mut decoder, "8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff");
-        assert_eq!(first_headers, [":method: GET", ":scheme: http", ":path: /", ":authority: www.example.com"]);
+        assert_eq!(
+            first_headers,
+            [":method: GET", ":scheme: http", ":path: /", ":authority: www.example.com"]
+        );
         let second_headers = decode_hex(&mut decoder, "8286 84be 5886 a8eb 1064 9cbf");
         assert_eq!(second_headers[3..], [":authority: www.example.com", "cache-control: no-cache"]);
-        let third_headers = decode_hex(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
+        let third_headers =
+            decode_hex(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
         assert_eq!(
             third_headers[2..],
             [":path: /index.html", ":authority: www.example.com", "custom-key: custom-value"]
@@ -283,7 +308,9 @@ mod tests {
         for range in CODE_RANGES {
             let mut symbol_index = range.first_symbol;
             let mut code = range.first >> (32 - range.bits);
-            while symbol_index < 256 && u32::from(HUFFMAN_CODE_BITS[SYMBOLS[symbol_index] as usize]) == range.bits {
+            while symbol_index < 256
+                && u32::from(HUFFMAN_CODE_BITS[SYMBOLS[symbol_index] as usize]) == range.bits
+            {
                 codes[SYMBOLS[symbol_index] as usize] = (code, range.bits);
                 symbol_index += 1;
                 code += 1;
@@ -299,12 +326,15 @@ mod tests {
             bits.extend((0..bit_count).rev().map(|n| code >> n & 1 == 1));
         }
         bits.resize(bits.len().next_multiple_of(8), true);
-        let huffman_bytes: Vec<u8> =
-            bits.chunks(8).map(|octet| octet.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit))).collect();
+        let huffman_bytes: Vec<u8> = bits
+            .chunks(8)
+            .map(|octet| octet.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit)))
+            .collect();
         let mut out = Vec::new();
         assert_eq!((huffman_decode(&huffman_bytes, &mut out), out), (Some(()), all_bytes));
         for input in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
-            // The inputs are, in order: eight bits of padding, padding with zeros, more than a byte of padding, and the EOS code.
+            // The inputs are, in order: eight bits of padding, padding with zeros, more than a byte
+            // of padding, and the EOS code.
             assert_eq!(huffman_decode(input, &mut Vec::new()), None, "{input:?}");
         }
     }
@@ -326,7 +356,10 @@ mod tests {
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (0, 0));
         assert!(decoder.decode(&[0x80 | 62], |_, _| {}).is_err());
         let oversized_table = [0x3f, 0xff, 0xff, 0x7f];
-        assert!(decoder.decode(&oversized_table, |_, _| {}).is_err(), "the table may not exceed its default size");
+        assert!(
+            decoder.decode(&oversized_table, |_, _| {}).is_err(),
+            "the table may not exceed its default size"
+        );
     }
 
     #[test]
@@ -345,7 +378,8 @@ mod tests {
         let mut decoder = Decoder::default();
         let mut block = Vec::new();
         put_header(&mut block, (0, b"name"), &[1; 4000]);
-        block[0] |= 0x40; // Set incremental indexing, which adds the header to the dynamic table at index 62.
+        // Set incremental indexing, which adds the header to the dynamic table at index 62.
+        block[0] |= 0x40;
         decoder.decode(&block, |_, _| {}).unwrap();
         assert!(decoder.decode(&[0x80 | 62; 2], |_, _| {}).is_ok());
         assert!(decoder.decode(&[0x80 | 62; 60], |_, _| {}).is_err());

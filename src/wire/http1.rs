@@ -11,7 +11,8 @@ use super::chunks::{Chunk, take_chunk};
 pub const HEAD_MAX: usize = 16 << 10;
 pub const HEADERS_MAX: usize = 64;
 /// An empty array into which the headers of one request can be parsed.
-pub const EMPTY_HEADERS: [httparse::Header<'static>; HEADERS_MAX] = [httparse::EMPTY_HEADER; HEADERS_MAX];
+pub const EMPTY_HEADERS: [httparse::Header<'static>; HEADERS_MAX] =
+    [httparse::EMPTY_HEADER; HEADERS_MAX];
 
 /// The request reader of one connection.
 #[derive(Debug, Default)]
@@ -22,18 +23,20 @@ pub struct RequestReader {
     chunked_body: Option<Box<ChunkedBody>>,
 }
 
-/// An incomplete chunked body. The request stays in the input until it is complete, but each chunk is parsed only once.
+/// An incomplete chunked body. The request stays in the input until it is complete, but each chunk
+/// is parsed only once.
 #[derive(Debug, Default)]
 struct ChunkedBody {
     /// The number of input bytes parsed so far.
     parsed_bytes: usize,
     body: Vec<u8>,
-    /// The bytes of chunk framing beyond the allowance of each chunk. They must be limited because the framing stays in the input
-    /// buffer.
+    /// The bytes of chunk framing beyond the allowance of each chunk. They must be limited because
+    /// the framing stays in the input buffer.
     excess_overhead: usize,
 }
 
-/// The bytes of framing allowed for each chunk, in addition to twice its data. This value and the next match Go's HTTP server.
+/// The bytes of framing allowed for each chunk, in addition to twice its data. This value and the
+/// next match Go's HTTP server.
 const CHUNK_OVERHEAD: usize = 16;
 /// The maximum of `ChunkedBody::excess_overhead` for one body.
 const EXCESS_OVERHEAD_MAX: usize = 16 << 10;
@@ -46,8 +49,8 @@ pub struct Request<'a, 'h> {
     pub body: Cow<'a, [u8]>,
     /// Whether the connection must close after the response.
     pub should_close: bool,
-    /// Whether the client uses HTTP/1.0, which has no chunked encoding. A response without a length then ends when the connection
-    /// closes.
+    /// Whether the client uses HTTP/1.0, which has no chunked encoding. A response without a length
+    /// then ends when the connection closes.
     pub is_http10: bool,
 }
 
@@ -57,8 +60,8 @@ pub enum ParseResult<'a, 'h> {
     /// The request is incomplete and needs at least this many bytes of input.
     Incomplete(usize),
     Complete(Request<'a, 'h>),
-    /// The request is invalid. The caller must respond with this status and text and close the connection, because the start of
-    /// the next request is unknown.
+    /// The request is invalid. The caller must respond with this status and text and close the
+    /// connection, because the start of the next request is unknown.
     Invalid(u16, &'static str),
 }
 
@@ -68,7 +71,10 @@ pub struct Headers<'a, 'h>(pub &'h [httparse::Header<'a>]);
 
 impl<'a, 'h> Headers<'a, 'h> {
     pub fn get_all(self, name: &str) -> impl Iterator<Item = &'a [u8]> {
-        self.0.iter().filter(move |header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
+        self.0
+            .iter()
+            .filter(move |header| header.name.eq_ignore_ascii_case(name))
+            .map(|header| header.value)
     }
 
     /// The first value of a header, or an empty slice if it is absent.
@@ -82,50 +88,71 @@ impl<'a, 'h> Headers<'a, 'h> {
         tokens.any(|candidate| candidate.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
     }
 
-    /// Whether the connection closes after the response. An HTTP/1.0 connection closes unless the client requests keep-alive.
+    /// Whether the connection closes after the response. An HTTP/1.0 connection closes unless the
+    /// client requests keep-alive.
     pub fn should_close(self, is_http10: bool) -> bool {
-        self.has_token("connection", "close") || is_http10 && !self.has_token("connection", "keep-alive")
+        self.has_token("connection", "close")
+            || is_http10 && !self.has_token("connection", "keep-alive")
     }
 
-    /// Appends the end-to-end headers, which a proxy forwards. Skips hop-by-hop headers, framing headers and the names in
-    /// `omitted_names`.
+    /// Appends the end-to-end headers, which a proxy forwards. Skips hop-by-hop headers, framing
+    /// headers and the names in `omitted_names`.
     pub fn put_end_to_end(self, out: &mut Vec<u8>, omitted_names: &[&str]) {
-        let hop_by_hop_names =
-            ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
+        let hop_by_hop_names = [
+            "",
+            "connection",
+            "keep-alive",
+            "content-length",
+            "transfer-encoding",
+            "expect",
+            "upgrade",
+        ];
         for header in self.0 {
-            if !hop_by_hop_names.iter().chain(omitted_names).any(|name| name.eq_ignore_ascii_case(header.name)) {
+            if !hop_by_hop_names
+                .iter()
+                .chain(omitted_names)
+                .any(|name| name.eq_ignore_ascii_case(header.name))
+            {
                 put_header(out, header.name, header.value);
             }
         }
     }
 
-    /// Returns the body's length and whether it is chunked. To prevent request smuggling, returns `None` for ambiguous framing:
-    /// two lengths, a length that is not a plain number, both a length and chunks, or any transfer coding other than `chunked`.
+    /// Returns the body's length and whether it is chunked. To prevent request smuggling, returns
+    /// `None` for ambiguous framing: two lengths, a length that is not a plain number, both a
+    /// length and chunks, or any transfer coding other than `chunked`.
     pub fn body_framing(self) -> Option<(usize, bool)> {
         let mut lengths = self.get_all("content-length");
         let Some(text) = lengths.next() else {
             let mut codings = self.get_all("transfer-encoding");
             return match (codings.next(), codings.next()) {
                 (None, _) => Some((0, false)),
-                (Some(coding), None) => coding.eq_ignore_ascii_case(b"chunked").then_some((0, true)),
+                (Some(coding), None) => {
+                    coding.eq_ignore_ascii_case(b"chunked").then_some((0, true))
+                }
                 _ => None,
             };
         };
         let is_number = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
-        let is_unambiguous = lengths.next().is_none() && self.get_all("transfer-encoding").next().is_none();
-        let length = std::str::from_utf8(text).ok().filter(|_| is_number && is_unambiguous)?.parse().ok()?;
+        let is_unambiguous =
+            lengths.next().is_none() && self.get_all("transfer-encoding").next().is_none();
+        let length =
+            std::str::from_utf8(text).ok().filter(|_| is_number && is_unambiguous)?.parse().ok()?;
         Some((length, false))
     }
 }
 
 /// Whether `Accept-Encoding` lists gzip with a weight above zero.
 pub fn accepts_gzip(headers: Headers<'_, '_>) -> bool {
-    let mut codings = headers.get_all("accept-encoding").flat_map(|value| value.split(|byte| *byte == b','));
+    let mut codings =
+        headers.get_all("accept-encoding").flat_map(|value| value.split(|byte| *byte == b','));
     codings.any(|coding| {
         let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let is_gzip = parts.next().is_some_and(|name| name.eq_ignore_ascii_case(b"gzip"));
         is_gzip
-            && !parts.any(|part| part.strip_prefix(b"q=").is_some_and(|q| q.iter().all(|byte| b"0.".contains(byte))))
+            && !parts.any(|part| {
+                part.strip_prefix(b"q=").is_some_and(|q| q.iter().all(|byte| b"0.".contains(byte)))
+            })
     })
 }
 
@@ -161,14 +188,17 @@ fn read_head<'a, 'h>(
     let headers = Headers(request.headers);
     let is_http10 = request.version == Some(0);
     let should_close = headers.should_close(is_http10);
-    let (body_len, is_chunked) =
-        headers.body_framing().ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
-    let request = Request { method, target, headers, body: Cow::Borrowed(&[]), should_close, is_http10 };
+    let (body_len, is_chunked) = headers
+        .body_framing()
+        .ok_or(ParseResult::Invalid(400, "Content-Length or Transfer-Encoding is invalid"))?;
+    let request =
+        Request { method, target, headers, body: Cow::Borrowed(&[]), should_close, is_http10 };
     Ok(RequestHead { request, head_len, body_len, is_chunked })
 }
 
-/// Takes only the request line and the headers, so that the caller can stream the body. Also returns the body's length, or `None`
-/// if the body is chunked. Writes `100 Continue` to `out` if the client expects it.
+/// Takes only the request line and the headers, so that the caller can stream the body. Also
+/// returns the body's length, or `None` if the body is chunked. Writes `100 Continue` to `out` if
+/// the client expects it.
 pub fn take_head<'a, 'h>(
     input: &mut &'a [u8],
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
@@ -191,8 +221,8 @@ impl RequestReader {
         self.chunked_body.as_ref().map_or(0, |chunked_body| chunked_body.body.capacity())
     }
 
-    /// Takes a request with at most `body_max` bytes of body off the front of `input`. Writes `100 Continue` to `out` if the
-    /// client expects it.
+    /// Takes a request with at most `body_max` bytes of body off the front of `input`. Writes
+    /// `100 Continue` to `out` if the client expects it.
     pub fn take<'a, 'h>(
         &mut self,
         input: &mut &'a [u8],
@@ -201,15 +231,19 @@ impl RequestReader {
         out: &mut Vec<u8>,
     ) -> ParseResult<'a, 'h> {
         let bytes = *input;
-        let RequestHead { request, head_len, body_len, is_chunked } = match read_head(bytes, headers) {
-            Ok(head) => head,
-            Err(result) => return result,
-        };
+        let RequestHead { request, head_len, body_len, is_chunked } =
+            match read_head(bytes, headers) {
+                Ok(head) => head,
+                Err(result) => return result,
+            };
         if body_len > body_max {
             return ParseResult::Invalid(413, "the request body is too large");
         }
         let is_complete = !is_chunked && bytes.len() >= head_len + body_len;
-        if !is_complete && request.headers.has_token("expect", "100-continue") && !self.has_sent_continue {
+        if !is_complete
+            && request.headers.has_token("expect", "100-continue")
+            && !self.has_sent_continue
+        {
             self.has_sent_continue = true;
             out.extend_from_slice(CONTINUE);
         }
@@ -234,33 +268,45 @@ impl RequestReader {
         head_len: usize,
         body_max: usize,
     ) -> Result<ChunkedBody, ParseResult<'a, 'h>> {
-        let new_body = || Box::new(ChunkedBody { parsed_bytes: head_len, ..ChunkedBody::default() });
+        let new_body =
+            || Box::new(ChunkedBody { parsed_bytes: head_len, ..ChunkedBody::default() });
         let chunked_body = self.chunked_body.get_or_insert_with(new_body);
         loop {
             let mut rest = &bytes[chunked_body.parsed_bytes..];
             match take_chunk(&mut rest, body_max - chunked_body.body.len()) {
-                Ok(Chunk::Incomplete(len)) => return Err(ParseResult::Incomplete(chunked_body.parsed_bytes + len)),
+                Ok(Chunk::Incomplete(len)) => {
+                    return Err(ParseResult::Incomplete(chunked_body.parsed_bytes + len));
+                }
                 Ok(Chunk::Bytes(part)) => {
                     chunked_body.body.extend_from_slice(part);
                     let consumed_bytes = bytes.len() - rest.len() - chunked_body.parsed_bytes;
-                    chunked_body.excess_overhead =
-                        (chunked_body.excess_overhead + consumed_bytes).saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
+                    chunked_body.excess_overhead = (chunked_body.excess_overhead + consumed_bytes)
+                        .saturating_sub(CHUNK_OVERHEAD + 2 * part.len());
                     if chunked_body.excess_overhead > EXCESS_OVERHEAD_MAX {
-                        return Err(ParseResult::Invalid(400, "the chunked body has too much overhead"));
+                        return Err(ParseResult::Invalid(
+                            400,
+                            "the chunked body has too much overhead",
+                        ));
                     }
                 }
                 Ok(Chunk::Last) => {
                     chunked_body.parsed_bytes = bytes.len() - rest.len();
                     return Ok(*self.chunked_body.take().expect("the body was inserted above"));
                 }
-                Err(_) => return Err(ParseResult::Invalid(400, "the chunked body is malformed or too large")),
+                Err(_) => {
+                    return Err(ParseResult::Invalid(
+                        400,
+                        "the chunked body is malformed or too large",
+                    ));
+                }
             }
             chunked_body.parsed_bytes = bytes.len() - rest.len();
         }
     }
 }
 
-/// Decodes percent escapes. With `plus_as_space`, `+` becomes a space. Returns `None` if an escape is malformed.
+/// Decodes percent escapes. With `plus_as_space`, `+` becomes a space. Returns `None` if an escape
+/// is malformed.
 pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
     if !text.iter().any(|byte| matches!(byte, b'%' | b'+')) {
         return Some(text.to_vec());
@@ -285,7 +331,9 @@ pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
 /// Percent-encodes the bytes that may not appear literally in the path of a URL.
 pub fn percent_encode(path: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
-    let encode = |byte: &u8| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") };
+    let encode = |byte: &u8| {
+        if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") }
+    };
     path.iter().map(encode).collect()
 }
 
@@ -359,7 +407,8 @@ fn reason_phrase(status: u16) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Feeds `stream` to a reader, `step` bytes at a time. Returns a summary of each request and the bytes that the reader wrote.
+    /// Feeds `stream` to a reader, `step` bytes at a time. Returns a summary of each request and
+    /// the bytes that the reader wrote.
     fn read_requests(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
         let mut reader = RequestReader::default();
         let mut requests = Vec::new();
@@ -399,11 +448,16 @@ mod tests {
 
     #[test]
     fn pipelined_requests_are_parsed_however_they_are_split() {
-        let stream = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\nPUT /b HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello\
-            PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
+        let stream = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\nPUT /b HTTP/1.1\r\nContent-Length: \
+            5\r\n\r\nhelloPUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\n\
+            de\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
             let (requests, out) = read_requests(stream, step);
-            assert_eq!(requests, ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "], "in steps of {step} bytes");
+            assert_eq!(
+                requests,
+                ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "],
+                "in steps of {step} bytes"
+            );
             assert!(out.is_empty());
         }
     }
@@ -441,12 +495,16 @@ mod tests {
         );
     }
 
-    /// Regression test: chunk extensions stay in the input buffer, so without a limit a body of 1 MB could occupy 100 MB.
+    /// Regression test: chunk extensions stay in the input buffer, so without a limit a body of 1
+    /// MB could occupy 100 MB.
     #[test]
     fn chunk_overhead_is_limited() {
         let stream = |extension_len: usize| {
             let chunk = format!("1;{}\r\nx\r\n", "n".repeat(extension_len));
-            format!("PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n", chunk.repeat(1000))
+            format!(
+                "PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{}0\r\n\r\n",
+                chunk.repeat(1000)
+            )
         };
         let status_for = |extension_len| {
             let mut reader = RequestReader::default();

@@ -59,12 +59,15 @@ pub struct Frame<'a> {
 impl<'a> Frame<'a> {
     pub fn read_u32(&self, offset: usize) -> Result<u32, DecodeError> {
         let bytes = self.body.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(u32::from_be_bytes).ok_or_else(|| DecodeError("an HTTP/2 frame is too short".into()))
+        bytes
+            .map(u32::from_be_bytes)
+            .ok_or_else(|| DecodeError("an HTTP/2 frame is too short".into()))
     }
 
     /// Returns the frame's payload without its padding and its priority fields.
     pub fn content(&self) -> Result<&'a [u8], DecodeError> {
-        let padding_error = || DecodeError("an HTTP/2 frame's padding is longer than the frame".into());
+        let padding_error =
+            || DecodeError("an HTTP/2 frame's padding is longer than the frame".into());
         let mut body = self.body;
         if self.flags & frame::PADDED != 0 {
             let (&padding_len, rest) = body.split_first().ok_or_else(padding_error)?;
@@ -79,7 +82,9 @@ impl<'a> Frame<'a> {
 
 /// Parses the frame at the start of `input`. Returns `None` if it is incomplete.
 pub fn parse_frame(input: &[u8]) -> Result<Option<Frame<'_>>, DecodeError> {
-    let Some((header, rest)) = input.split_first_chunk::<{ frame::HEADER_BYTES }>() else { return Ok(None) };
+    let Some((header, rest)) = input.split_first_chunk::<{ frame::HEADER_BYTES }>() else {
+        return Ok(None);
+    };
     let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
     if length > frame::SIZE_MAX {
         return Err(DecodeError(format!("a frame of {length} bytes: this is not HTTP/2")));

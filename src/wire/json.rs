@@ -1,4 +1,5 @@
-//! The proto3 JSON mapping. 64-bit numbers are strings, bytes are base64, enums are names, and default values are omitted.
+//! The proto3 JSON mapping. 64-bit numbers are strings, bytes are base64, enums are names, and
+//! default values are omitted.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -23,16 +24,20 @@ const QUOTED_NUMBER_LEN_MAX: usize = 64;
 /// An error quotes at most this many characters of the input.
 const EXCERPT_CHARS_MAX: usize = 80;
 
-/// The base64 settings for client input. Clients may omit the padding. As in Go, unused bits in the last character are ignored.
+/// The base64 settings for client input. Clients may omit the padding. As in Go, unused bits in the
+/// last character are ignored.
 const LENIENT_CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
     .with_decode_allow_trailing_bits(true);
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT_CONFIG);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT_CONFIG);
 
-/// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which one wins.
+/// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which
+/// one wins.
 pub fn parse_values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
-    serde_json::Deserializer::from_slice(text).into_iter::<StrictValue>().map(|value| value.map(|value| value.0))
+    serde_json::Deserializer::from_slice(text)
+        .into_iter::<StrictValue>()
+        .map(|value| value.map(|value| value.0))
 }
 
 struct StrictValue(Value);
@@ -109,28 +114,43 @@ pub fn to_protobuf(schema: &Schema, value: &Value, out: &mut Vec<u8>) -> Result<
     encode_message(schema, value, out, DEPTH_MAX)
 }
 
-fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, remaining_depth: u32) -> Result<(), DecodeError> {
-    let Value::Object(object) = value else { return Err(DecodeError("expected a JSON object".into())) };
+fn encode_message(
+    schema: &Schema,
+    value: &Value,
+    out: &mut Vec<u8>,
+    remaining_depth: u32,
+) -> Result<(), DecodeError> {
+    let Value::Object(object) = value else {
+        return Err(DecodeError("expected a JSON object".into()));
+    };
     if remaining_depth == 0 {
         return Err(DecodeError("the request is nested too deeply".into()));
     }
     let mut seen_fields = 0u64;
     let mut has_oneof = false;
     for (name, value) in object {
-        let Some(index) = schema.fields.iter().position(|field| matches_name(field.name, name)) else { continue };
+        let Some(index) = schema.fields.iter().position(|field| matches_name(field.name, name))
+        else {
+            continue;
+        };
         let field = &schema.fields[index];
         if seen_fields & 1 << index != 0 {
-            return Err(DecodeError(format!("duplicate field {name:?}"))); // It appears in snake case and in camel case.
+            // It appears in snake case and in camel case.
+            return Err(DecodeError(format!("duplicate field {name:?}")));
         }
         seen_fields |= 1 << index;
         let is_in_oneof = schema.oneof.contains(&field.number) && !value.is_null();
         if is_in_oneof && std::mem::replace(&mut has_oneof, true) {
-            return Err(DecodeError(format!("{name} cannot be set beside another field of the same oneof")));
+            return Err(DecodeError(format!(
+                "{name} cannot be set beside another field of the same oneof"
+            )));
         }
         match value {
             Value::Null => {}
             Value::Array(items) if field.repeated => {
-                items.iter().try_for_each(|item| encode_field(field, item, out, remaining_depth))?;
+                items
+                    .iter()
+                    .try_for_each(|item| encode_field(field, item, out, remaining_depth))?;
             }
             item if field.repeated => return Err(invalid_value(field, item)),
             item => encode_field(field, item, out, remaining_depth)?,
@@ -139,7 +159,8 @@ fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, remaining_d
     Ok(())
 }
 
-/// Whether `json_name` is `field_name`, either in snake case (`range_end`) or in camel case (`rangeEnd`).
+/// Whether `json_name` is `field_name`, either in snake case (`range_end`) or in camel case
+/// (`rangeEnd`).
 fn matches_name(field_name: &str, json_name: &str) -> bool {
     if field_name == json_name {
         return true;
@@ -151,7 +172,8 @@ fn matches_name(field_name: &str, json_name: &str) -> bool {
             capitalize_next = true;
             continue;
         }
-        let expected = if std::mem::take(&mut capitalize_next) { byte.to_ascii_uppercase() } else { byte };
+        let expected =
+            if std::mem::take(&mut capitalize_next) { byte.to_ascii_uppercase() } else { byte };
         if json_name.next() != Some(expected) {
             return false;
         }
@@ -159,14 +181,21 @@ fn matches_name(field_name: &str, json_name: &str) -> bool {
     json_name.next().is_none()
 }
 
-fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, remaining_depth: u32) -> Result<(), DecodeError> {
+fn encode_field(
+    field: &Field,
+    value: &Value,
+    out: &mut Vec<u8>,
+    remaining_depth: u32,
+) -> Result<(), DecodeError> {
     let value_error = || invalid_value(field, value);
     // Encode default values too, because they matter in repeated fields and oneofs.
     let mut put_number = |number: u64| put_number_always(out, field.number, number);
     match field.kind {
         Kind::Signed => {
             let value = unquote(value).ok_or_else(value_error)?;
-            put_number(value.as_i64().or_else(|| integral_float(&value)).ok_or_else(value_error)? as u64);
+            put_number(
+                value.as_i64().or_else(|| integral_float(&value)).ok_or_else(value_error)? as u64
+            );
         }
         Kind::Unsigned => {
             let value = unquote(value).ok_or_else(value_error)?;
@@ -182,12 +211,18 @@ fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, remaining_depth
             },
             value => value.as_i64().ok_or_else(value_error)? as u64,
         }),
-        Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(value_error)?.as_bytes()),
+        Kind::Text => {
+            put_field(out, field.number, value.as_str().ok_or_else(value_error)?.as_bytes())
+        }
         Kind::Bytes => {
             // Padding must be complete or absent.
-            let has_valid_padding = |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
+            let has_valid_padding =
+                |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
             let text = value.as_str().filter(has_valid_padding).ok_or_else(value_error)?;
-            let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| value_error())?;
+            let bytes = STANDARD
+                .decode(text)
+                .or_else(|_| URL_SAFE.decode(text))
+                .map_err(|_| value_error())?;
             put_field(out, field.number, &bytes);
         }
         Kind::Message(schema) => {
@@ -199,11 +234,14 @@ fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, remaining_depth
     Ok(())
 }
 
-/// If `value` is a string, parses its content as a JSON number, so that numbers may be quoted. Returns `None` if that content is
-/// not a number or has surrounding whitespace. Any other value is returned unchanged.
+/// If `value` is a string, parses its content as a JSON number, so that numbers may be quoted.
+/// Returns `None` if that content is not a number or has surrounding whitespace. Any other value is
+/// returned unchanged.
 fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
     match value {
-        Value::String(text) if text.len() > QUOTED_NUMBER_LEN_MAX || text.trim_ascii() != text => None,
+        Value::String(text) if text.len() > QUOTED_NUMBER_LEN_MAX || text.trim_ascii() != text => {
+            None
+        }
         Value::String(text) => Some(Cow::Owned(Value::Number(serde_json::from_str(text).ok()?))),
         value => Some(Cow::Borrowed(value)),
     }
@@ -211,17 +249,22 @@ fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
 
 /// Converts a whole number in floating-point notation, such as 1.0 or 1e3, to an integer.
 fn integral_float(value: &Value) -> Option<i64> {
-    value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 9e15).map(|number| number as i64)
+    value
+        .as_f64()
+        .filter(|number| number.fract() == 0.0 && number.abs() < 9e15)
+        .map(|number| number as i64)
 }
 
-/// Converts a protobuf message to the text of a JSON object, with its fields in the order of the schema.
+/// Converts a protobuf message to the text of a JSON object, with its fields in the order of the
+/// schema.
 pub fn from_protobuf(schema: &Schema, message: &[u8]) -> String {
     let mut out = String::new();
     write_object(schema, message, &mut out);
     out
 }
 
-/// Appends `bytes` as a quoted base64 string. Encodes through a small buffer, which avoids zero-filling `out` first.
+/// Appends `bytes` as a quoted base64 string. Encodes through a small buffer, which avoids
+/// zero-filling `out` first.
 pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
     let mut buffer = [0; 1024];
     out.reserve(bytes.len().div_ceil(3) * 4 + 2);
@@ -236,7 +279,8 @@ pub fn put_base64(out: &mut Vec<u8>, bytes: &[u8]) {
 fn write_object(schema: &Schema, message: &[u8], out: &mut String) {
     out.push('{');
     for field in schema.fields {
-        let mut values = fields(message).filter(|(number, _)| *number == field.number).map(|entry| entry.1);
+        let mut values =
+            fields(message).filter(|(number, _)| *number == field.number).map(|entry| entry.1);
         let Some(first) = values.next() else { continue };
         out.extend([if out.ends_with('{') { "\"" } else { ",\"" }, field.name, "\":"]);
         if !field.repeated {
@@ -250,7 +294,10 @@ fn write_object(schema: &Schema, message: &[u8], out: &mut String) {
         };
         for value in std::iter::once(first).chain(values) {
             match (field.kind, value) {
-                (Kind::Signed | Kind::Unsigned | Kind::Enum(_), protobuf::Value::Bytes(mut packed)) => {
+                (
+                    Kind::Signed | Kind::Unsigned | Kind::Enum(_),
+                    protobuf::Value::Bytes(mut packed),
+                ) => {
                     std::iter::from_fn(|| take_varint(&mut packed))
                         .map(protobuf::Value::Varint)
                         .for_each(&mut write_item);
@@ -271,7 +318,11 @@ fn write_value(kind: Kind, value: protobuf::Value<'_>, out: &mut String) {
         Kind::Bool => write!(out, "{}", number != 0),
         Kind::Text => write!(out, "{}", Value::from(String::from_utf8_lossy(value.bytes()))),
         Kind::Bytes => {
-            write!(out, "\"{}\"", Base64Display::new(value.bytes(), &base64::engine::general_purpose::STANDARD))
+            write!(
+                out,
+                "\"{}\"",
+                Base64Display::new(value.bytes(), &base64::engine::general_purpose::STANDARD)
+            )
         }
         Kind::Enum(names) => match names.get(number as usize) {
             Some(name) => write!(out, "\"{name}\""),
@@ -303,12 +354,16 @@ mod tests {
             "events": [{ "type": "DELETE", "kv": { "key": "AP8=" } }, {}],
         });
         let request = json!({ "filters": ["NODELETE"] });
-        for (schema, value) in [(WatchResponse::schema(), response), (WatchCreateRequest::schema(), request)] {
+        for (schema, value) in
+            [(WatchResponse::schema(), response), (WatchCreateRequest::schema(), request)]
+        {
             assert_eq!(convert(schema, &value).parse::<Value>().unwrap(), value);
         }
-        let lenient_input =
-            json!({ "modRevision": -5, "key": "AP9", "target": "SING", "unknown": [1, 2], "value": null });
-        assert_eq!(convert(Compare::schema(), &lenient_input), r#"{"key":"AP8=","mod_revision":"-5"}"#);
+        let lenient_input = json!({ "modRevision": -5, "key": "AP9", "target": "SING", "unknown": [1, 2], "value": null });
+        assert_eq!(
+            convert(Compare::schema(), &lenient_input),
+            r#"{"key":"AP8=","mod_revision":"-5"}"#
+        );
     }
 
     #[test]
@@ -316,7 +371,8 @@ mod tests {
         let text = r#"{"a":[1,-2,0.5,null,true,"x"]} {"b":{}}"#;
         let expected = [json!({ "a": [1, -2, 0.5, null, true, "x"] }), json!({ "b": {} })];
         assert_eq!(parse_values(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap(), expected);
-        let error = parse_values(br#"{"a":{"b":1,"b":1}}"#).next().unwrap().unwrap_err().to_string();
+        let error =
+            parse_values(br#"{"a":{"b":1,"b":1}}"#).next().unwrap().unwrap_err().to_string();
         assert!(error.starts_with("duplicate field \"b\""), "{error}");
     }
 
@@ -350,7 +406,10 @@ mod tests {
             let bytes = Vec::from_iter((0..length).map(|n| n as u8));
             let mut out = Vec::new();
             put_base64(&mut out, &bytes);
-            assert_eq!(out, format!("{:?}", base64::engine::general_purpose::STANDARD.encode(bytes)).as_bytes());
+            assert_eq!(
+                out,
+                format!("{:?}", base64::engine::general_purpose::STANDARD.encode(bytes)).as_bytes()
+            );
         }
     }
 }

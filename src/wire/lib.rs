@@ -1,7 +1,8 @@
 //! Codecs that the doors, the tools and loadgen share. They perform no I/O.
 //!
-//! [`http1::RequestReader`] shows the common pattern. A `take` function removes one item from the front of a byte slice,
-//! or reports that it needs more input. A `put` function appends to a `Vec<u8>`.
+//! [`http1::RequestReader`] shows the common pattern. A `take` function removes one item from the
+//! front of a byte slice, or reports that it needs more input. A `put` function appends to a
+//! `Vec<u8>`.
 //!
 //! | area | modules |
 //! |---|---|

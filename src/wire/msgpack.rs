@@ -1,14 +1,15 @@
-//! MessagePack in the dialect that Consul writes: strings and byte arrays are one type, and structs are maps.
+//! MessagePack in the dialect that Consul writes: strings and byte arrays are one type, and structs
+//! are maps.
 
 use serde_json::Value as Json;
 
 use super::DecodeError;
 
-/// The maximum nesting depth of lists and maps. A record of a snapshot can be one level deeper than the deepest JSON that
-/// `serde_json` accepts.
+/// The maximum nesting depth of lists and maps. A record of a snapshot can be one level deeper than
+/// the deepest JSON that `serde_json` accepts.
 const DEPTH_MAX: usize = 128;
-/// The maximum total number of elements in one parsed value. The limit bounds memory use, because one byte of input can become an
-/// element that occupies up to 50 bytes.
+/// The maximum total number of elements in one parsed value. The limit bounds memory use, because
+/// one byte of input can become an element that occupies up to 50 bytes.
 const VALUES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -45,8 +46,8 @@ impl<'a> Reader<'a> {
         Ok(self.read_bytes(width)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
-    /// Reads the length of a string, an extension, a list or a map. The length is either part of the tag or follows it. Returns 0
-    /// for other tags.
+    /// Reads the length of a string, an extension, a list or a map. The length is either part of
+    /// the tag or follows it. Returns 0 for other tags.
     fn read_length(&mut self, tag: u8) -> Result<usize, ParseError> {
         Ok(match tag {
             0x80..=0x9f => u64::from(tag & 15),
@@ -71,12 +72,12 @@ impl<'a> Reader<'a> {
         let length = self.read_length(tag)?;
         Ok(match tag {
             0..=0x7f | 0xe0..=0xff => Value::Int((tag as i8).into()),
-            0x80..=0x8f | 0xde | 0xdf => {
-                Value::Map((0..length).map(|_| self.read_map_entry(depth + 1)).collect::<Result<_, _>>()?)
-            }
-            0x90..=0x9f | 0xdc | 0xdd => {
-                Value::List((0..length).map(|_| self.read_value(depth + 1)).collect::<Result<_, _>>()?)
-            }
+            0x80..=0x8f | 0xde | 0xdf => Value::Map(
+                (0..length).map(|_| self.read_map_entry(depth + 1)).collect::<Result<_, _>>()?,
+            ),
+            0x90..=0x9f | 0xdc | 0xdd => Value::List(
+                (0..length).map(|_| self.read_value(depth + 1)).collect::<Result<_, _>>()?,
+            ),
             0xa0..=0xbf | 0xc4..=0xc6 | 0xd9..=0xdb => Value::Raw(self.read_bytes(length)?),
             0xc0 => Value::Nil,
             0xc1 => return Err(ParseError::Invalid("invalid MessagePack tag")),
@@ -121,7 +122,10 @@ impl<'a> Value<'a> {
     /// Returns the value that a map holds for the key `name`, or `Nil` if there is none.
     pub fn get(&self, name: &str) -> &Value<'a> {
         let fields = if let Value::Map(fields) = self { &fields[..] } else { &[] };
-        fields.iter().find(|(key, _)| *key == name.as_bytes()).map_or(&Value::Nil, |(_, value)| value)
+        fields
+            .iter()
+            .find(|(key, _)| *key == name.as_bytes())
+            .map_or(&Value::Nil, |(_, value)| value)
     }
 
     pub fn as_bytes(&self) -> &'a [u8] {
@@ -140,7 +144,9 @@ impl<'a> Value<'a> {
     pub fn depth(&self) -> usize {
         match self {
             Value::List(items) => 1 + items.iter().map(Value::depth).max().unwrap_or(0),
-            Value::Map(items) => 1 + items.iter().map(|(_, value)| value.depth()).max().unwrap_or(0),
+            Value::Map(items) => {
+                1 + items.iter().map(|(_, value)| value.depth()).max().unwrap_or(0)
+            }
             _ => 0,
         }
     }
@@ -154,9 +160,10 @@ impl<'a> Value<'a> {
             Value::Float(number) => (*number).into(),
             Value::Raw(bytes) => String::from_utf8_lossy(bytes).into(),
             Value::List(items) => items.iter().map(Value::to_json).collect(),
-            Value::Map(items) => {
-                items.iter().map(|(name, value)| (String::from_utf8_lossy(name), value.to_json())).collect()
-            }
+            Value::Map(items) => items
+                .iter()
+                .map(|(name, value)| (String::from_utf8_lossy(name), value.to_json()))
+                .collect(),
         }
     }
 }
@@ -239,7 +246,12 @@ mod tests {
         let mut out = Vec::new();
         put_json(&mut out, &value);
         for end in [0, 1, 5, 100, out.len() - 1] {
-            assert_eq!(Value::take(&mut &out[..end]).unwrap(), None, "{end} bytes of {}", out.len());
+            assert_eq!(
+                Value::take(&mut &out[..end]).unwrap(),
+                None,
+                "{end} bytes of {}",
+                out.len()
+            );
         }
         out.push(7);
         let mut rest = &out[..];
@@ -249,13 +261,18 @@ mod tests {
 
     #[test]
     fn all_formats_are_read_and_hostile_input_is_bounded() {
-        let read = |bytes: &[u8]| Value::take(&mut &bytes[..]).map(|parsed| parsed.map(|value| value.to_json()));
+        let read = |bytes: &[u8]| {
+            Value::take(&mut &bytes[..]).map(|parsed| parsed.map(|value| value.to_json()))
+        };
         assert_eq!(read(&[0xd0, 0xff]).unwrap(), Some(json!(-1)));
         assert_eq!(read(&[0xd9, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xc4, 1, b'a']).unwrap(), Some(json!("a")));
         assert_eq!(read(&[0xde, 0, 1, 0xa1, b'a', 0xe0]).unwrap(), Some(json!({"a": -32})));
         assert!(read(&[0x91; 1000]).is_err(), "the nesting is too deep");
-        assert!(read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(), "a claimed length allocates nothing");
+        assert!(
+            read(&[0xdd, 255, 255, 255, 255, 1]).unwrap().is_none(),
+            "a claimed length allocates nothing"
+        );
         let huge_list = [&[0xdd, 0, 0xff, 0, 0][..], &vec![0; 3 << 20]].concat();
         assert!(read(&huge_list).is_err(), "the list has too many elements");
         assert!(read(&[0xc1]).is_err() && read(&[0x81, 1, 1]).is_err());

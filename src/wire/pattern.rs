@@ -1,7 +1,9 @@
-//! Client-supplied regular expressions, which occur in filters, events and prepared query templates.
+//! Client-supplied regular expressions, which occur in filters, events and prepared query
+//! templates.
 //!
-//! A short pattern can take seconds to compile, and megabytes to keep. So all patterns go through [`compile`], which rejects
-//! expensive patterns and caches its results. Each thread keeps at most about 8 MiB for patterns.
+//! A short pattern can take seconds to compile, and megabytes to keep. So all patterns go through
+//! [`compile`], which rejects expensive patterns and caches its results. Each thread keeps at most
+//! about 8 MiB for patterns.
 
 mod go;
 mod limits;
@@ -18,7 +20,8 @@ use regex_syntax::{ast, hir};
 /// The maximum length of a pattern, in bytes.
 const PATTERN_LEN_MAX: usize = 4 << 10;
 
-/// The maximum size in bytes of each automaton of a compiled pattern. The limit keeps compilation below about 2 ms.
+/// The maximum size in bytes of each automaton of a compiled pattern. The limit keeps compilation
+/// below about 2 ms.
 const COMPILED_SIZE_MAX: usize = 64 << 10;
 
 /// The capacity in bytes of each of the two maps in a thread's `PatternCache`.
@@ -27,13 +30,15 @@ const CACHE_BYTES_MAX: usize = 2 << 20;
 /// The estimated memory use of a compiled pattern in addition to its automata, in bytes.
 const OVERHEAD_BYTES: usize = 8 << 10;
 
-/// The number of patterns for which a thread keeps scratch space. It is enough for all patterns of a filter.
+/// The number of patterns for which a thread keeps scratch space. It is enough for all patterns of
+/// a filter.
 const SCRATCH_COUNT_MAX: usize = 16;
 
 /// Scratch space that has grown beyond this many bytes is freed after the match.
 const SCRATCH_BYTES_MAX: usize = 128 << 10;
 
-/// Only this many bytes at the start of a text are matched, because the cost of a match grows with the length of the text.
+/// Only this many bytes at the start of a text are matched, because the cost of a match grows with
+/// the length of the text.
 const MATCH_LEN_MAX: usize = 16 << 10;
 
 /// The reason why a pattern is rejected. Clients see these error texts.
@@ -43,9 +48,13 @@ pub enum PatternError {
     TooLarge,
     #[error("the pattern has too many Unicode classes")]
     TooManyClasses,
-    #[error("the pattern has too many capturing groups; use (?:...) for groups that need not capture")]
+    #[error(
+        "the pattern has too many capturing groups; use (?:...) for groups that need not capture"
+    )]
     TooManyGroups,
-    #[error("with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p")]
+    #[error(
+        "with (?i), a class may contain only ASCII characters, and no class such as \\W or \\p"
+    )]
     CannotFoldCase,
     #[error("unknown flag {0:?}")]
     UnknownFlag(char),
@@ -59,8 +68,8 @@ pub struct Pattern(Arc<Regex>);
 /// A compiled pattern or its compile error.
 type CompileResult = Result<Pattern, PatternError>;
 
-/// An approximate LRU cache made of two maps. When `current` is full, it replaces `previous`. A hit in `previous` moves the entry
-/// to `current`.
+/// An approximate LRU cache made of two maps. When `current` is full, it replaces `previous`. A hit
+/// in `previous` moves the entry to `current`.
 #[derive(Default)]
 struct PatternCache {
     current: BTreeMap<String, CompileResult>,
@@ -69,7 +78,8 @@ struct PatternCache {
     compile_count: usize,
 }
 
-/// The memory that a pattern uses while it matches. A `Regex` would keep it for as long as it lives, without a limit.
+/// The memory that a pattern uses while it matches. A `Regex` would keep it for as long as it
+/// lives, without a limit.
 struct Scratch {
     regex: Weak<Regex>,
     cache: Box<meta::Cache>,
@@ -77,7 +87,8 @@ struct Scratch {
 
 thread_local! {
     static PATTERN_CACHE: RefCell<PatternCache> = RefCell::default();
-    /// The scratch space of the patterns that this thread has matched last. The most recent one comes last.
+    /// The scratch space of the patterns that this thread has matched last. The most recent one
+    /// comes last.
     static SCRATCH: RefCell<Vec<Scratch>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -100,12 +111,16 @@ impl Pattern {
         self.with_scratch(|cache| self.0.search_half_with(cache, &input).is_some())
     }
 
-    /// Returns the text of each group of the first match, beginning with the whole match. A group that takes no part in the match
-    /// is empty.
+    /// Returns the text of each group of the first match, beginning with the whole match. A group
+    /// that takes no part in the match is empty.
     pub fn captures<'a>(&self, text: &'a str) -> Option<Vec<&'a str>> {
         let mut captures = self.0.create_captures();
-        self.with_scratch(|cache| self.0.search_captures_with(cache, &match_prefix(text), &mut captures));
-        captures.is_match().then(|| captures.iter().map(|span| span.map_or("", |span| &text[span])).collect())
+        self.with_scratch(|cache| {
+            self.0.search_captures_with(cache, &match_prefix(text), &mut captures)
+        });
+        captures
+            .is_match()
+            .then(|| captures.iter().map(|span| span.map_or("", |span| &text[span])).collect())
     }
 
     pub fn memory_bytes(&self) -> usize {
@@ -114,9 +129,14 @@ impl Pattern {
 
     fn with_scratch<T>(&self, search: impl FnOnce(&mut meta::Cache) -> T) -> T {
         SCRATCH.with_borrow_mut(|recent| {
-            let mut scratch = match recent.iter().rposition(|scratch| scratch.regex.as_ptr() == Arc::as_ptr(&self.0)) {
+            let mut scratch = match recent
+                .iter()
+                .rposition(|scratch| scratch.regex.as_ptr() == Arc::as_ptr(&self.0))
+            {
                 Some(position) => recent.remove(position),
-                None => Scratch { regex: Arc::downgrade(&self.0), cache: self.0.create_cache().into() },
+                None => {
+                    Scratch { regex: Arc::downgrade(&self.0), cache: self.0.create_cache().into() }
+                }
             };
             let result = search(&mut scratch.cache);
 
@@ -168,9 +188,11 @@ fn compile_uncached(text: &str) -> CompileResult {
     let text = go::translate(text);
     let syntax_tree = ast::parse::Parser::new().parse(&text).map_err(syntax_error)?;
     limits::check(&syntax_tree)?;
-    let expression = hir::translate::Translator::new().translate(&text, &syntax_tree).map_err(syntax_error)?;
+    let expression =
+        hir::translate::Translator::new().translate(&text, &syntax_tree).map_err(syntax_error)?;
 
-    // Use only the engines whose size these two limits cover. A one-pass DFA, for example, can take a megabyte.
+    // Use only the engines whose size these two limits cover. A one-pass DFA, for example, can take
+    // a megabyte.
     let config = meta::Config::new()
         .nfa_size_limit(Some(COMPILED_SIZE_MAX))
         .hybrid_cache_capacity(COMPILED_SIZE_MAX)
@@ -204,7 +226,8 @@ mod tests {
         assert_eq!(compile_count(), count_before, "the cache holds this many small patterns");
 
         compile_numbers(1000);
-        let entry_count = PATTERN_CACHE.with_borrow(|cache| cache.current.len() + cache.previous.len());
+        let entry_count =
+            PATTERN_CACHE.with_borrow(|cache| cache.current.len() + cache.previous.len());
         assert!(entry_count <= 2 * CACHE_BYTES_MAX / OVERHEAD_BYTES);
     }
 
@@ -215,7 +238,8 @@ mod tests {
             assert_eq!(compile(text).unwrap_err(), PatternError::TooLarge, "{text:.80}");
         }
         let names = (0..40).map(|n| format!("db-{n}.example")).collect::<Vec<_>>().join("|");
-        // The first two patterns would take seconds to compile if `\w` matched all Unicode word characters.
+        // The first two patterns would take seconds to compile if `\w` matched all Unicode word
+        // characters.
         for text in [r"\w{200}", r"[\w-]{120}", "^geo-db-(.*?)-([^-]+?)$", "^[^-]{1,60}$", &names] {
             compile(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         }

@@ -1,7 +1,8 @@
 //! Protocol buffers, read and written field by field, without allocations or intermediate structs.
 //!
-//! Use this module on the hot path, and for messages whose size a client controls. The field numbers are associated constants of
-//! the messages in [`crate::etcd`]. All other code uses those messages as prost structs.
+//! Use this module on the hot path, and for messages whose size a client controls. The field
+//! numbers are associated constants of the messages in [`crate::etcd`]. All other code uses those
+//! messages as prost structs.
 
 pub use prost::{DecodeError, Message};
 
@@ -26,7 +27,8 @@ impl<'a> Value<'a> {
         if let Value::Varint(number) = self { number } else { 0 }
     }
 
-    /// Returns the content of a length-delimited field, or an empty slice if the field has another wire type.
+    /// Returns the content of a length-delimited field, or an empty slice if the field has another
+    /// wire type.
     pub fn bytes(self) -> &'a [u8] {
         if let Value::Bytes(bytes) = self { bytes } else { &[] }
     }
@@ -65,7 +67,9 @@ impl<'a> Fields<'a> {
                 self.rest = rest;
                 Value::Bytes(bytes)
             }
-            WIRE_FIXED32 => Value::Fixed(u64::from(u32::from_le_bytes(take_fixed(4)?.try_into().ok()?))),
+            WIRE_FIXED32 => {
+                Value::Fixed(u64::from(u32::from_le_bytes(take_fixed(4)?.try_into().ok()?)))
+            }
             _ => return None,
         };
         (tag >> 3 > 0).then_some((tag >> 3, value))
@@ -225,12 +229,18 @@ mod tests {
             put_varint(&mut expected_bytes, u64::MAX);
             put_field(&mut expected_bytes, 2, &nested_message);
             put_field(&mut expected_bytes, 5, b"end");
-            assert!(out == expected_bytes, "a nested message of {length} bytes is encoded like a bytes field");
+            assert!(
+                out == expected_bytes,
+                "a nested message of {length} bytes is encoded like a bytes field"
+            );
             let mut reader = fields(&out);
             let decoded_fields: Vec<_> = reader.by_ref().collect();
             assert!(reader.is_valid());
-            let expected =
-                [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&nested_message)), (5, Value::Bytes(b"end"))];
+            let expected = [
+                (1, Value::Varint(u64::MAX)),
+                (2, Value::Bytes(&nested_message)),
+                (5, Value::Bytes(b"end")),
+            ];
             assert!(decoded_fields == expected);
         }
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {
@@ -243,7 +253,10 @@ mod tests {
     #[test]
     fn malformed_messages_are_an_error() {
         let fixed_fields = [0x09, 1, 0, 0, 0, 0, 0, 0, 0, 0x15, 2, 0, 0, 0];
-        assert_eq!(fields(&fixed_fields).collect::<Vec<_>>(), [(1, Value::Fixed(1)), (2, Value::Fixed(2))]);
+        assert_eq!(
+            fields(&fixed_fields).collect::<Vec<_>>(),
+            [(1, Value::Fixed(1)), (2, Value::Fixed(2))]
+        );
         for input in [&[0x0a, 5, 1][..], &[0x08], &[0x0b], &[0x00, 1], &[0x08, 0xff, 0xff]] {
             let mut reader = fields(input);
             assert!(reader.by_ref().count() == 0 && !reader.is_valid(), "{input:?}");

@@ -25,7 +25,8 @@ pub struct Response<'a, const N: usize = HEADERS_MAX> {
 pub enum BodyStatus {
     Complete,
     Partial,
-    /// The response has neither a length nor chunks. Its body, if any, ends when the connection closes.
+    /// The response has neither a length nor chunks. Its body, if any, ends when the connection
+    /// closes.
     UntilClose,
 }
 
@@ -53,9 +54,14 @@ impl<'a, const N: usize> Response<'a, N> {
         self.header("transfer-encoding").eq_ignore_ascii_case(b"chunked")
     }
 
-    /// Reads the body that follows the head, and fails if its declared size exceeds `body_max`. Advances `input` only if the body
-    /// is complete. Otherwise `self.body` holds the part that has arrived.
-    pub fn take_body(&mut self, input: &mut &'a [u8], body_max: usize) -> Result<BodyStatus, DecodeError> {
+    /// Reads the body that follows the head, and fails if its declared size exceeds `body_max`.
+    /// Advances `input` only if the body is complete. Otherwise `self.body` holds the part that has
+    /// arrived.
+    pub fn take_body(
+        &mut self,
+        input: &mut &'a [u8],
+        body_max: usize,
+    ) -> Result<BodyStatus, DecodeError> {
         let mut rest = *input;
         if self.is_chunked() {
             self.body = Cow::Borrowed(&[]);
@@ -68,11 +74,16 @@ impl<'a, const N: usize> Response<'a, N> {
             }
         } else {
             self.body = Cow::Borrowed(rest);
-            let text @ [_, ..] = self.header("content-length") else { return Ok(BodyStatus::UntilClose) };
+            let text @ [_, ..] = self.header("content-length") else {
+                return Ok(BodyStatus::UntilClose);
+            };
             let length = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
             let length = length.filter(|&length| length <= body_max);
-            let length = length.ok_or_else(|| DecodeError("Content-Length is invalid or too large".into()))?;
-            let Some((body, tail)) = rest.split_at_checked(length) else { return Ok(BodyStatus::Partial) };
+            let length = length
+                .ok_or_else(|| DecodeError("Content-Length is invalid or too large".into()))?;
+            let Some((body, tail)) = rest.split_at_checked(length) else {
+                return Ok(BodyStatus::Partial);
+            };
             self.body = Cow::Borrowed(body);
             rest = tail;
         }
@@ -81,25 +92,32 @@ impl<'a, const N: usize> Response<'a, N> {
     }
 }
 
-/// Takes a status line and its headers off `input`, or returns `None` if they are incomplete. The caller must limit the size of
-/// `input`.
+/// Takes a status line and its headers off `input`, or returns `None` if they are incomplete. The
+/// caller must limit the size of `input`.
 #[inline]
-pub fn take_head<'a, const N: usize>(input: &mut &'a [u8]) -> Result<Option<Response<'a, N>>, DecodeError> {
+pub fn take_head<'a, const N: usize>(
+    input: &mut &'a [u8],
+) -> Result<Option<Response<'a, N>>, DecodeError> {
     let mut headers = [EMPTY_HEADER; N];
     let mut head = httparse::Response::new(&mut headers);
     match head.parse(input) {
         Ok(Status::Complete(length)) => *input = &input[length..],
         Ok(Status::Partial) => return Ok(None),
-        Err(error) => return Err(DecodeError(format!("the response is not valid HTTP/1.1: {error}"))),
+        Err(error) => {
+            return Err(DecodeError(format!("the response is not valid HTTP/1.1: {error}")));
+        }
     }
     let status = head.code.unwrap_or_default();
     let reason = head.reason.unwrap_or_default();
     Ok(Some(Response { status, reason, headers, body: Cow::Borrowed(&[]) }))
 }
 
-/// Takes one response off `input`, or returns `None` if it is incomplete. A response with neither a length nor chunks is taken to
-/// have no body.
-pub fn take_response<'a>(input: &mut &'a [u8], body_max: usize) -> Result<Option<Response<'a>>, DecodeError> {
+/// Takes one response off `input`, or returns `None` if it is incomplete. A response with neither a
+/// length nor chunks is taken to have no body.
+pub fn take_response<'a>(
+    input: &mut &'a [u8],
+    body_max: usize,
+) -> Result<Option<Response<'a>>, DecodeError> {
     let mut rest = *input;
     let mut head = take_head(&mut rest);
     match &mut head {
@@ -117,10 +135,12 @@ pub fn take_response<'a>(input: &mut &'a [u8], body_max: usize) -> Result<Option
     head
 }
 
-/// Parses a response from all the bytes that a server sent before it closed the connection. The body may be truncated.
+/// Parses a response from all the bytes that a server sent before it closed the connection. The
+/// body may be truncated.
 pub fn read_to_close(mut input: &[u8]) -> Result<Response<'_>, DecodeError> {
     let head = take_head(&mut input)?;
-    let mut response = head.ok_or_else(|| DecodeError("the server sent no complete HTTP response".into()))?;
+    let mut response =
+        head.ok_or_else(|| DecodeError("the server sent no complete HTTP response".into()))?;
     response.take_body(&mut input, isize::MAX as usize)?;
     Ok(response)
 }
@@ -131,25 +151,37 @@ mod tests {
 
     #[test]
     fn consecutive_responses_are_parsed() {
-        let stream = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\ncontent-length: 4\r\n\r\ntrue\
-            HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n\
+        let stream = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\ncontent-length: 4\r\n\r\n\
+            trueHTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n\
+            0\r\n\r\n\
             HTTP/1.1 500 Oh\r\nConnection: close\r\n\r\n";
         let mut input = &stream[..];
         let mut responses = Vec::new();
         while let Some(response) = take_response(&mut input, 100).unwrap() {
             responses.push((response.status, response.body.to_vec(), response.should_close()));
         }
-        let expected = [(200, b"true".to_vec(), false), (404, b"abcde".to_vec(), false), (500, Vec::new(), true)];
+        let expected = [
+            (200, b"true".to_vec(), false),
+            (404, b"abcde".to_vec(), false),
+            (500, Vec::new(), true),
+        ];
         assert_eq!(responses, expected);
         for end in 0..stream.len() {
             let mut input = &stream[..end];
-            while take_response(&mut input, 100).expect("a prefix of valid input is not an error").is_some() {}
+            while take_response(&mut input, 100)
+                .expect("a prefix of valid input is not an error")
+                .is_some()
+            {}
         }
     }
 
     #[test]
     fn a_closed_connection_ends_the_body() {
-        for rest in ["\r\nabc", "Content-Length: 9\r\n\r\nabc", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r"] {
+        for rest in [
+            "\r\nabc",
+            "Content-Length: 9\r\n\r\nabc",
+            "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r",
+        ] {
             let text = format!("HTTP/1.0 200 OK\r\n{rest}");
             assert_eq!(&*read_to_close(text.as_bytes()).unwrap().body, b"abc", "{rest}");
         }

@@ -21,6 +21,9 @@ impl<'a> Scanner<'a> {
     /// Returns the line and the column of `position`. Both count from 1.
     pub fn line_and_column(&self) -> (usize, usize) {
         let prefix = &self.text[..self.position];
-        (prefix.matches('\n').count() + 1, prefix.chars().rev().take_while(|c| *c != '\n').count() + 1)
+        (
+            prefix.matches('\n').count() + 1,
+            prefix.chars().rev().take_while(|c| *c != '\n').count() + 1,
+        )
     }
 }

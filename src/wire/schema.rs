@@ -1,7 +1,8 @@
 //! Declares protocol buffer messages, and checks untrusted input against their schemas.
 //!
-//! One declaration in `messages!` yields a prost struct, a [`Schema`] for the JSON mapping, and optional constants with the field
-//! numbers. Code on the hot path uses those constants with [`crate::protobuf`], because prost allocates memory when it decodes.
+//! One declaration in `messages!` yields a prost struct, a [`Schema`] for the JSON mapping, and
+//! optional constants with the field numbers. Code on the hot path uses those constants with
+//! [`crate::protobuf`], because prost allocates memory when it decodes.
 
 use std::ops::RangeInclusive;
 
@@ -40,7 +41,8 @@ pub trait HasSchema: Message + Default {
     fn schema() -> &'static Schema;
 }
 
-/// The reason why a message is rejected. The texts of `WireFormat` and `Utf8` are those of Go's protobuf library.
+/// The reason why a message is rejected. The texts of `WireFormat` and `Utf8` are those of Go's
+/// protobuf library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
     // Go's library uses a regular or a non-breaking space after the colon, depending on the build.
@@ -52,7 +54,8 @@ pub enum InvalidMessage {
     TooManyFields,
 }
 
-/// The maximum number of fields that [`decode_untrusted`] passes to prost, including nested and repeated ones.
+/// The maximum number of fields that [`decode_untrusted`] passes to prost, including nested and
+/// repeated ones.
 const FIELDS_MAX: usize = 1000;
 
 impl Schema {
@@ -68,27 +71,43 @@ impl Schema {
                 (Some(Kind::Text), Value::Bytes(text)) if str::from_utf8(text).is_err() => {
                     return Err(InvalidMessage::Utf8);
                 }
-                (Some(Kind::Message(schema)), Value::Bytes(nested_message)) => schema().validate(nested_message)?,
+                (Some(Kind::Message(schema)), Value::Bytes(nested_message)) => {
+                    schema().validate(nested_message)?
+                }
                 _ => {}
             }
         }
         if reader.is_valid() { Ok(()) } else { Err(InvalidMessage::WireFormat) }
     }
 
-    /// Copies the fields that have a known number and the expected wire type. Each field with a known number decrements
-    /// `remaining_fields`, and the copy fails if none remain.
-    fn copy_known_fields(&self, message: &[u8], remaining_fields: &mut usize) -> Result<Vec<u8>, InvalidMessage> {
+    /// Copies the fields that have a known number and the expected wire type. Each field with a
+    /// known number decrements `remaining_fields`, and the copy fails if none remain.
+    fn copy_known_fields(
+        &self,
+        message: &[u8],
+        remaining_fields: &mut usize,
+    ) -> Result<Vec<u8>, InvalidMessage> {
         let mut reader = fields(message);
         let mut out = Vec::new();
         for (number, value) in &mut reader {
             let Some(kind) = self.kind_of(number) else { continue };
-            *remaining_fields = remaining_fields.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
+            *remaining_fields =
+                remaining_fields.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
             match (kind, value) {
-                (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => put_field(&mut out, number, bytes),
-                (Kind::Message(schema), Value::Bytes(nested_message)) => {
-                    put_field(&mut out, number, &schema().copy_known_fields(nested_message, remaining_fields)?);
+                (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => {
+                    put_field(&mut out, number, bytes)
                 }
-                (Kind::Signed | Kind::Unsigned | Kind::Bool | Kind::Enum(_), Value::Varint(value)) => {
+                (Kind::Message(schema), Value::Bytes(nested_message)) => {
+                    put_field(
+                        &mut out,
+                        number,
+                        &schema().copy_known_fields(nested_message, remaining_fields)?,
+                    );
+                }
+                (
+                    Kind::Signed | Kind::Unsigned | Kind::Bool | Kind::Enum(_),
+                    Value::Varint(value),
+                ) => {
                     put_number_always(&mut out, number, value);
                 }
                 _ => {}
@@ -98,10 +117,12 @@ impl Schema {
     }
 }
 
-/// Decodes a client's request. The schema must not be recursive, and must have no repeated fields of a numeric type.
+/// Decodes a client's request. The schema must not be recursive, and must have no repeated fields
+/// of a numeric type.
 ///
-/// An empty element of a repeated field takes two bytes on the wire and at least 24 in memory, so this function limits the number
-/// of fields before prost sees them. It ignores a field with the wrong wire type, as Go's library does and prost does not.
+/// An empty element of a repeated field takes two bytes on the wire and at least 24 in memory, so
+/// this function limits the number of fields before prost sees them. It ignores a field with the
+/// wrong wire type, as Go's library does and prost does not.
 pub fn decode_untrusted<M: HasSchema>(message: &[u8]) -> Result<M, InvalidMessage> {
     let mut remaining_fields = FIELDS_MAX;
     let known_fields = M::schema().copy_known_fields(message, &mut remaining_fields)?;
@@ -109,7 +130,8 @@ pub fn decode_untrusted<M: HasSchema>(message: &[u8]) -> Result<M, InvalidMessag
     M::decode(&known_fields[..]).map_err(|_| InvalidMessage::Utf8)
 }
 
-/// Declares enums. The values must be numbered from 0 without gaps. Each is followed by its name in the `.proto` file.
+/// Declares enums. The values must be numbered from 0 without gaps. Each is followed by its name in
+/// the `.proto` file.
 macro_rules! enums {
     ($($Name:ident { $($Value:ident = $number:tt $name:literal),* $(,)? })*) => {$(
         #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -126,9 +148,11 @@ macro_rules! enums {
 ///
 /// - A string after the name gives the name in the `.proto` file, if that differs.
 /// - `as NAME` after the number declares an associated constant with that number.
-/// - `TYPE` is a scalar type of protobuf, the name of a message, `(enum NAME)`, `(optional TYPE)`, or `[TYPE]` for a repeated
-///   field. `as_u64` is an `int64` that the struct holds in a `u64`, such as a revision or a lease id.
-/// - `oneof(FIRST, LAST)` after the name of the message marks these fields as a oneof. The struct has an `Option` for each.
+/// - `TYPE` is a scalar type of protobuf, the name of a message, `(enum NAME)`, `(optional TYPE)`,
+///   or `[TYPE]` for a repeated field. `as_u64` is an `int64` that the struct holds in a `u64`,
+///   such as a revision or a lease id.
+/// - `oneof(FIRST, LAST)` after the name of the message marks these fields as a oneof. The struct
+///   has an `Option` for each.
 macro_rules! messages {
     ($(
         $(#[$attribute:meta])*
@@ -175,8 +199,8 @@ macro_rules! messages {
     (@kind $Message:ident) => { $crate::schema::Kind::Message(<$Message as $crate::schema::HasSchema>::schema) };
 }
 
-/// Builds the struct for `messages!`. A macro cannot expand to a single struct field, so this macro calls itself once per field
-/// and accumulates the finished fields in braces.
+/// Builds the struct for `messages!`. A macro cannot expand to a single struct field, so this macro
+/// calls itself once per field and accumulates the finished fields in braces.
 macro_rules! message_struct {
     ([$(#[$attribute:meta])* $Name:ident] { $($done:tt)* }) => {
         $(#[$attribute])*
@@ -226,20 +250,27 @@ mod tests {
             (&[0x0a, 1, b'x'][..], Ok(())),
             (&[0x0a, 1, 0xff], Err(InvalidMessage::Utf8)),
             (&[0x1a, 2, 0x0a, 5], Err(InvalidMessage::WireFormat)),
-            (&[0x3a, 2, 0x0a, 5], Ok(())),          // An unknown field is not validated.
-            (&[0x08, 1, 0x1a, 2, 0x0a, 0], Ok(())), // A field with the wrong wire type counts as unknown.
+            (&[0x3a, 2, 0x0a, 5], Ok(())), // An unknown field is not validated.
+            // A field with the wrong wire type counts as unknown.
+            (&[0x08, 1, 0x1a, 2, 0x0a, 0], Ok(())),
             (&[0x0a], Err(InvalidMessage::WireFormat)),
         ] {
             assert_eq!(AuthUserAddRequest::schema().validate(bytes), expected, "{bytes:?}");
-            assert_eq!(decode_untrusted::<AuthUserAddRequest>(bytes).map(drop), expected, "{bytes:?}");
+            assert_eq!(
+                decode_untrusted::<AuthUserAddRequest>(bytes).map(drop),
+                expected,
+                "{bytes:?}"
+            );
         }
     }
 
     #[test]
     fn the_number_of_decoded_fields_is_limited() {
         let decode = |count| {
-            let request = MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false };
-            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec()).map(|request| request.peer_urls.len())
+            let request =
+                MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false };
+            decode_untrusted::<MemberAddRequest>(&request.encode_to_vec())
+                .map(|request| request.peer_urls.len())
         };
         assert_eq!(decode(FIELDS_MAX), Ok(FIELDS_MAX));
         assert_eq!(decode(FIELDS_MAX + 1), Err(InvalidMessage::TooManyFields));

@@ -1,7 +1,7 @@
 //! The server side of an HTTP/2 connection: streams, flow control and buffered output.
 //!
-//! Input is processed even while output is blocked, so PING and WINDOW_UPDATE frames are never delayed. Output that exceeds the
-//! client's windows is buffered in its stream.
+//! Input is processed even while output is blocked, so PING and WINDOW_UPDATE frames are never
+//! delayed. Output that exceeds the client's windows is buffered in its stream.
 
 mod memory;
 mod split;
@@ -15,8 +15,8 @@ use split::split_data_frame;
 use super::DecodeError;
 use super::hpack::Decoder;
 use super::http2::{
-    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header, put_goaway, put_reset,
-    put_settings, put_window_update, setting,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, error, frame, parse_frame, put_frame_header,
+    put_goaway, put_reset, put_settings, put_window_update, setting,
 };
 
 /// The receive window of each stream, in bytes.
@@ -29,10 +29,11 @@ const WINDOW_UPDATE_BYTES: i64 = 1 << 20;
 pub const STREAMS_MAX: usize = 10_000;
 /// The maximum size in bytes of a header block that spans several frames.
 const HEADER_BLOCK_MAX: usize = 64 << 10;
-/// The maximum payload size in bytes of a frame that the server writes, even if the client accepts larger frames.
+/// The maximum payload size in bytes of a frame that the server writes, even if the client accepts
+/// larger frames.
 const FRAME_MAX: usize = 64 << 10;
-/// How many times a client may make `Server::set_initial_window` scan all streams before it is disconnected. Ordinary clients
-/// cause no scans.
+/// How many times a client may make `Server::set_initial_window` scan all streams before it is
+/// disconnected. Ordinary clients cause no scans.
 const STREAM_SCANS_MAX: u32 = 100;
 
 /// Collects the headers of a request.
@@ -45,8 +46,8 @@ pub trait HeaderSink: Default {
 pub enum Event<'a, H> {
     /// The next frame is incomplete and needs at least this many bytes of input.
     Incomplete(usize),
-    /// The client opened a stream, which the caller accepts with [`Server::open`]. `end_stream` is true if the request has no
-    /// body.
+    /// The client opened a stream, which the caller accepts with [`Server::open`]. `end_stream` is
+    /// true if the request has no body.
     Request { stream: u32, headers: H, end_stream: bool },
     /// Data has arrived on an open stream.
     Data { stream: u32, bytes: &'a [u8], end_stream: bool },
@@ -69,8 +70,10 @@ fn connection_error(code: u32, reason: &'static str) -> ConnectionError {
     ConnectionError { code, reason: reason.into() }
 }
 
-const WINDOW_OVERFLOW: ConnectionError =
-    ConnectionError { code: error::FLOW_CONTROL_ERROR, reason: Cow::Borrowed("a window exceeds 2 GiB") };
+const WINDOW_OVERFLOW: ConnectionError = ConnectionError {
+    code: error::FLOW_CONTROL_ERROR,
+    reason: Cow::Borrowed("a window exceeds 2 GiB"),
+};
 
 impl From<DecodeError> for ConnectionError {
     fn from(DecodeError(reason): DecodeError) -> ConnectionError {
@@ -101,8 +104,8 @@ pub struct Server<C> {
     frame_max: usize,
     /// The connection's receive window, in bytes.
     receive_window: i64,
-    /// The bytes of flow-control credit that have not yet been returned to the client. `withhold_credit` can make the value
-    /// negative.
+    /// The bytes of flow-control credit that have not yet been returned to the client.
+    /// `withhold_credit` can make the value negative.
     pending_credit: i64,
     /// The number of streams with buffered output.
     blocked_stream_count: usize,
@@ -123,10 +126,11 @@ struct Stream<C> {
     id: u32,
     /// The caller's state, or `None` in a tombstone.
     call: Option<C>,
-    /// The stream's send window minus `Server::stream_window`. Storing the difference lets a new initial window size apply to all
-    /// streams in constant time.
+    /// The stream's send window minus `Server::stream_window`. Storing the difference lets a new
+    /// initial window size apply to all streams in constant time.
     window_delta: i64,
-    /// Output that could not be sent at once. Its first `sent_bytes` bytes have been sent since then.
+    /// Output that could not be sent at once. Its first `sent_bytes` bytes have been sent since
+    /// then.
     output: Vec<u8>,
     sent_bytes: usize,
     /// The trailers to send after the buffered output.
@@ -183,7 +187,8 @@ impl<C> Default for Server<C> {
 }
 
 impl<C> Server<C> {
-    /// Consumes frames from `input` until one yields an event. Writes acknowledgements and window updates to `out`.
+    /// Consumes frames from `input` until one yields an event. Writes acknowledgements and window
+    /// updates to `out`.
     pub fn next_event<'a, H: HeaderSink>(
         &mut self,
         input: &mut &'a [u8],
@@ -192,7 +197,10 @@ impl<C> Server<C> {
         if !self.has_received_preface {
             let prefix_len = input.len().min(PREFACE.len());
             if input[..prefix_len] != PREFACE[..prefix_len] {
-                return Err(connection_error(error::PROTOCOL_ERROR, "invalid HTTP/2 connection preface"));
+                return Err(connection_error(
+                    error::PROTOCOL_ERROR,
+                    "invalid HTTP/2 connection preface",
+                ));
             }
             if prefix_len < PREFACE.len() {
                 return Ok(Event::Incomplete(PREFACE.len()));
@@ -205,8 +213,9 @@ impl<C> Server<C> {
         }
         loop {
             let Some(frame) = parse_frame(input)? else {
-                let length =
-                    input.first_chunk::<3>().map_or(0, |bytes| u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]));
+                let length = input
+                    .first_chunk::<3>()
+                    .map_or(0, |bytes| u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]));
                 return Ok(Event::Incomplete(frame::HEADER_BYTES + length as usize));
             };
             *input = &input[frame::HEADER_BYTES + frame.body.len()..];
@@ -228,7 +237,10 @@ impl<C> Server<C> {
         match kind {
             frame::HEADERS => {
                 if stream % 2 == 0 {
-                    return Err(connection_error(error::PROTOCOL_ERROR, "client stream ids must be odd"));
+                    return Err(connection_error(
+                        error::PROTOCOL_ERROR,
+                        "client stream ids must be odd",
+                    ));
                 }
                 let end_stream = flags & frame::END_STREAM != 0;
                 let bytes = frame.content()?;
@@ -238,11 +250,16 @@ impl<C> Server<C> {
                 self.header_block = Some(HeaderBlock { stream, end_stream, bytes: bytes.to_vec() });
             }
             frame::CONTINUATION => {
-                let header_block = self.header_block.as_mut().filter(|header_block| header_block.stream == stream);
                 let header_block =
-                    header_block.ok_or_else(|| connection_error(error::PROTOCOL_ERROR, "unexpected CONTINUATION"))?;
+                    self.header_block.as_mut().filter(|header_block| header_block.stream == stream);
+                let header_block = header_block.ok_or_else(|| {
+                    connection_error(error::PROTOCOL_ERROR, "unexpected CONTINUATION")
+                })?;
                 if header_block.bytes.len() + body.len() > HEADER_BLOCK_MAX {
-                    return Err(connection_error(error::ENHANCE_YOUR_CALM, "the headers are too large"));
+                    return Err(connection_error(
+                        error::ENHANCE_YOUR_CALM,
+                        "the headers are too large",
+                    ));
                 }
                 header_block.bytes.extend_from_slice(body);
                 if flags & frame::END_HEADERS != 0 {
@@ -262,7 +279,10 @@ impl<C> Server<C> {
                 return Ok(Some(Event::WindowUpdate));
             }
             frame::PING if body.len() != 8 => {
-                return Err(connection_error(error::FRAME_SIZE_ERROR, "a PING must have eight bytes"));
+                return Err(connection_error(
+                    error::FRAME_SIZE_ERROR,
+                    "a PING must have eight bytes",
+                ));
             }
             frame::PING if flags & frame::ACK == 0 => {
                 put_frame_header(out, 8, frame::PING, frame::ACK, 0);
@@ -277,7 +297,8 @@ impl<C> Server<C> {
                     }
                     Some(index) => {
                         self.streams[index].window_delta += increment;
-                        self.window_delta_max = self.window_delta_max.max(self.streams[index].window_delta);
+                        self.window_delta_max =
+                            self.window_delta_max.max(self.streams[index].window_delta);
                         self.initial_stream_window + self.streams[index].window_delta
                     }
                     None => return Ok(None),
@@ -300,9 +321,12 @@ impl<C> Server<C> {
         out: &mut Vec<u8>,
     ) -> Result<Option<Event<'a, H>>, ConnectionError> {
         let mut headers = H::default();
-        let result = self.decoder.decode(header_block, |name, value| headers.on_header(name, value));
-        result
-            .map_err(|DecodeError(reason)| ConnectionError { code: error::COMPRESSION_ERROR, reason: reason.into() })?;
+        let result =
+            self.decoder.decode(header_block, |name, value| headers.on_header(name, value));
+        result.map_err(|DecodeError(reason)| ConnectionError {
+            code: error::COMPRESSION_ERROR,
+            reason: reason.into(),
+        })?;
         if stream > self.last_stream_id {
             self.last_stream_id = stream;
             if self.streams.len() - self.tombstone_count >= self.streams_max {
@@ -311,28 +335,41 @@ impl<C> Server<C> {
             }
             return Ok(Some(Event::Request { stream, headers, end_stream }));
         }
-        // Headers on an existing stream are request trailers. They matter only because they end the stream.
+        // Headers on an existing stream are request trailers. They matter only because they end the
+        // stream.
         Ok(self.stream_index(stream).filter(|_| end_stream).map(|index| {
             self.streams[index].is_half_closed = true;
             Event::Data { stream, bytes: &[], end_stream: true }
         }))
     }
 
-    fn on_data<'a, H>(&mut self, frame: Frame<'a>, out: &mut Vec<u8>) -> Result<Option<Event<'a, H>>, ConnectionError> {
+    fn on_data<'a, H>(
+        &mut self,
+        frame: Frame<'a>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Event<'a, H>>, ConnectionError> {
         let length = frame.body.len() as i64;
         self.receive_window -= length;
         if self.receive_window < 0 {
-            return Err(connection_error(error::FLOW_CONTROL_ERROR, "DATA exceeds the flow-control window"));
+            return Err(connection_error(
+                error::FLOW_CONTROL_ERROR,
+                "DATA exceeds the flow-control window",
+            ));
         }
         self.return_credit(length, out);
         let stream = frame.stream;
         let end_stream = frame.flags & frame::END_STREAM != 0;
         if stream == 0 || stream > self.last_stream_id {
-            return Err(connection_error(error::PROTOCOL_ERROR, "DATA on a stream that was never opened"));
+            return Err(connection_error(
+                error::PROTOCOL_ERROR,
+                "DATA on a stream that was never opened",
+            ));
         }
-        let bytes =
-            frame.content().map_err(|_| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?;
-        let Some(index) = self.stream_index(stream) else { return Ok(None) }; // The data was in flight when the stream closed.
+        let bytes = frame
+            .content()
+            .map_err(|_| connection_error(error::PROTOCOL_ERROR, "padding exceeds the frame"))?;
+        // The data was in flight when the stream closed.
+        let Some(index) = self.stream_index(stream) else { return Ok(None) };
         let state = &mut self.streams[index];
         if std::mem::replace(&mut state.is_half_closed, end_stream) {
             return Err(connection_error(error::STREAM_CLOSED, "DATA after the end of a stream"));
@@ -353,25 +390,33 @@ impl<C> Server<C> {
             match u16::from_be_bytes([*id_high, *id_low]) {
                 setting::INITIAL_WINDOW_SIZE => self.set_initial_window(i64::from(value))?,
                 setting::MAX_FRAME_SIZE if (value as usize) < frame::SIZE_MAX => {
-                    return Err(connection_error(error::PROTOCOL_ERROR, "MAX_FRAME_SIZE is below 16384"));
+                    return Err(connection_error(
+                        error::PROTOCOL_ERROR,
+                        "MAX_FRAME_SIZE is below 16384",
+                    ));
                 }
                 setting::MAX_FRAME_SIZE => self.frame_max = (value as usize).min(FRAME_MAX),
-                _ => {} // Ignore the rest, including HEADER_TABLE_SIZE: the encoder uses no dynamic table.
+                // Ignore the rest, including HEADER_TABLE_SIZE: the encoder uses no dynamic table.
+                _ => {}
             }
         }
         Ok(())
     }
 
-    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams only if `window_delta_max` shows
-    /// that an overflow is possible.
+    /// Sets the initial window size, unless a stream's window would overflow. Scans the streams
+    /// only if `window_delta_max` shows that an overflow is possible.
     fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
             self.stream_scan_count += 1;
             if self.stream_scan_count > STREAM_SCANS_MAX {
-                return Err(connection_error(error::ENHANCE_YOUR_CALM, "too many changes of the initial window size"));
+                return Err(connection_error(
+                    error::ENHANCE_YOUR_CALM,
+                    "too many changes of the initial window size",
+                ));
             }
-            self.window_delta_max = self.streams.iter().map(|stream| stream.window_delta).max().unwrap_or(0).max(0);
+            self.window_delta_max =
+                self.streams.iter().map(|stream| stream.window_delta).max().unwrap_or(0).max(0);
         }
         if value + self.window_delta_max > limit {
             return Err(WINDOW_OVERFLOW);
@@ -380,7 +425,8 @@ impl<C> Server<C> {
         Ok(())
     }
 
-    /// Records that `bytes` bytes of data were processed, and sends a window update once enough credit has accumulated.
+    /// Records that `bytes` bytes of data were processed, and sends a window update once enough
+    /// credit has accumulated.
     fn return_credit(&mut self, bytes: i64, out: &mut Vec<u8>) {
         self.pending_credit += bytes;
         if self.pending_credit > WINDOW_UPDATE_BYTES {
@@ -389,7 +435,8 @@ impl<C> Server<C> {
         }
     }
 
-    /// Applies backpressure: withholds the credit for `bytes` of data until [`Server::release_credit`] returns it.
+    /// Applies backpressure: withholds the credit for `bytes` of data until
+    /// [`Server::release_credit`] returns it.
     pub fn withhold_credit(&mut self, bytes: usize) {
         self.pending_credit -= bytes as i64;
     }
@@ -403,8 +450,8 @@ impl<C> Server<C> {
         position.filter(|index| self.streams[*index].call.is_some())
     }
 
-    /// Replaces a stream with a tombstone. Removing it from the vector would shift all later streams, so resetting many streams
-    /// would take quadratic time.
+    /// Replaces a stream with a tombstone. Removing it from the vector would shift all later
+    /// streams, so resetting many streams would take quadratic time.
     fn remove_stream(&mut self, index: usize) -> Stream<C> {
         self.meter.invalidate(&mut self.streams[index]);
         let tombstone = Stream::new(self.streams[index].id, None, true);
@@ -432,8 +479,8 @@ impl<C> Server<C> {
         self.streams[index].call.as_mut()
     }
 
-    /// Iterates over the ids of all open streams and the caller's state for each. [`Server::memory_usage`] does not see changes
-    /// made through this iterator.
+    /// Iterates over the ids of all open streams and the caller's state for each.
+    /// [`Server::memory_usage`] does not see changes made through this iterator.
     pub fn calls_mut(&mut self) -> impl Iterator<Item = (u32, &mut C)> {
         self.streams.iter_mut().filter_map(|stream| Some((stream.id, stream.call.as_mut()?)))
     }
@@ -475,9 +522,15 @@ impl<C> Server<C> {
         out.extend_from_slice(headers);
     }
 
-    /// Sends the data that `write` appends on an open stream. Data beyond the send windows or beyond `capacity` bytes is
-    /// buffered.
-    pub fn send(&mut self, stream: u32, capacity: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    /// Sends the data that `write` appends on an open stream. Data beyond the send windows or
+    /// beyond `capacity` bytes is buffered.
+    pub fn send(
+        &mut self,
+        stream: u32,
+        capacity: usize,
+        out: &mut Vec<u8>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let Some(index) = self.stream_index(stream) else { return };
         let state = &mut self.streams[index];
         self.meter.invalidate(state);
@@ -492,7 +545,8 @@ impl<C> Server<C> {
         write(out);
         let length = out.len() - start - frame::HEADER_BYTES;
         let available_bytes =
-            (self.send_window.min(self.initial_stream_window + state.window_delta).max(0) as usize).min(capacity);
+            (self.send_window.min(self.initial_stream_window + state.window_delta).max(0) as usize)
+                .min(capacity);
         if length <= available_bytes {
             split_data_frame(out, start, self.frame_max, stream);
             self.send_window -= length as i64;
@@ -506,7 +560,8 @@ impl<C> Server<C> {
         self.flush_stream(index, capacity, out);
     }
 
-    /// Ends a stream after its buffered output has been sent. Also sends `trailers`, unless they are empty.
+    /// Ends a stream after its buffered output has been sent. Also sends `trailers`, unless they
+    /// are empty.
     pub fn finish(&mut self, stream: u32, trailers: &[u8], out: &mut Vec<u8>) {
         let Some(index) = self.stream_index(stream) else { return };
         if self.streams[index].unsent_bytes() > 0 {
@@ -527,15 +582,17 @@ impl<C> Server<C> {
             }
         }
         if !stream.is_half_closed {
-            put_reset(out, stream.id, error::NO_ERROR); // Stops the client from sending the rest of the request.
+            // Stops the client from sending the rest of the request.
+            put_reset(out, stream.id, error::NO_ERROR);
         }
     }
 
-    /// Sends buffered output in round-robin order, as far as the send windows allow and up to about `capacity` bytes. Returns
-    /// true if it stopped because of `capacity`.
+    /// Sends buffered output in round-robin order, as far as the send windows allow and up to about
+    /// `capacity` bytes. Returns true if it stopped because of `capacity`.
     pub fn flush(&mut self, capacity: usize, out: &mut Vec<u8>) -> bool {
         let out_len_max = out.len().saturating_add(capacity);
-        let mut index = self.streams.partition_point(|stream| stream.id < self.next_flush_stream_id);
+        let mut index =
+            self.streams.partition_point(|stream| stream.id < self.next_flush_stream_id);
         for _ in 0..self.streams.len() {
             if self.blocked_stream_count == 0 || self.send_window <= 0 {
                 return false;
@@ -556,7 +613,9 @@ impl<C> Server<C> {
     fn flush_stream(&mut self, index: usize, mut capacity: usize, out: &mut Vec<u8>) {
         let state = &mut self.streams[index];
         while state.unsent_bytes() > 0 {
-            let send_window = self.send_window.min(self.initial_stream_window + state.window_delta).max(0) as usize;
+            let send_window =
+                self.send_window.min(self.initial_stream_window + state.window_delta).max(0)
+                    as usize;
             let length = state.unsent_bytes().min(send_window).min(self.frame_max).min(capacity);
             if length == 0 {
                 break;

@@ -16,7 +16,8 @@ pub fn padding(size: u64) -> usize {
 /// Appends the header block of a file.
 pub fn put_header(out: &mut Vec<u8>, name: &str, size: u64) {
     let mut header = [0; BLOCK_BYTES];
-    let mut put_at = |offset: usize, text: &[u8]| header[offset..offset + text.len()].copy_from_slice(text);
+    let mut put_at =
+        |offset: usize, text: &[u8]| header[offset..offset + text.len()].copy_from_slice(text);
     put_at(0, name.as_bytes());
     put_at(100, b"0000600\0"); // The mode.
     put_at(108, b"0000000\0"); // The owner.
@@ -28,7 +29,8 @@ pub fn put_header(out: &mut Vec<u8>, name: &str, size: u64) {
         put_at(124, &[0x80]);
         put_at(128, &size.to_be_bytes());
     }
-    put_at(136, b"00000000000\0        0"); // The modification time, a blank checksum and the file type.
+    // The modification time, a blank checksum and the file type.
+    put_at(136, b"00000000000\0        0");
     put_at(257, b"ustar\x0000");
     let checksum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     header[148..156].copy_from_slice(format!("{checksum:06o}\0 ").as_bytes());
@@ -47,7 +49,9 @@ pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, 
     let invalid_header = || DecodeError("invalid tar header".into());
     let size = match header[124] {
         0x80 => u64::from_be_bytes(header[128..136].try_into().expect("8 bytes")),
-        _ => u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| invalid_header())?,
+        _ => {
+            u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| invalid_header())?
+        }
     };
     // The checksum is computed as if its own field held eight spaces.
     let byte_sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();

@@ -50,8 +50,8 @@ impl MessageReader {
         self.message.as_ref().map_or(0, Vec::capacity)
     }
 
-    /// Consumes frames until a message of at most `message_max` bytes is complete. Writes pongs and close frames to `out`,
-    /// including the close frame for a protocol error.
+    /// Consumes frames until a message of at most `message_max` bytes is complete. Writes pongs and
+    /// close frames to `out`, including the close frame for a protocol error.
     pub fn next_message(
         &mut self,
         input: &mut &[u8],
@@ -184,14 +184,22 @@ mod tests {
         out[1] |= MASKED;
         let header_len = out.len() - body.len();
         out.splice(header_len..header_len, *b"mask");
-        out[header_len + 4..].iter_mut().zip(b"mask".iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
+        out[header_len + 4..]
+            .iter_mut()
+            .zip(b"mask".iter().cycle())
+            .for_each(|(byte, mask)| *byte ^= mask);
         out
     }
 
     #[test]
     fn a_message_comes_in_frames_of_any_length_with_pings_between() {
         let payload = vec![b'x'; 66_000];
-        let parts = [frame(1, b"a "), frame(0x89, b"hi"), frame(0, &payload[..300]), frame(0x80, &payload[300..])];
+        let parts = [
+            frame(1, b"a "),
+            frame(0x89, b"hi"),
+            frame(0, &payload[..300]),
+            frame(0x80, &payload[300..]),
+        ];
         let stream = parts.concat();
         let mut reader = MessageReader::default();
         let mut out = Vec::new();
@@ -203,7 +211,10 @@ mod tests {
             let mut reader = MessageReader::default();
             let mut rest = &stream[..end];
             let result = reader.next_message(&mut rest, &mut Vec::new(), MESSAGE_MAX).unwrap();
-            assert!(matches!(result, ReadResult::Incomplete(needed) if needed > rest.len()), "{end}: {result:?}");
+            assert!(
+                matches!(result, ReadResult::Incomplete(needed) if needed > rest.len()),
+                "{end}: {result:?}"
+            );
         }
     }
 
@@ -223,7 +234,11 @@ mod tests {
             ([frame(1, &[0; 40_000]), frame(0, &[0; 40_000])].concat(), close_code::TOO_BIG),
         ] {
             let mut out = Vec::new();
-            assert!(MessageReader::default().next_message(&mut &bytes[..], &mut out, MESSAGE_MAX).is_err());
+            assert!(
+                MessageReader::default()
+                    .next_message(&mut &bytes[..], &mut out, MESSAGE_MAX)
+                    .is_err()
+            );
             assert_eq!((out[0], &out[2..4]), (0x88, &code.to_be_bytes()[..]));
         }
     }

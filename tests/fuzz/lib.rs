@@ -6,7 +6,8 @@ use quorate_harness::heap::CountingAllocator;
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-/// The limit on the CPU time of one execution. libFuzzer's own timeout measures real time, which depends on the machine's load.
+/// The limit on the CPU time of one execution. libFuzzer's own timeout measures real time, which
+/// depends on the machine's load.
 const CPU_SECONDS_MAX: libc::time_t = 20;
 
 pub fn initialize() {
@@ -19,21 +20,29 @@ pub fn initialize() {
     // SAFETY: the handler calls only functions that are safe in a signal handler.
     unsafe {
         libc::signal(libc::SIGPROF, on_timeout as *const () as libc::sighandler_t);
-        // Each execution creates a node. These settings make malloc keep freed memory instead of returning it to the kernel.
+        // Each execution creates a node. These settings make malloc keep freed memory instead of
+        // returning it to the kernel.
         libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 20);
     }
 }
 
 pub fn run(target: Target, input: &[u8]) {
-    let [it_interval, it_value] = [0, CPU_SECONDS_MAX].map(|tv_sec| libc::timeval { tv_sec, tv_usec: 0 });
+    let [it_interval, it_value] =
+        [0, CPU_SECONDS_MAX].map(|tv_sec| libc::timeval { tv_sec, tv_usec: 0 });
     // SAFETY: the first pointer refers to a live value, and the second may be null.
-    unsafe { libc::setitimer(libc::ITIMER_PROF, &libc::itimerval { it_interval, it_value }, std::ptr::null_mut()) };
+    unsafe {
+        libc::setitimer(
+            libc::ITIMER_PROF,
+            &libc::itimerval { it_interval, it_value },
+            std::ptr::null_mut(),
+        )
+    };
     target.run(input, clear_counters);
 }
 
-/// Clears the coverage counters, so that libFuzzer ignores the code that starts the nodes. This saves time, because libFuzzer
-/// processes every nonzero counter after each execution.
+/// Clears the coverage counters, so that libFuzzer ignores the code that starts the nodes. This
+/// saves time, because libFuzzer processes every nonzero counter after each execution.
 fn clear_counters() {
     unsafe extern "C" {
         static mut __start___sancov_cntrs: [u8; 0];
@@ -41,7 +50,8 @@ fn clear_counters() {
     }
     let start = &raw mut __start___sancov_cntrs;
     let stop = &raw mut __stop___sancov_cntrs;
-    // SAFETY: the linker puts these symbols around the counters, and no other thread uses the counters.
+    // SAFETY: the linker puts these symbols around the counters, and no other thread uses the
+    // counters.
     unsafe { start.cast::<u8>().write_bytes(0, stop.addr() - start.addr()) };
 }
 
@@ -70,8 +80,8 @@ macro_rules! target {
             copy(&Target::$target.mutate(&data[..size], seed.into(), mutate_bytes), &mut data[..size_max])
         });
         libfuzzer_sys::fuzz_crossover!(|input: &[u8], other: &[u8], out: &mut [u8], seed: u32| {
-            // libFuzzer would use a crossover for half of all mutations, which is too often. Returning 0 makes it choose another
-            // mutation.
+            // libFuzzer would use a crossover for half of all mutations, which is too often.
+            // Returning 0 makes it choose another mutation.
             if seed % 8 == 0 { copy(&cross_over(input, other, seed.into()), out) } else { 0 }
         });
     };

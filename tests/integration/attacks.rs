@@ -1,15 +1,17 @@
-//! Runs all known attacks on memory and CPU at once against the leader of three nodes, each with `--memory 256M`.
+//! Runs all known attacks on memory and CPU at once against the leader of three nodes, each with
+//! `--memory 256M`.
 //!
-//! Authentication and ACLs are enabled, and an attack has a token only if it needs one. Meanwhile, a well-behaved etcd client
-//! writes and reads from the attackers' address. The first test checks memory use. The second also checks that client's
-//! latency, so it needs an optimised server and an idle machine. Both print one line of JSON.
+//! Authentication and ACLs are enabled, and an attack has a token only if it needs one. Meanwhile,
+//! a well-behaved etcd client writes and reads from the attackers' address. The first test checks
+//! memory use. The second also checks that client's latency, so it needs an optimised server and an
+//! idle machine. Both print one line of JSON.
 //!
 //! ```sh
 //! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- --ignored --nocapture do_not_delay_a_well
 //! ```
 //!
-//! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` sets the total size of the values stored in etcd, and `QUORATE_CASE`
-//! selects attacks by name.
+//! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` sets the total size of the values
+//! stored in etcd, and `QUORATE_CASE` selects attacks by name.
 
 pub mod payloads;
 
@@ -49,8 +51,10 @@ fn start_cluster() -> Cluster {
     cluster.kill(&[1, 2, 3]);
     for id in 1..=3 {
         let file = cluster.config_file(id);
-        let settings =
-            format!("memory = \"256M\"\nconsul-acl = \"deny\"\nconsul-acl-initial-management = {token_file:?}\n");
+        let settings = format!(
+            "memory = \"256M\"\nconsul-acl = \"deny\"\nconsul-acl-initial-management = \
+             {token_file:?}\n"
+        );
         std::fs::write(&file, settings + &std::fs::read_to_string(&file).unwrap()).unwrap();
     }
     cluster.restart_and_wait(&[1, 2, 3]);
@@ -71,7 +75,8 @@ fn run_attacks(keys: usize, seconds: u64) -> Value {
     attacks.retain(|attack| attack.name.contains(&name_filter));
 
     cluster.set_step("attacking");
-    let peak_memory_kib = || cluster.nodes().iter().map(|node| node.memory_kib("VmHWM")).collect::<Vec<_>>();
+    let peak_memory_kib =
+        || cluster.nodes().iter().map(|node| node.memory_kib("VmHWM")).collect::<Vec<_>>();
     let peaks_before = peak_memory_kib();
     let deadline = Instant::now() + Duration::from_secs(seconds);
     let report = std::thread::scope(|scope| {
@@ -94,27 +99,37 @@ fn run_attacks(keys: usize, seconds: u64) -> Value {
     });
     println!("{report}");
     wait_for("a write after the attacks", || client.put(b"good", b"").ok());
-    assert!(peak_memory_kib().iter().all(|kib| *kib < PEAK_MAX_KIB), "the nodes took {:?} KiB", peak_memory_kib());
+    assert!(
+        peak_memory_kib().iter().all(|kib| *kib < PEAK_MAX_KIB),
+        "the nodes took {:?} KiB",
+        peak_memory_kib()
+    );
     report
 }
 
-/// Alternates puts and linearizable reads. Latency is measured from each request's scheduled time, to avoid coordinated omission.
+/// Alternates puts and linearizable reads. Latency is measured from each request's scheduled time,
+/// to avoid coordinated omission.
 fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
     let mut due_at = Instant::now();
     let mut latencies = Vec::new();
     let mut errors = Vec::new();
     while Instant::now() < deadline {
         std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
-        let (path, value) = if latencies.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
+        let (path, value) =
+            if latencies.len() % 2 == 0 { (PUT, &b"client"[..]) } else { (RANGE, &b""[..]) };
         if let Err(error) = client.call(path, &encode_pair(b"good", value)) {
-            errors.push(error.downcast::<Status>().expect("the well-behaved client stays connected").0);
+            errors.push(
+                error.downcast::<Status>().expect("the well-behaved client stays connected").0,
+            );
         }
         latencies.push(due_at.elapsed().as_micros() as u64);
-        due_at += Duration::from_millis(47); // This period differs from those of all attacks, to avoid aliasing.
+        // This period differs from those of all attacks, to avoid aliasing.
+        due_at += Duration::from_millis(47);
     }
     let mut sorted_latencies = latencies.clone();
     sorted_latencies.sort_unstable();
-    let percentile = |percent: usize| sorted_latencies[(sorted_latencies.len() * percent).div_ceil(100) - 1];
+    let percentile =
+        |percent: usize| sorted_latencies[(sorted_latencies.len() * percent).div_ceil(100) - 1];
     json!({"p50_us": percentile(50), "p99_us": percentile(99), "max_us": percentile(100), "errors": errors, "latencies_us": latencies})
 }
 
@@ -122,7 +137,10 @@ fn highest_metrics(node: &Node, deadline: Instant) -> BTreeMap<String, u64> {
     let mut max_values = BTreeMap::new();
     while Instant::now() < deadline {
         for (name, value) in node.metrics().lines().filter_map(|line| line.split_once(' ')) {
-            if ["client_memory", "disconnects_memory", "longest_iteration"].iter().any(|part| name.contains(part)) {
+            if ["client_memory", "disconnects_memory", "longest_iteration"]
+                .iter()
+                .any(|part| name.contains(part))
+            {
                 let max: &mut u64 = max_values.entry(name.to_owned()).or_default();
                 *max = value.parse::<u64>().unwrap().max(*max);
             }
@@ -138,7 +156,11 @@ fn fill_consul(addr: SocketAddr, keys: usize) {
         wait_for(request, || http::request(addr, None, request, &header, body.as_bytes())?.ok());
     };
     send("PUT /v1/kv/key", String::new());
-    assert_eq!(http::request(addr, None, "GET /v1/kv/key", "", b"").unwrap().status, 403, "ACLs are on");
+    assert_eq!(
+        http::request(addr, None, "GET /v1/kv/key", "", b"").unwrap().status,
+        403,
+        "ACLs are on"
+    );
     (0..8).for_each(|n| send(&format!("PUT /v1/kv/big/{n}"), "x".repeat(VALUE_BYTES)));
     for first_key in (0..keys).step_by(125) {
         let set_op = |n| json!({"KV": {"Verb": "set", "Key": format!("many/{n}")}});
@@ -161,7 +183,8 @@ fn fill_zookeeper(addr: SocketAddr, znodes: usize) {
     assert!(zk_client.get(&format!("/many/{}", znodes - 1), false).unwrap().is_ok());
 }
 
-/// Writes `mib` MiB of values through the etcd door, enables authentication, and returns a client that has logged in.
+/// Writes `mib` MiB of values through the etcd door, enables authentication, and returns a client
+/// that has logged in.
 fn fill_etcd(addr: SocketAddr, mib: usize) -> EtcdClient {
     let mut client = EtcdClient::connect(addr, None).unwrap();
     let root = encode_pair(b"root", b"root");

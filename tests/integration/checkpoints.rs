@@ -1,5 +1,6 @@
-//! Tests with a state so large that a restarted node serves clients before it has loaded all leaves from its checkpoint. They
-//! cover kills, damaged pages, backups, a small memory budget, and a lagging member.
+//! Tests with a state so large that a restarted node serves clients before it has loaded all leaves
+//! from its checkpoint. They cover kills, damaged pages, backups, a small memory budget, and a
+//! lagging member.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,10 +8,12 @@ use std::path::Path;
 
 use quorate_client::Client;
 use testkit::{
-    Cluster, Node, Server, Signal, assert_contains, path_str, quorate, run, run_ok, signal, temp_dir, wait_until,
+    Cluster, Node, Server, Signal, assert_contains, path_str, quorate, run, run_ok, signal,
+    temp_dir, wait_until,
 };
 
-/// The number of keys. Their values of 512 KiB together slightly exceed `CheckpointLimits::large_state_bytes`.
+/// The number of keys. Their values of 512 KiB together slightly exceed
+/// `CheckpointLimits::large_state_bytes`.
 const KEYS: u32 = 560;
 
 fn value(key: u32, round: u8) -> Vec<u8> {
@@ -21,7 +24,8 @@ fn write_values(client: &mut Client, keys: impl Iterator<Item = u32>, round: u8)
     keys.for_each(|key| _ = client.put(&key.to_be_bytes(), &value(key, round)).unwrap());
 }
 
-/// Checks the values of all keys. The first `rewritten_keys` keys must have the value of round 1, and the others that of round 0.
+/// Checks the values of all keys. The first `rewritten_keys` keys must have the value of round 1,
+/// and the others that of round 0.
 fn check_values(client: &mut Client, rewritten_keys: u32) {
     for key in 0..KEYS {
         let stored_kv = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
@@ -35,15 +39,24 @@ pub fn checkpoint_counter(node: &Node, name: &str) -> u64 {
 
 /// Asks `leader` to start a checkpoint, and waits until `node` has completed it.
 pub fn make_checkpoint(leader: &Node, node: &Node) {
-    let index = leader.admin("POST /snapshot").and_then(|response| response.json()["index"].as_u64());
+    let index =
+        leader.admin("POST /snapshot").and_then(|response| response.json()["index"].as_u64());
     wait_until("the checkpoint is complete", || node.status()["snapshot"].as_u64() >= index);
 }
 
-/// Uses the command, because a debug build may take longer to begin a backup than `Node::admin` waits.
+/// Uses the command, because a debug build may take longer to begin a backup than `Node::admin`
+/// waits.
 fn backup_size_bytes(node: &Node) -> usize {
     let dir = temp_dir();
     let file = dir.join("backup");
-    run_ok(&mut quorate(&["snapshot", "save", "--stale", path_str(&file), "--admin", &node.admin_address()]));
+    run_ok(&mut quorate(&[
+        "snapshot",
+        "save",
+        "--stale",
+        path_str(&file),
+        "--admin",
+        &node.admin_address(),
+    ]));
     fs::metadata(file).unwrap().len() as usize
 }
 
@@ -53,8 +66,8 @@ fn corrupt_leaf(data: &Path) {
     file.write_all_at(b"rot", 100 << 20).unwrap();
 }
 
-/// Damages every copy of the key's value in the page files. Damage at a fixed offset would not do: after many small checkpoints,
-/// it could hit a copy that is no longer used.
+/// Damages every copy of the key's value in the page files. Damage at a fixed offset would not do:
+/// after many small checkpoints, it could hit a copy that is no longer used.
 fn corrupt_value(data: &Path, key: u32) {
     let needle = &value(key, 0)[..32];
     let mut bytes = [0; 64];
@@ -87,22 +100,37 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     write_values(&mut client, 0..10, 1);
     make_checkpoint(&server, &server);
     let written_bytes = checkpoint_counter(&server, "written_bytes") - written_bytes_before;
-    assert!((10 << 20..12 << 20).contains(&written_bytes), "ten values and their history took {written_bytes} bytes");
+    assert!(
+        (10 << 20..12 << 20).contains(&written_bytes),
+        "ten values and their history took {written_bytes} bytes"
+    );
     assert!(server.metrics().contains("quorate_checkpoint_completed_total"));
 
-    // Write after the checkpoint and kill the node. Replaying these writes then needs leaves that the node has not loaded yet.
+    // Write after the checkpoint and kill the node. Replaying these writes then needs leaves that
+    // the node has not loaded yet.
     write_values(&mut client, 10..20, 1);
     server.kill();
     let mut client = start_and_connect(&mut server);
     check_values(&mut client, 20);
     assert_eq!(
-        (checkpoint_counter(&server, "disk_only_leaves"), checkpoint_counter(&server, "blocking_reads")),
+        (
+            checkpoint_counter(&server, "disk_only_leaves"),
+            checkpoint_counter(&server, "blocking_reads")
+        ),
         (0, 0)
     );
 
-    // A clean shutdown leaves nothing to replay, and a snapshot can be built from the data directory alone.
+    // A clean shutdown leaves nothing to replay, and a snapshot can be built from the data
+    // directory alone.
     server.stop();
-    let output = run_ok(&mut quorate(&["snapshot", "replay", "--log", path_str(&data), "--to", path_str(&snapshot)]));
+    let output = run_ok(&mut quorate(&[
+        "snapshot",
+        "replay",
+        "--log",
+        path_str(&data),
+        "--to",
+        path_str(&snapshot),
+    ]));
     assert_contains(&output, &[", 0 batches after"]);
     run_ok(&mut quorate(&["snapshot", "verify", path_str(&snapshot)]));
     assert!(fs::metadata(&snapshot).unwrap().len() > u64::from(KEYS) << 19);
@@ -115,12 +143,18 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     assert_contains(&(output.stdout + &output.stderr), &["fails its checksum"]);
     let mut client = start_and_connect(&mut server);
     wait_until("the damage is found", || checkpoint_counter(&server, "damaged_leaves") == 1);
-    assert!(server.status()["damaged_locations"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
+    assert!(
+        server.status()["damaged_locations"][0]
+            .as_str()
+            .unwrap()
+            .starts_with("pages-00000 at offset 104")
+    );
     assert_eq!((0..KEYS).filter(|key| client.get(&key.to_be_bytes()).is_err()).count(), 1);
     assert_eq!(checkpoint_counter(&server, "lost_ranges"), 1);
 }
 
-/// Restores the snapshot into `data`, and checks that a node can serve it with a memory budget of half the state's size.
+/// Restores the snapshot into `data`, and checks that a node can serve it with a memory budget of
+/// half the state's size.
 fn restore_into_small_memory(snapshot: &Path, data: &Path) {
     let mut server = Server::new(data);
     run_ok(&mut server.set("memory", "140M").command(&["snapshot", "restore", path_str(snapshot)]));

@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::json;
 use testkit::{Process, Signal, http, quorate, temp_dir, wait_for};
 
-/// Checks that a reload adds and removes services according to the agent's configuration files, and that an invalid file changes
-/// nothing.
+/// Checks that a reload adds and removes services according to the agent's configuration files, and
+/// that an invalid file changes nothing.
 #[test]
 fn a_reload_reads_the_configuration_directory_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -15,7 +15,8 @@ fn a_reload_reads_the_configuration_directory_again() {
     let socket = dir.path().join("socket");
     let config_path = |name: &str| dir.path().join(format!("{name}.json"));
     let define_service = |name: &str, port: u16| {
-        let config = json!({ "service": { "name": name, "id": format!("{name} 1"), "port": port } });
+        let config =
+            json!({ "service": { "name": name, "id": format!("{name} 1"), "port": port } });
         std::fs::write(config_path(name), config.to_string()).unwrap();
     };
     let agent_config = json!({
@@ -27,7 +28,10 @@ fn a_reload_reads_the_configuration_directory_again() {
     });
     std::fs::write(config_path("agent"), agent_config.to_string()).unwrap();
     define_service("web", 80);
-    let node = Process::spawn_logged(quorate(&["consul", "agent", "-config-dir"]).arg(dir.path()), &data.join("log"));
+    let node = Process::spawn_logged(
+        quorate(&["consul", "agent", "-config-dir"]).arg(dir.path()),
+        &data.join("log"),
+    );
     let request = |call: &str| http::request_on(UnixStream::connect(&socket).ok()?, call, "", b"");
     let await_services = |filter: &str, expected: &str| {
         let call = format!("GET /v1/catalog/services?token=secret&filter={filter}");

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
 use testkit::zk::{ZkClient, data_of};
-use testkit::{Process, assert_contains, free_port, quorate, run_ok, temp_dir, wait_for, wait_for_ok};
+use testkit::{
+    Process, assert_contains, free_port, quorate, run_ok, temp_dir, wait_for, wait_for_ok,
+};
 
 /// The digest of `super:test`, as in ZooKeeper's own manual.
 const SUPER_DIGEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
@@ -28,7 +30,8 @@ impl Server {
         Server { dir, id, client_addr: free_port(), peer_addr: free_port(), process: None }
     }
 
-    /// This server's line in `zoo.cfg`. `role` is the suffix that follows the peer ports, such as ":observer".
+    /// This server's line in `zoo.cfg`. `role` is the suffix that follows the peer ports, such as
+    /// ":observer".
     fn config_line(&self, role: &str) -> String {
         let Server { id, peer_addr, client_addr, .. } = self;
         format!("server.{id}={peer_addr}:{}{role};{}", peer_addr.port() + 1, client_addr.port())
@@ -36,8 +39,10 @@ impl Server {
 
     fn configure(&self, servers: &[String]) {
         let text = format!(
-            "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={}\nclientPort={}\nclientPortAddress={}\n\
-             reconfigEnabled=true\nDigestAuthenticationProvider.superDigest={SUPER_DIGEST}\n4lw.commands.whitelist=*\n{}\n",
+            "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={}\nclientPort={}\n\
+             clientPortAddress={}\n\
+             reconfigEnabled=true\nDigestAuthenticationProvider.superDigest={SUPER_DIGEST}\n\
+             4lw.commands.whitelist=*\n{}\n",
             self.dir.join("data").display(),
             self.client_addr.port(),
             self.client_addr.ip(),
@@ -48,7 +53,10 @@ impl Server {
 
     fn start(&mut self) {
         let mut command = quorate(&["serve", "--zoo-cfg"]);
-        self.process = Some(Process::spawn_logged(command.arg(self.dir.join("zoo.cfg")), &self.dir.join("log")));
+        self.process = Some(Process::spawn_logged(
+            command.arg(self.dir.join("zoo.cfg")),
+            &self.dir.join("log"),
+        ));
     }
 
     /// Configures, formats and starts a new server.
@@ -65,7 +73,8 @@ impl Server {
     /// Waits until the data of the znode at `path` satisfies `predicate`, and returns the data.
     fn await_data(&self, path: &str, predicate: impl Fn(&str) -> bool) -> String {
         wait_for_ok(&format!("{path} at server {}", self.id), || {
-            match ZkClient::connect(self.client_addr).and_then(|mut client| client.get(path, false)) {
+            match ZkClient::connect(self.client_addr).and_then(|mut client| client.get(path, false))
+            {
                 Some(Ok(text)) if predicate(&text) => Ok(text),
                 other => Err(other),
             }
@@ -83,8 +92,8 @@ fn reconfig_record(joining: Option<&[u8]>, leaving: &str) -> Vec<u8> {
     record
 }
 
-/// Sends `reconfig` as the super user, and returns the new configuration or the error code. Retries if the connection is lost,
-/// which happens when the leader changes.
+/// Sends `reconfig` as the super user, and returns the new configuration or the error code. Retries
+/// if the connection is lost, which happens when the leader changes.
 fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
     let (error, body) = wait_for("a response to reconfig", || {
         let mut client = ZkClient::connect(server.client_addr)?;
@@ -94,13 +103,15 @@ fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32
     if error == 0 { Ok(data_of(&body)) } else { Err(error) }
 }
 
-/// Checks that quorate forms a cluster from the unchanged configuration files of a ZooKeeper ensemble, including an observer.
+/// Checks that quorate forms a cluster from the unchanged configuration files of a ZooKeeper
+/// ensemble, including an observer.
 #[test]
 fn the_files_of_an_ensemble_start_a_cluster() {
     let root = temp_dir();
     let mut servers: Vec<Server> = (1..=4).map(|id| Server::new(root.path(), id)).collect();
     let role_suffix = |id: u8| if id == 4 { ":observer" } else { ":participant" };
-    let lines: Vec<String> = servers.iter().map(|server| server.config_line(role_suffix(server.id))).collect();
+    let lines: Vec<String> =
+        servers.iter().map(|server| server.config_line(role_suffix(server.id))).collect();
     for server in &mut servers {
         server.bootstrap(&lines, &[]);
     }
@@ -108,12 +119,14 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     for server in &servers {
         server.await_data("/a", |text| text == "1");
     }
-    let config_text = servers[3].await_data("/zookeeper/config", |text| text.matches(';').count() == 4);
+    let config_text =
+        servers[3].await_data("/zookeeper/config", |text| text.matches(';').count() == 4);
     assert_contains(&config_text, &["server.4=", ":observer;", "\nversion="]);
     // An observer forwards writes.
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     servers[1].await_data("/b", |text| text == "2");
-    // After a restart, a server uses its stored membership, even if `zoo.cfg` now lists other servers.
+    // After a restart, a server uses its stored membership, even if `zoo.cfg` now lists other
+    // servers.
     let mut restarted_server = servers.remove(2);
     restarted_server.process = None;
     restarted_server.configure(&lines[..3]);
@@ -121,7 +134,8 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     restarted_server.await_data("/b", |text| text == "2");
 }
 
-/// Checks that `reconfig` adds and removes members, and that a client that watches the configuration is notified.
+/// Checks that `reconfig` adds and removes members, and that a client that watches the
+/// configuration is notified.
 #[test]
 fn reconfig_adds_and_removes_members() {
     let root = temp_dir();
@@ -136,14 +150,20 @@ fn reconfig_adds_and_removes_members() {
 
     servers[3].bootstrap(&lines, &["--join"]);
     let config_text = reconfig(&servers[0], &lines[3], "").unwrap();
-    assert!(config_text.contains("server.4=") && !config_text.contains("observer"), "{config_text}");
+    assert!(
+        config_text.contains("server.4=") && !config_text.contains("observer"),
+        "{config_text}"
+    );
     assert_eq!(servers[0].connect().create("/a", "1"), Some(0));
     servers[3].await_data("/a", |text| text == "1");
     watcher.get("/zookeeper/config", false);
     assert_eq!(watcher.events, [(3, "/zookeeper/config".to_owned())]);
 
     let config_text = reconfig(&servers[3], "", "1").unwrap();
-    assert!(!config_text.contains("server.1=") && config_text.contains("server.4="), "{config_text}");
+    assert!(
+        !config_text.contains("server.1=") && config_text.contains("server.4="),
+        "{config_text}"
+    );
     assert_eq!(reconfig(&servers[3], "", "2,3"), Err(-8), "at least two voters must remain");
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     let denied_response = servers[3].connect().call(op::RECONFIG, &reconfig_record(None, "2"));

@@ -1,5 +1,6 @@
-//! Tests that all members end up with the same state, however that state was created or replaced. Each test compares the state
-//! digests of three processes. `QUORATE_SEED` seeds the random writes. `upgrade.rs` compares different builds in the same way.
+//! Tests that all members end up with the same state, however that state was created or replaced.
+//! Each test compares the state digests of three processes. `QUORATE_SEED` seeds the random writes.
+//! `upgrade.rs` compares different builds in the same way.
 
 mod cluster;
 
@@ -20,9 +21,9 @@ fn source_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-/// Restarts one member, so that it rebuilds its state from disk while the others keep theirs in memory, and compares the states.
-/// The writes after the restart reveal differences in derived data that snapshots omit, such as indexes. Returns the path of a
-/// snapshot.
+/// Restarts one member, so that it rebuilds its state from disk while the others keep theirs in
+/// memory, and compares the states. The writes after the restart reveal differences in derived data
+/// that snapshots omit, such as indexes. Returns the path of a snapshot.
 fn check_restart(cluster: &mut TestCluster) -> PathBuf {
     cluster.compare_states("start");
     cluster.write(1);
@@ -32,8 +33,8 @@ fn check_restart(cluster: &mut TestCluster) -> PathBuf {
     cluster.compare_states("restart")
 }
 
-/// Replaces node 3 with an empty node, and compares the states. The cluster's log must no longer start at the first index, so
-/// that the new node has to fetch a snapshot.
+/// Replaces node 3 with an empty node, and compares the states. The cluster's log must no longer
+/// start at the first index, so that the new node has to fetch a snapshot.
 fn check_fetch(cluster: &mut TestCluster) {
     cluster.kill(&[3]);
     cluster.change_members(&["remove", "3"]);
@@ -47,15 +48,24 @@ fn check_fetch(cluster: &mut TestCluster) {
 fn import(system: &str) -> TestCluster {
     let mut cluster = TestCluster::new(&format!("import {system}"));
     match system {
-        "consul" => cluster.bootstrap(&["import", system, path_str(&source_path(CONSUL_SNAPSHOT)), "--sessions"]),
+        "consul" => cluster.bootstrap(&[
+            "import",
+            system,
+            path_str(&source_path(CONSUL_SNAPSHOT)),
+            "--sessions",
+        ]),
         "etcd" => {
-            let mut database = GzDecoder::new(File::open(source_path("src/bolt/captured/fresh.db.gz")).unwrap());
-            std::io::copy(&mut database, &mut File::create(cluster.dir.join("etcd.db")).unwrap()).unwrap();
+            let mut database =
+                GzDecoder::new(File::open(source_path("src/bolt/captured/fresh.db.gz")).unwrap());
+            std::io::copy(&mut database, &mut File::create(cluster.dir.join("etcd.db")).unwrap())
+                .unwrap();
             cluster.bootstrap(&["import", system, "etcd.db"]);
         }
-        "zookeeper" => {
-            cluster.bootstrap(&["import", system, path_str(&source_path("src/tools/import/zookeeper/captured"))])
-        }
+        "zookeeper" => cluster.bootstrap(&[
+            "import",
+            system,
+            path_str(&source_path("src/tools/import/zookeeper/captured")),
+        ]),
         _ => panic!("`quorate import {system}` has no sample data: add some to this function"),
     }
     cluster
@@ -68,7 +78,8 @@ fn initial_members_import_the_same_state() {
         let mut imported_cluster = import(command.get_name());
         let snapshot = check_restart(&mut imported_cluster);
         imported_cluster.kill(&ALL_NODES);
-        let mut restored_cluster = TestCluster::new(&format!("snapshot restore of import {}", command.get_name()));
+        let mut restored_cluster =
+            TestCluster::new(&format!("snapshot restore of import {}", command.get_name()));
         restored_cluster.bootstrap(&["snapshot", "restore", path_str(&snapshot)]);
         restored_cluster.compare_states("start");
         check_fetch(&mut restored_cluster);
@@ -92,7 +103,8 @@ fn a_replayed_log_gives_the_state_that_the_members_had() {
     let mut new_cluster = TestCluster::new("snapshot replay");
     for id in ALL_NODES {
         let replayed_snapshot = new_cluster.member(id).data.with_extension("snapshot");
-        let mut replay_command = quorate(&["snapshot", "replay", path_str(&old_cluster.dir.join("earlier"))]);
+        let mut replay_command =
+            quorate(&["snapshot", "replay", path_str(&old_cluster.dir.join("earlier"))]);
         replay_command.arg("--log").arg(&old_cluster.member(id).data);
         run_ok(replay_command.args([
             "--until",
@@ -100,8 +112,16 @@ fn a_replayed_log_gives_the_state_that_the_members_had() {
             "--to",
             path_str(&replayed_snapshot),
         ]));
-        assert_eq!(trailer(&replayed_snapshot).unwrap().data_hash, expected_trailer.data_hash, "the log of node {id}");
-        run_ok(&mut new_cluster.member(id).command(&["snapshot", "restore", path_str(&replayed_snapshot)]));
+        assert_eq!(
+            trailer(&replayed_snapshot).unwrap().data_hash,
+            expected_trailer.data_hash,
+            "the log of node {id}"
+        );
+        run_ok(&mut new_cluster.member(id).command(&[
+            "snapshot",
+            "restore",
+            path_str(&replayed_snapshot),
+        ]));
     }
     new_cluster.start(&ALL_NODES);
     check_restart(&mut new_cluster);
@@ -121,17 +141,23 @@ fn a_restore_through_the_consul_port_leaves_the_members_equal() {
     cluster.compare_states("catching up");
 }
 
-/// Starts a node on the archived data directory of each earlier release, adds two members, and checks that all three states are
-/// equal.
+/// Starts a node on the archived data directory of each earlier release, adds two members, and
+/// checks that all three states are equal.
 #[test]
 fn members_that_join_a_directory_of_an_earlier_release_get_its_state() {
     for line in fs::read_to_string(source_path("tests/old/releases")).unwrap().lines() {
         let version = line.split(' ').next().unwrap();
         let mut cluster = TestCluster::new(&format!("a directory of {version}"));
         let archive = source_path(&format!("tests/old/{version}.tar.gz"));
-        run_ok(Command::new("tar").args(["-xzf", path_str(&archive), "-C", path_str(&cluster.dir.join("."))]));
+        run_ok(Command::new("tar").args([
+            "-xzf",
+            path_str(&archive),
+            "-C",
+            path_str(&cluster.dir.join(".")),
+        ]));
         fs::rename(cluster.dir.join("data"), cluster.dir.join("node-1")).unwrap();
-        cluster.member(1).unset("cluster").unset("members"); // The node reads both from its data directory.
+        // The node reads both from its data directory.
+        cluster.member(1).unset("cluster").unset("members");
         cluster.start(&[1]);
         cluster.join(2);
         cluster.change_members(&["promote", "2"]);

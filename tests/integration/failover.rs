@@ -1,5 +1,6 @@
-//! Kills the leader of three nodes while a client is working. The client writes through each member in turn, and reads each write
-//! back through the next member. There is one test per protocol. The last test leaves one member without a majority.
+//! Kills the leader of three nodes while a client is working. The client writes through each member
+//! in turn, and reads each write back through the next member. There is one test per protocol. The
+//! last test leaves one member without a majority.
 
 use testkit::connection::{Protocol, Target};
 use testkit::counters::Clients;
@@ -10,7 +11,9 @@ use testkit::{Cluster, wait_for, wait_until};
 fn check_leader_kill(protocol: Protocol, listener: &str) {
     let mut cluster = Cluster::start();
     if protocol == Protocol::Zk {
-        wait_for("the parent znode", || ZkClient::connect(cluster.node(1).address("zk"))?.create("/good", ""));
+        wait_for("the parent znode", || {
+            ZkClient::connect(cluster.node(1).address("zk"))?.create("/good", "")
+        });
     }
     let addresses = cluster.nodes().iter().map(|node| node.address(listener)).collect();
     let clients = Clients::start(vec![Target { protocol, addresses, tls: None, login: None }]);
@@ -55,8 +58,8 @@ fn consul_writes_survive_a_leader_kill() {
     check_leader_kill(Protocol::Consul, "consul");
 }
 
-/// A client whose write has timed out goes on at another member. The old write must not overwrite its newer values when the first
-/// member finds a leader again.
+/// A client whose write has timed out goes on at another member. The old write must not overwrite
+/// its newer values when the first member finds a leader again.
 #[test]
 fn a_write_that_has_waited_long_for_a_leader_expires() {
     let cluster = Cluster::start();
@@ -70,7 +73,8 @@ fn a_write_that_has_waited_long_for_a_leader_expires() {
     client.put(b"key", b"stale").unwrap_err();
     cluster.restart_and_wait(&others);
 
-    // The commands of one connection are applied in order, so the stale write is settled once this write has succeeded.
+    // The commands of one connection are applied in order, so the stale write is settled once this
+    // write has succeeded.
     wait_for("a write at the survivor", || client.put(b"other", b"value").ok());
     assert_eq!(wait_for("a read at the survivor", || client.get(b"key").ok()), b"first");
     cluster.assert_equal_states();

@@ -1,5 +1,5 @@
-//! A test of replacing a disk when the nodes are far apart: with a round-trip time of 10 ms, a gigabyte of state, and a high
-//! load.
+//! A test of replacing a disk when the nodes are far apart: with a round-trip time of 10 ms, a
+//! gigabyte of state, and a high load.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,11 +14,19 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const VALUE_BYTES: usize = 1000;
 const WRITERS: u64 = 8;
 
-/// One pair per write: when it was scheduled, relative to the start of the load, and its latency in microseconds.
+/// One pair per write: when it was scheduled, relative to the start of the load, and its latency in
+/// microseconds.
 type LatencySamples = Vec<(Duration, u64)>;
 
-/// Writes 100-byte values at `rate` writes per second. Latencies are measured from each write's scheduled time.
-fn generate_load(config: Config, keys: u64, rate: u64, is_stopping: &AtomicBool, samples: &Mutex<LatencySamples>) {
+/// Writes 100-byte values at `rate` writes per second. Latencies are measured from each write's
+/// scheduled time.
+fn generate_load(
+    config: Config,
+    keys: u64,
+    rate: u64,
+    is_stopping: &AtomicBool,
+    samples: &Mutex<LatencySamples>,
+) {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
@@ -32,13 +40,16 @@ fn generate_load(config: Config, keys: u64, rate: u64, is_stopping: &AtomicBool,
                     let mut request_ids = Vec::new();
                     while sent_count < due_count && request_ids.len() < 1024 {
                         let key = (sent_count * WRITERS + writer) * 7_919 % keys;
-                        request_ids
-                            .push((sent_count, pipe.start_write(&[put_op(key.to_be_bytes(), [1; 100])]).unwrap()));
+                        request_ids.push((
+                            sent_count,
+                            pipe.start_write(&[put_op(key.to_be_bytes(), [1; 100])]).unwrap(),
+                        ));
                         sent_count += 1;
                     }
                     for (index, request_id) in request_ids {
                         pipe.finish(request_id).expect("a majority is there");
-                        let scheduled_at = Duration::from_micros(index * 1_000_000 * WRITERS / rate);
+                        let scheduled_at =
+                            Duration::from_micros(index * 1_000_000 * WRITERS / rate);
                         let latency = started_at.elapsed().saturating_sub(scheduled_at);
                         writer_samples.push((scheduled_at, latency.as_micros() as u64));
                     }
@@ -65,14 +76,17 @@ fn write_initial_keys(config: Config, keys: u64) {
 }
 
 fn p99_us(samples: &LatencySamples, window: std::ops::Range<Duration>) -> u64 {
-    let mut latencies: Vec<u64> =
-        samples.iter().filter(|(time, _)| window.contains(time)).map(|(_, elapsed)| *elapsed).collect();
+    let mut latencies: Vec<u64> = samples
+        .iter()
+        .filter(|(time, _)| window.contains(time))
+        .map(|(_, elapsed)| *elapsed)
+        .collect();
     latencies.sort_unstable();
     latencies[latencies.len() * 99 / 100]
 }
 
-/// Checks that a node with a replaced disk is a voter again within 3 minutes. Meanwhile, the other nodes must serve 30,000 writes
-/// per second, and their p99 latency may at most double.
+/// Checks that a node with a replaced disk is a voter again within 3 minutes. Meanwhile, the other
+/// nodes must serve 30,000 writes per second, and their p99 latency may at most double.
 #[test]
 #[ignore = "manual: scripts/soak latency"]
 fn a_disk_is_replaced_under_load_with_high_network_latency() {
@@ -105,22 +119,26 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
         std::fs::remove_dir_all(&victim.data).unwrap();
         let incarnation = incarnation_in(&run_ok(&mut victim.command(&["format", "--join"])));
         victim.spawn();
-        let rejoin_time =
-            poll_until(TIMEOUT, || readmit(&nodes, victim.id, &incarnation)).map(|()| started_at.elapsed());
+        let rejoin_time = poll_until(TIMEOUT, || readmit(&nodes, victim.id, &incarnation))
+            .map(|()| started_at.elapsed());
         is_stopping.store(true, Ordering::Relaxed);
         (baseline_duration, rejoin_time)
     });
     let samples = samples.into_inner().unwrap();
-    let end = replace_time.map_or(baseline_duration + TIMEOUT, |elapsed| baseline_duration + elapsed);
+    let end =
+        replace_time.map_or(baseline_duration + TIMEOUT, |elapsed| baseline_duration + elapsed);
     // Skip the first quarter as warm-up.
     let p99_before = p99_us(&samples, baseline_duration / 4..baseline_duration);
     let p99_during = p99_us(&samples, baseline_duration..end);
     println!(
-        "round trips of {:?}, {rate} writes/s, {megabytes} MiB: a voter again after {replace_time:?}; p99 {p99_before} us before, \
-         {p99_during} us meanwhile; {} writes",
+        "round trips of {:?}, {rate} writes/s, {megabytes} MiB: a voter again after \
+         {replace_time:?}; p99 {p99_before} us before, {p99_during} us meanwhile; {} writes",
         delay * 2,
         samples.len()
     );
-    assert!(replace_time.is_some_and(|elapsed| elapsed < Duration::from_secs(180)), "{replace_time:?}");
+    assert!(
+        replace_time.is_some_and(|elapsed| elapsed < Duration::from_secs(180)),
+        "{replace_time:?}"
+    );
     assert!(p99_during <= 2 * p99_before, "clients of the others wait more than twice as long");
 }

@@ -1,4 +1,5 @@
-//! Tests with invalid data directories. The error must name the file, the offset and the remedy, and no file may be changed.
+//! Tests with invalid data directories. The error must name the file, the offset and the remedy,
+//! and no file may be changed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,9 @@ fn format_command(dir: &Path) -> Command {
 /// The length and hash of every file in `dir`, except for the lock file and the admin token.
 fn file_fingerprints(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
     let files = std::fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
-    let files = files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
+    let files = files.filter(|path| {
+        path.file_name().is_some_and(|name| name != "lock" && name != "admin-token")
+    });
     let length_and_hash = |bytes: Vec<u8>| (bytes.len(), checksum::hash128(&bytes));
     files.map(|path| (path.clone(), length_and_hash(std::fs::read(path).unwrap()))).collect()
 }
@@ -34,7 +37,11 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     assert_rejected(&dir, &[], &["`super`) is missing", "quorate format"]);
 
     std::fs::write(dir.join("super"), vec![0x5a; 32 << 10]).unwrap();
-    assert_rejected(&dir, &[], &["super at offset 0", "not written by quorate", "pass the directory"]);
+    assert_rejected(
+        &dir,
+        &[],
+        &["super at offset 0", "not written by quorate", "pass the directory"],
+    );
     assert_contains(&run_failing(&mut format_command(&dir)), &["exists already"]);
     std::fs::remove_file(dir.join("super")).unwrap();
 
@@ -45,7 +52,11 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     assert_eq!(fingerprints_before, file_fingerprints(&dir));
     let fragments = ["super at offset 0 belongs to cluster", CLUSTER_ID, "of this cluster"];
     assert_rejected(&dir, &["--cluster", &"f".repeat(32)], &fragments);
-    assert_rejected(&dir, &["--node", "2"], &["super at offset 0 belongs to node 1", "of this node"]);
+    assert_rejected(
+        &dir,
+        &["--node", "2"],
+        &["super at offset 0 belongs to node 1", "of this node"],
+    );
 
     let original_superblock = std::fs::read(dir.join("super")).unwrap();
     let copy_len = original_superblock.len() / 4;
@@ -85,7 +96,8 @@ fn read_only_file_system_is_reported() {
     run_ok(&mut format_command(&dir));
     let fingerprints_before = file_fingerprints(&dir);
     run_ok(Command::new("mount").args(["--bind", "-o", "ro"]).args([&dir, &dir]));
-    let output = std::panic::catch_unwind(|| run_failing(&mut Server::new(&dir).command(&["serve"])));
+    let output =
+        std::panic::catch_unwind(|| run_failing(&mut Server::new(&dir).command(&["serve"])));
     run_ok(Command::new("umount").arg(&dir));
     assert_contains(&output.unwrap().to_lowercase(), &["read-only", "--data"]);
     assert_eq!(fingerprints_before, file_fingerprints(&dir));

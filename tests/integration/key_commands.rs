@@ -11,12 +11,17 @@ use testkit::{Cluster, quorate, wait_until};
 struct Shell(PathBuf);
 
 impl Shell {
-    /// Starts `quorate` with the arguments in `line`, and writes `input` to its stdin. Any text after ` -- ` in `line` is passed
-    /// as a script for `sh -c`.
+    /// Starts `quorate` with the arguments in `line`, and writes `input` to its stdin. Any text
+    /// after ` -- ` in `line` is passed as a script for `sh -c`.
     fn start(&self, line: &str, input: &str) -> Child {
         let (args, script) = line.split_once(" -- ").unwrap_or((line, ""));
         let mut command = quorate(&[]);
-        command.args(args.split(' ')).arg("--cluster").arg(&self.0).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .args(args.split(' '))
+            .arg("--cluster")
+            .arg(&self.0)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         if !script.is_empty() {
             command.args(["--", "sh", "-c", script]);
         }
@@ -71,15 +76,19 @@ fn a_lock_has_one_holder() {
     let cluster = Cluster::start();
     let shell = Shell(cluster.file());
     let marker = cluster.dir.join("marks");
-    // The script creates a marker file while it holds the lock, and exits with 7 only if no other holder's marker exists.
-    let script = format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marker.display());
-    let children: Vec<Child> = (0..4).map(|_| shell.start(&format!("lock job -- {script}"), "")).collect();
+    // The script creates a marker file while it holds the lock, and exits with 7 only if no other
+    // holder's marker exists.
+    let script =
+        format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marker.display());
+    let children: Vec<Child> =
+        (0..4).map(|_| shell.start(&format!("lock job -- {script}"), "")).collect();
     for child in children {
         assert_eq!(child.wait_with_output().unwrap().status.code(), Some(7));
     }
 
     // If a holder dies, its lock is released when the TTL expires.
-    let mut holder = shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marker.display()), "");
+    let mut holder =
+        shell.start(&format!("lock job --ttl 3 -- touch {}; exec sleep 4", marker.display()), "");
     wait_until("the holder has the lock", || marker.exists());
     let killed_at = Instant::now();
     holder.kill().unwrap();

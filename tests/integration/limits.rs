@@ -36,16 +36,23 @@ fn start_consul_server(dir: &TempDir) -> Server {
 
 fn call(server: &Server, token: &str, call: &str, body: &Value) -> Response {
     let stream = testkit::connect(server.address("consul"), None, Duration::from_secs(20)).unwrap();
-    testkit::http::request_on(stream, call, &format!("X-Consul-Token: {token}\r\n"), body.to_string().as_bytes())
-        .unwrap()
+    testkit::http::request_on(
+        stream,
+        call,
+        &format!("X-Consul-Token: {token}\r\n"),
+        body.to_string().as_bytes(),
+    )
+    .unwrap()
 }
 
 /// Sends a blocking query for the datacenter `dc2`.
 fn forward(server: &Server, token: &str, body_bytes: usize) -> TcpStream {
     let mut stream = TcpStream::connect(server.address("consul")).unwrap();
-    let headers = format!("Host: localhost\r\nX-Consul-Token: {token}\r\nContent-Length: {body_bytes}\r\n");
+    let headers =
+        format!("Host: localhost\r\nX-Consul-Token: {token}\r\nContent-Length: {body_bytes}\r\n");
     _ = stream.write_all(
-        format!("GET /v1/kv/a?dc=dc2&index=9 HTTP/1.1\r\n{headers}\r\n{}", " ".repeat(body_bytes)).as_bytes(),
+        format!("GET /v1/kv/a?dc=dc2&index=9 HTTP/1.1\r\n{headers}\r\n{}", " ".repeat(body_bytes))
+            .as_bytes(),
     );
     stream
 }
@@ -55,11 +62,18 @@ fn kept_values_cannot_fill_the_disk() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.set("kv-auto-compact", false).start();
-    wait_for("the feature level that has the limit", || server.status()["level"].as_u64().filter(|level| *level >= 5));
+    wait_for("the feature level that has the limit", || {
+        server.status()["level"].as_u64().filter(|level| *level >= 5)
+    });
     server.client().put(b"key", &vec![1; 1_000_000]).unwrap();
-    _ = server
-        .client()
-        .batch(&vec![Op::Put(Put { key: b"key".into(), flags: flag::KEEP_VALUE, ..Put::default() }); 100]);
+    _ = server.client().batch(&vec![
+        Op::Put(Put {
+            key: b"key".into(),
+            flags: flag::KEEP_VALUE,
+            ..Put::default()
+        });
+        100
+    ]);
     assert_eq!(server.client().get(b"key").unwrap().unwrap().version, 9);
 }
 
@@ -72,8 +86,9 @@ fn a_multi_cannot_expand_to_many_large_acls() {
     let mut client = wait_for("a session", || ZkClient::connect(server.address("zk")));
     for (id_count, expected_code) in [(2, 0), (80, INVALID_ACL)] {
         (0..id_count).for_each(|number| _ = client.log_in(&number.to_string(), "password"));
-        let creates =
-            (0..100).map(|number| (op::CREATE, zk::create_record(&format!("/{number}"), "", &zk::acl("auth", ""))));
+        let creates = (0..100).map(|number| {
+            (op::CREATE, zk::create_record(&format!("/{number}"), "", &zk::acl("auth", "")))
+        });
         assert_eq!(client.call(op::MULTI, &multi(creates)).unwrap().0, expected_code);
     }
 }
@@ -83,8 +98,7 @@ fn a_check_has_few_headers() {
     let dir = temp_dir();
     let server = start_consul_server(&dir);
     for (count, status) in [(64, 200), (65, 400)] {
-        let check =
-            json!({ "Name": "c", "HTTP": "http://127.0.0.1:9", "Interval": "1h", "Header": { "a": vec![""; count] } });
+        let check = json!({ "Name": "c", "HTTP": "http://127.0.0.1:9", "Interval": "1h", "Header": { "a": vec![""; count] } });
         assert_eq!(call(&server, SECRET, "PUT /v1/agent/check/register", &check).status, status);
     }
 }
@@ -95,28 +109,37 @@ fn anonymous_consul_writes_are_not_logged() {
     let server = start_consul_server(&dir);
     let node = json!({ "Node": "db", "Address": "127.0.0.9" });
     call(&server, SECRET, "PUT /v1/catalog/register", &node);
-    let session =
-        call(&server, SECRET, "PUT /v1/session/create", &json!({ "Node": "db", "Checks": [], "NodeChecks": [] }));
+    let session = call(
+        &server,
+        SECRET,
+        "PUT /v1/session/create",
+        &json!({ "Node": "db", "Checks": [], "NodeChecks": [] }),
+    );
     let query = json!({ "Session": serde_json::from_slice::<Value>(&session.body).unwrap()["ID"], "Service": { "Service": "web" } });
     assert_eq!(call(&server, SECRET, "POST /v1/query", &query).status, 200);
     let txn = json!([{ "Node": { "Verb": "set", "Node": node } }]);
     let logged_counts =
-        [("POST /v1/query", query), ("PUT /v1/txn", txn), ("PUT /v1/acl/bootstrap", json!({}))].map(|(path, body)| {
-            let last_index = server.status()["last"].as_u64().unwrap();
-            (0..20).for_each(|_| _ = call(&server, "", path, &body));
-            server.status()["last"].as_u64().unwrap() - last_index
-        });
+        [("POST /v1/query", query), ("PUT /v1/txn", txn), ("PUT /v1/acl/bootstrap", json!({}))]
+            .map(|(path, body)| {
+                let last_index = server.status()["last"].as_u64().unwrap();
+                (0..20).for_each(|_| _ = call(&server, "", path, &body));
+                server.status()["last"].as_u64().unwrap() - last_index
+            });
     assert!(logged_counts.iter().all(|count| *count < 10), "{logged_counts:?}");
 }
 
 #[test]
 fn forwarded_requests_have_a_share_of_the_threads_and_the_memory() {
-    // The first limit allows 64 threads. The second allows 256, but their requests would not fit into the memory.
+    // The first limit allows 64 threads. The second allows 256, but their requests would not fit
+    // into the memory.
     for (file_limit, body_bytes) in [(4096, 0), (16384, 500_000)] {
         let dir = temp_dir();
         let datacenter = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut server = consul_server(&dir);
-        let file_limit = rustix::process::getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(file_limit);
+        let file_limit = rustix::process::getrlimit(Resource::Nofile)
+            .maximum
+            .unwrap_or(u64::MAX)
+            .min(file_limit);
         server.launcher = Box::new(move || with_limit(quorate(&[]), Resource::Nofile, file_limit));
         server
             .set("memory", "128M")
@@ -140,13 +163,18 @@ fn data_that_cannot_be_evicted_is_rejected_at_the_budget() {
     let mut client = server.client();
     // A lease keeps the names of its keys in memory.
     let lease = client.grant(Grant { ttl_s: 1000, ..Grant::default() }).unwrap().0;
-    let put = |number: u32| Op::Put(Put { key: number.to_be_bytes().repeat(1000), lease, ..Put::default() });
+    let put = |number: u32| {
+        Op::Put(Put { key: number.to_be_bytes().repeat(1000), lease, ..Put::default() })
+    };
     let error = (0..400).find_map(|round| {
         _ = client.batch(&Vec::from_iter((0..100).map(|number| put(round * 100 + number))));
         client.put(b"other", b"").err()
     });
     let peak_mib = server.memory_kib("VmHWM") >> 10;
-    assert!(error == Some(Error::Rejected(Status::DiskFull)) && peak_mib <= 147, "{error:?}, {peak_mib} MiB");
+    assert!(
+        error == Some(Error::Rejected(Status::DiskFull)) && peak_mib <= 147,
+        "{error:?}, {peak_mib} MiB"
+    );
     server.await_log("has memory for more data");
     _ = client.batch(&[Op::Revoke { lease }]);
     wait_for_ok("writes resume", || client.put(b"other", b""));

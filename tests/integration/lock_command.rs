@@ -9,10 +9,12 @@ use std::time::Duration;
 use quorate_client::{Kv, Range};
 use testkit::freezing_proxy::FreezingProxy;
 use testkit::{
-    Process, Server, Signal, TempDir, assert_contains, program, quorate, run, signal, temp_dir, wait_for, wait_until,
+    Process, Server, Signal, TempDir, assert_contains, program, quorate, run, signal, temp_dir,
+    wait_for, wait_until,
 };
 
-/// A job whose processes resist in the usual ways. Each appends its id to `pids`, and ends by itself after a while.
+/// A job whose processes resist in the usual ways. Each appends its id to `pids`, and ends by
+/// itself after a while.
 const STUBBORN_JOB: &str = r#"
     child='echo $$ >>pids; exec sleep 200'
     sh -c "$child" &
@@ -41,7 +43,14 @@ impl Fixture {
     }
 
     fn lock_through(&self, address: SocketAddr, ttl_s: u64, script: &str) -> Command {
-        let mut command = quorate(&["lock", "job", "--server", &address.to_string(), "--ttl", &ttl_s.to_string()]);
+        let mut command = quorate(&[
+            "lock",
+            "job",
+            "--server",
+            &address.to_string(),
+            "--ttl",
+            &ttl_s.to_string(),
+        ]);
         command.args(["--", "sh", "-c", script]).current_dir(self.dir.path());
         command
     }
@@ -50,7 +59,8 @@ impl Fixture {
         self.lock_through(self.server.address("native"), ttl_s, script)
     }
 
-    /// Starts `quorate lock` in a process group of its own, and waits until all processes of `STUBBORN_JOB` run.
+    /// Starts `quorate lock` in a process group of its own, and waits until all processes of
+    /// `STUBBORN_JOB` run.
     fn start_job(&self, mut command: Command) -> Process {
         let holder = Process::spawn_logged(command.process_group(0), &self.dir.join("output"));
         wait_until("the job runs", || self.read("pids").lines().count() == STUBBORN_PROCESS_COUNT);
@@ -68,7 +78,9 @@ impl Fixture {
 
     /// The processes of the job that still run.
     fn survivors(&self) -> Vec<i32> {
-        let runs_here = |pid: &i32| std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == *self.dir);
+        let runs_here = |pid: &i32| {
+            std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == *self.dir)
+        };
         self.read("pids").lines().map(|line| line.parse().unwrap()).filter(runs_here).collect()
     }
 
@@ -154,7 +166,10 @@ fn signals_and_exit_statuses_pass_through() {
     let status_of = |script| run(&mut fixture.lock(3600, script)).status;
     assert_eq!(status_of("exit 9").code(), Some(9));
     assert_eq!(status_of("kill -KILL $$").code(), Some(128 + 9));
-    assert_eq!(status_of("test $QUORATE_LOCK_REVISION -gt 1 && test -n \"$QUORATE_LOCK_KEY\"").code(), Some(0));
+    assert_eq!(
+        status_of("test $QUORATE_LOCK_REVISION -gt 1 && test -n \"$QUORATE_LOCK_KEY\"").code(),
+        Some(0)
+    );
     for (program, status) in [("/no/such/program", 127), ("/dev/null", 126)] {
         let server = fixture.server.address("native").to_string();
         let output = run(&mut quorate(&["lock", "job", "--server", &server, "--", program]));
@@ -182,11 +197,15 @@ fn signals_and_exit_statuses_pass_through() {
 fn the_command_can_use_the_terminal() {
     let fixture = Fixture::start();
     let job = r#"read line; echo "$line" >typed; echo $$ >pids; exec sleep 200"#;
-    let line =
-        format!("exec {} lock job --server {} -- sh -c '{job}'", program().display(), fixture.server.address("native"));
+    let line = format!(
+        "exec {} lock job --server {} -- sh -c '{job}'",
+        program().display(),
+        fixture.server.address("native")
+    );
     let mut command = Command::new("script");
     command.args(["-qec", &line, "/dev/null"]).current_dir(fixture.dir.path());
-    let mut terminal = Process(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
+    let mut terminal =
+        Process(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
     let mut keyboard = terminal.0.stdin.take().unwrap();
 
     keyboard.write_all(b"hello\n").unwrap();

@@ -7,7 +7,8 @@ use quorate_realms::kv::ops::{Delete, Grant, Op, Put, Range};
 use testkit::etcd::{EtcdClient, RANGE, encode_pair};
 use testkit::zk::{self, ZkClient};
 use testkit::{
-    Cluster, Node, Server, TempDir, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for, wait_until,
+    Cluster, Node, Server, TempDir, assert_contains, path_str, quorate, run, run_ok, temp_dir,
+    wait_for, wait_until,
 };
 
 use crate::checkpoints::checkpoint_counter;
@@ -43,7 +44,8 @@ fn restart_with_damage(server: &mut Server, keys: &[u32]) {
     wait_until("the loss is found", || server.status()["checkpoint"]["lost_ranges"] == keys.len());
 }
 
-/// Waits until the listing of `quorate lost` has this text and permits a drop, and then drops the ranges.
+/// Waits until the listing of `quorate lost` has this text and permits a drop, and then drops the
+/// ranges.
 fn drop_lost(node: &Node, text: &str) {
     let id = wait_for("the listing", || {
         let listing = run(&mut quorate(&["lost", "--admin", &node.admin_address()])).stdout;
@@ -60,7 +62,9 @@ fn drop_lost(node: &Node, text: &str) {
 fn missing_keys(node: &Node) -> Vec<u32> {
     let mut client = node.client();
     (0..20)
-        .filter(|n| client.get(&key(*n)).ok().flatten().is_none_or(|kv| kv.value != value(*n, VALUE_BYTES)))
+        .filter(|n| {
+            client.get(&key(*n)).ok().flatten().is_none_or(|kv| kv.value != value(*n, VALUE_BYTES))
+        })
         .collect()
 }
 
@@ -84,18 +88,29 @@ fn a_single_node_serves_all_other_keys() {
     assert_eq!(missing_keys(&server), [10]);
     assert_contains(&client.get(&key(10)).unwrap_err().to_string(), &[range_text]);
     assert_eq!(client.put(&key(10), b"new"), Err(Error::Rejected(Status::Lost)));
-    assert!(client.delete_range(Delete { key: key(5), end: key(15), ..Delete::default() }).is_err());
+    assert!(
+        client.delete_range(Delete { key: key(5), end: key(15), ..Delete::default() }).is_err()
+    );
     let old_revision = client.put(b"other", b"new").unwrap();
     let mut etcd = EtcdClient::connect(server.address("etcd"), None).unwrap();
     for (from, end, is_readable) in [(0, 10, true), (11, 20, true), (0, 11, false)] {
-        assert_eq!(client.range(Range { key: key(from), end: key(end), ..Range::default() }).is_ok(), is_readable);
+        assert_eq!(
+            client.range(Range { key: key(from), end: key(end), ..Range::default() }).is_ok(),
+            is_readable
+        );
         assert_eq!(etcd.call(RANGE, &encode_pair(&key(from), &key(end))).is_ok(), is_readable);
     }
-    assert_contains(&etcd.call("/etcdserverpb.Maintenance/HashKV", &[]).unwrap_err().to_string(), &["are lost"]);
+    assert_contains(
+        &etcd.call("/etcdserverpb.Maintenance/HashKV", &[]).unwrap_err().to_string(),
+        &["are lost"],
+    );
     for call in ["GET /snapshot", "GET /data/keys"] {
         assert_contains(&server.admin(call).unwrap().text(), &["are lost"]);
     }
-    assert_contains(&run(&mut quorate(&["status", "--admin", &server.admin_address()])).stdout, &["has lost 1"]);
+    assert_contains(
+        &run(&mut quorate(&["status", "--admin", &server.admin_address()])).stdout,
+        &["has lost 1"],
+    );
     assert_contains(&server.admin("DELETE /lost/0").unwrap().text(), &["list them again"]);
 
     drop_lost(&server, range_text);
@@ -146,7 +161,8 @@ fn the_expiry_of_a_lost_key_waits_for_the_drop() {
     let mut server = start_server(&dir);
     write_values(&mut server.client(), 10, VALUE_BYTES);
     let lease = server.client().grant(Grant { ttl_s: 8, ..Grant::default() }).unwrap().0;
-    let put = |n| Op::Put(Put { key: key(n), value: value(n, VALUE_BYTES), lease, ..Put::default() });
+    let put =
+        |n| Op::Put(Put { key: key(n), value: value(n, VALUE_BYTES), lease, ..Put::default() });
     server.client().batch(&Vec::from_iter((10..20).map(put))).unwrap();
     save_state(&server);
     restart_with_damage(&mut server, &[15]);
@@ -177,7 +193,10 @@ fn a_drop_needs_all_members_and_works_while_a_command_waits() {
         cluster.nodes().iter().all(|node| node.status()["checkpoint"]["lost_ranges"] == 2)
     });
     cluster.kill(&[3]);
-    assert_contains(&cluster.node(1).admin("GET /lost").unwrap().text(), &["node 3 does not respond"]);
+    assert_contains(
+        &cluster.node(1).admin("GET /lost").unwrap().text(),
+        &["node 3 does not respond"],
+    );
     cluster.restart_with(3, &[]);
     drop_lost(&cluster.node(3), "All writes wait");
     for _ in 0..2 {
@@ -219,23 +238,32 @@ fn copies_that_are_damaged_in_different_places_are_merged() {
     cluster.nodes().iter().for_each(|node| damage_values(node, &[node.id as u32]));
     cluster.restart_and_wait(&[1, 2, 3]);
     for node in cluster.nodes() {
-        let found = node.client().range(Range { key: key(2), revision, ..Range::default() }).unwrap();
+        let found =
+            node.client().range(Range { key: key(2), revision, ..Range::default() }).unwrap();
         assert!(found.kvs[0].value == value(2, VALUE_BYTES));
     }
 }
 
-/// The deletion of keys waits halfway. Consul's deletion does not announce its leaves, and meets the lost one unexpectedly.
+/// The deletion of keys waits halfway. Consul's deletion does not announce its leaves, and meets
+/// the lost one unexpectedly.
 #[test]
 fn a_command_that_has_begun_starts_again_after_the_drop() {
     for is_consul in [false, true] {
         let dir = temp_dir();
         let mut server = start_server(&dir);
         let small_puts = (0..3000).map(|n| testkit::put_op([&key(5)[..], &key(n)].concat(), "v"));
-        Vec::from_iter(small_puts).chunks(100).for_each(|puts| _ = server.client().batch(puts).unwrap());
+        Vec::from_iter(small_puts)
+            .chunks(100)
+            .for_each(|puts| _ = server.client().batch(puts).unwrap());
         write_values(&mut server.client(), 20, VALUE_BYTES);
-        (30..40).for_each(|n| _ = call_consul(&server, &format!("PUT /v1/kv/a/{n}"), &value(n, VALUE_BYTES)));
+        (30..40).for_each(|n| {
+            _ = call_consul(&server, &format!("PUT /v1/kv/a/{n}"), &value(n, VALUE_BYTES))
+        });
         save_state(&server);
-        server.client().delete_range(Delete { key: key(5), end: key(8), ..Delete::default() }).unwrap();
+        server
+            .client()
+            .delete_range(Delete { key: key(5), end: key(8), ..Delete::default() })
+            .unwrap();
         call_consul(&server, "DELETE /v1/kv/a/?recurse", b"");
         restart_with_damage(&mut server, &[if is_consul { 35 } else { 7 }]);
         drop_lost(&server, "All writes wait");
@@ -252,7 +280,8 @@ fn znodes_and_consul_keys_are_lost_and_dropped_like_other_keys() {
     const DELETE: i32 = 2;
     let dir = temp_dir();
     let mut server = start_server(&dir);
-    let connect = |server: &Server| wait_for("a session", || ZkClient::connect(server.address("zk")));
+    let connect =
+        |server: &Server| wait_for("a session", || ZkClient::connect(server.address("zk")));
     let mut client = connect(&server);
     let text = |n| String::from_utf8(value(n, VALUE_BYTES)).unwrap();
     for (n, path) in (0..).zip(["/a", "/a/1", "/a/2", "/a/3", "/b", "/b/1", "/c"]) {
@@ -262,20 +291,35 @@ fn znodes_and_consul_keys_are_lost_and_dropped_like_other_keys() {
     save_state(&server);
     restart_with_damage(&mut server, &[2, 4, 13]);
     client = connect(&server);
-    assert_eq!(["/a/2", "/b/1"].map(|path| client.get(path, false).unwrap()), [Err(-3), Ok(text(5))]);
+    assert_eq!(
+        ["/a/2", "/b/1"].map(|path| client.get(path, false).unwrap()),
+        [Err(-3), Ok(text(5))]
+    );
     assert_eq!(["/b/2", "/c/1"].map(|path| client.create(path, "").unwrap()), [-1, 0]);
-    for call in ["GET /v1/kv/3", "GET /v1/kv/?recurse", "PUT /v1/kv/3", "DELETE /v1/kv/?recurse", "GET /v1/snapshot"] {
+    for call in [
+        "GET /v1/kv/3",
+        "GET /v1/kv/?recurse",
+        "PUT /v1/kv/3",
+        "DELETE /v1/kv/?recurse",
+        "GET /v1/snapshot",
+    ] {
         assert_contains(&call_consul(&server, call, b"").text(), &["are lost"]);
     }
     assert!(call_consul(&server, "GET /v1/kv/4?raw", b"").body == value(14, VALUE_BYTES));
 
     drop_lost(&server, r#"the znodes in ["/b", "/c")"#);
     client = connect(&server);
-    assert_eq!(["/a/2", "/b"].map(|path| client.get(path, false).unwrap()), [Err(-101), Ok(String::new())]);
+    assert_eq!(
+        ["/a/2", "/b"].map(|path| client.get(path, false).unwrap()),
+        [Err(-101), Ok(String::new())]
+    );
     let codes = ["/b", "/b/1", "/b", "/a/1", "/a", "/a/3", "/a"]
         .map(|path| client.call(DELETE, &zk::record(path, &[255; 4])).unwrap().0);
     assert_eq!(codes, [-111, 0, 0, 0, -111, 0, 0]);
-    assert_eq!(call_consul(&server, "GET /v1/kv/?keys", b"").text(), r#"["0","1","2","4","5","6"]"#);
+    assert_eq!(
+        call_consul(&server, "GET /v1/kv/?keys", b"").text(),
+        r#"["0","1","2","4","5","6"]"#
+    );
     verify_backup(&server);
 }
 
@@ -293,11 +337,16 @@ fn salvage_saves_what_is_readable() {
     for (damaged_key, finding) in [(10, "lost: the keys in"), (20, "lost: the old versions")] {
         damage_values(&server, &[damaged_key]);
         let backup = dir.join(format!("backup-{damaged_key}"));
-        let output = run(&mut quorate(&["salvage", path_str(&server.data), "--to", path_str(&backup)]));
+        let output =
+            run(&mut quorate(&["salvage", path_str(&server.data), "--to", path_str(&backup)]));
         assert_contains(&(output.stdout + &output.stderr), &[finding]);
         assert_eq!(output.status.code(), Some(3));
         let mut restored = Server::new(&backup.with_extension("node"));
-        run_ok(&mut restored.set("disk", "200M").command(&["snapshot", "restore", path_str(&backup)]));
+        run_ok(&mut restored.set("disk", "200M").command(&[
+            "snapshot",
+            "restore",
+            path_str(&backup),
+        ]));
         restored.start();
         assert_eq!(missing_keys(&restored), [10]);
         assert!(restored.client().get(b"later").unwrap().is_some());

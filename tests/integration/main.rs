@@ -1,8 +1,9 @@
-//! Tests of real `quorate` processes, and checks of the source tree's conventions. Select a module with `cargo test --test
-//! integration MODULE::`.
+//! Tests of real `quorate` processes, and checks of the source tree's conventions. Select a module
+//! with `cargo test --test integration MODULE::`.
 //!
-//! The reason in a test's `ignore` attribute says how to run it. If the reason begins with "needs root", use `scripts/test-system
-//! root`. If it begins with "manual", the test has its own command. `scripts/test-system ignored` runs all other ignored tests.
+//! The reason in a test's `ignore` attribute says how to run it. If the reason begins with "needs
+//! root", use `scripts/test-system root`. If it begins with "manual", the test has its own command.
+//! `scripts/test-system ignored` runs all other ignored tests.
 
 mod admin_port;
 mod attacks;

@@ -1,4 +1,5 @@
-//! Tests of the native client against real servers: failover, leases, locks, elections and the examples of the guide.
+//! Tests of the native client against real servers: failover, leases, locks, elections and the
+//! examples of the guide.
 
 mod elections;
 mod failover;
@@ -11,7 +12,8 @@ use std::time::Duration;
 use quorate_client::{Client, Config, HistoryQuery, Kv, Range};
 use testkit::{Server, TIMEOUT, TempDir, temp_dir, wait_until};
 
-/// A TTL that no test outlasts. A lock that is not released therefore makes its test hang instead of pass.
+/// A TTL that no test outlasts. A lock that is not released therefore makes its test hang instead
+/// of pass.
 const LONG_TTL: Duration = Duration::from_secs(3600);
 
 /// One node with the native and etcd doors. The server must stop before its directory is removed.
@@ -42,12 +44,18 @@ impl SingleNode {
 
     /// The keys of a lock or an election.
     fn contenders(&self, name: &str) -> Vec<Kv> {
-        let range = Range { key: format!("{name}/").into(), end: format!("{name}0").into(), ..Range::default() };
+        let range = Range {
+            key: format!("{name}/").into(),
+            end: format!("{name}0").into(),
+            ..Range::default()
+        };
         self.client().range(range).unwrap().kvs
     }
 
     fn await_contenders(&self, name: &str, count: usize) {
-        wait_until(&format!("{name} has {count} contenders"), || self.contenders(name).len() == count);
+        wait_until(&format!("{name} has {count} contenders"), || {
+            self.contenders(name).len() == count
+        });
     }
 }
 

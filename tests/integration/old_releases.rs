@@ -1,8 +1,9 @@
-//! Tests that this build opens the data directories of every release since 0.3.0. `tests/old/VERSION.tar.gz` holds a small data
-//! directory that a single node of that release has written.
+//! Tests that this build opens the data directories of every release since 0.3.0.
+//! `tests/old/VERSION.tar.gz` holds a small data directory that a single node of that release has
+//! written.
 //!
-//! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test integration -- --ignored
-//! create_release_archive`. Then add the release and its commit to `tests/old/releases`.
+//! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test integration --
+//! --ignored create_release_archive`. Then add the release and its commit to `tests/old/releases`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,8 +14,8 @@ use quorate_realms::machine::FEATURE_LEVEL;
 use testkit::zk::ZkClient;
 use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
 
-/// The number of keys in an archived directory. `write_archived_data` writes each key twice, with a snapshot between the two
-/// rounds.
+/// The number of keys in an archived directory. `write_archived_data` writes each key twice, with a
+/// snapshot between the two rounds.
 const KEYS: u64 = 300;
 const LEASE: u64 = 77;
 
@@ -47,12 +48,14 @@ fn write_archived_data(server: &Server) {
         }
         if round == 0 {
             client.compact(KEYS / 2).unwrap();
-            // Take a snapshot halfway, so that the directory holds both a snapshot and a log after it.
+            // Take a snapshot halfway, so that the directory holds both a snapshot and a log after
+            // it.
             let snapshot = server.data.with_extension("saved");
             let admin = server.admin_address();
             run_ok(&mut quorate(&["snapshot", "save", path_str(&snapshot), "--admin", &admin]));
             let session = Session { window: 4, ttl: Duration::from_secs(80_000) };
-            let mut session_client = Client::connect(server.client_config().exactly_once(session)).unwrap();
+            let mut session_client =
+                Client::connect(server.client_config().exactly_once(session)).unwrap();
             let ops: Vec<_> = (0..50).map(|key| put_op(format!("exact/{key}"), "")).collect();
             session_client.batch(&ops).unwrap();
         }
@@ -63,7 +66,9 @@ fn write_archived_data(server: &Server) {
 
 fn check_archived_data(server: &Server) {
     let mut client = server.client();
-    let result = client.range(Range { key: b"key/".to_vec(), end: b"key0".to_vec(), ..Range::default() }).unwrap();
+    let result = client
+        .range(Range { key: b"key/".to_vec(), end: b"key0".to_vec(), ..Range::default() })
+        .unwrap();
     assert_eq!(result.kvs.len() as u64, KEYS - 1);
     for kv in &result.kvs {
         let key: u64 = String::from_utf8_lossy(&kv.key[4..]).parse().unwrap();
@@ -72,10 +77,12 @@ fn check_archived_data(server: &Server) {
     // The history must have been preserved too.
     assert!(client.get(b"key/0007").unwrap().is_none());
     let revision = result.kvs[7].modified - 1;
-    let old_version = client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
+    let old_version =
+        client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
     assert_eq!(old_version.kvs[0].value, value(7, 1));
     assert!(client.lease(LEASE, true).unwrap().keys.contains(&b"key/0005".to_vec()));
-    let session_keys = Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() };
+    let session_keys =
+        Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() };
     assert_eq!(client.range(session_keys).unwrap().kvs.len(), 50);
     assert_eq!(zk_client(server).get("/old", false), Some(Ok("a znode".into())));
 }
@@ -98,10 +105,13 @@ fn unpack(version: &str) -> TempDir {
     tmp
 }
 
-/// Checks that this build opens the data directory of every supported release, and finds all its data.
+/// Checks that this build opens the data directory of every supported release, and finds all its
+/// data.
 #[test]
 fn directories_of_all_releases_open() {
-    let releases = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/old/releases")).unwrap();
+    let releases =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/old/releases"))
+            .unwrap();
     assert!(!releases.is_empty());
     for line in releases.lines() {
         let version = line.split(' ').next().unwrap();
@@ -112,22 +122,34 @@ fn directories_of_all_releases_open() {
     }
 }
 
-/// In release 0.3.1, a restore copied the backup file unchanged into the data directory. This build must convert that file at
-/// startup, and must also be able to restore from it.
+/// In release 0.3.1, a restore copied the backup file unchanged into the data directory. This build
+/// must convert that file at startup, and must also be able to restore from it.
 #[test]
 fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
     let tmp = unpack("0.3.1-restored");
     let old_dir = tmp.join("data");
     let new_dir = tmp.join("new");
     let mut files = std::fs::read_dir(&old_dir).unwrap().map(|entry| entry.unwrap());
-    let backup = files.find(|file| file.file_name().to_string_lossy().starts_with("snapshot-")).unwrap().path();
-    run_ok(&mut quorate(&["snapshot", "restore", path_str(&backup), "--disk", "200M", "--data", path_str(&new_dir)]));
+    let backup = files
+        .find(|file| file.file_name().to_string_lossy().starts_with("snapshot-"))
+        .unwrap()
+        .path();
+    run_ok(&mut quorate(&[
+        "snapshot",
+        "restore",
+        path_str(&backup),
+        "--disk",
+        "200M",
+        "--data",
+        path_str(&new_dir),
+    ]));
     [&old_dir, &old_dir, &new_dir, &new_dir].into_iter().for_each(|data| check_and_write(data));
     assert!(!backup.exists());
 }
 
-/// This build must open a data directory that made release 0.3.0 panic at every start. Its log holds a put of the key `a`,
-/// followed by the creation of an etcd role whose name has 33,000 bytes.
+/// This build must open a data directory that made release 0.3.0 panic at every start. Its log
+/// holds a put of the key `a`, followed by the creation of an etcd role whose name has 33,000
+/// bytes.
 #[test]
 fn a_log_with_an_overlong_name_is_replayed() {
     let tmp = unpack("0.3.0-long-name");
@@ -137,26 +159,30 @@ fn a_log_with_an_overlong_name_is_replayed() {
     server.stop();
 }
 
-/// Checks that `hold-feature-level` keeps the level from rising, so that a rollback stays possible, and that it does not lower a
-/// level that is already higher.
+/// Checks that `hold-feature-level` keeps the level from rising, so that a rollback stays possible,
+/// and that it does not lower a level that is already higher.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
     let tmp = unpack("0.3.0");
     let hold_flags = [("hold-feature-level", "3")];
-    for (flags, level) in [(&hold_flags[..], 3), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)] {
+    for (flags, level) in [(&hold_flags[..], 3), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)]
+    {
         let mut server = start(&tmp.join("data"), flags);
-        // Write before checking the level. A leader proposes a higher level as early as it can, so a wrong proposal would be
-        // committed before these writes.
+        // Write before checking the level. A leader proposes a higher level as early as it can, so
+        // a wrong proposal would be committed before these writes.
         for _ in 0..20 {
             server.client().put(b"new", b"written by this build").unwrap();
         }
-        let reached_level =
-            wait_for("the level", || server.status()["level"].as_u64().filter(|actual| *actual >= level.into()));
+        let reached_level = wait_for("the level", || {
+            server.status()["level"].as_u64().filter(|actual| *actual >= level.into())
+        });
         assert_eq!(reached_level, u64::from(level), "with {flags:?}");
-        // Release 0.3 reads only format 3, and refuses a directory if any copy of the superblock has another.
+        // Release 0.3 reads only format 3, and refuses a directory if any copy of the superblock
+        // has another.
         wait_for("the superblock's format to match the level", || {
             let superblock = std::fs::read(server.data.join("super")).unwrap();
-            let is_old_format = superblock.chunks(quorate_journal::COPY_BYTES).all(|copy| copy[8] <= 3);
+            let is_old_format =
+                superblock.chunks(quorate_journal::COPY_BYTES).all(|copy| copy[8] <= 3);
             (is_old_format == (level == 3)).then_some(())
         });
         check_archived_data(&server);
@@ -174,5 +200,12 @@ fn create_release_archive() {
     write_archived_data(&server);
     check_archived_data(&server);
     server.stop();
-    run_ok(Command::new("tar").arg("-czf").arg(archive_path(&version)).arg("-C").arg(tmp.path()).arg("data"));
+    run_ok(
+        Command::new("tar")
+            .arg("-czf")
+            .arg(archive_path(&version))
+            .arg("-C")
+            .arg(tmp.path())
+            .arg("data"),
+    );
 }

@@ -1,7 +1,8 @@
-//! Tests of silent packet loss. The nodes run in separate network namespaces and are partitioned under load. No acknowledged
-//! write may be lost, and no read may return stale data.
+//! Tests of silent packet loss. The nodes run in separate network namespaces and are partitioned
+//! under load. No acknowledged write may be lost, and no read may return stale data.
 //!
-//! After a partition heals, every node must serve again promptly, regardless of the partition's shape and duration.
+//! After a partition heals, every node must serve again promptly, regardless of the partition's
+//! shape and duration.
 //!
 //! `QUORATE_ROUNDS=30` runs more rounds. `QUORATE_SEED=N` repeats a run.
 
@@ -15,7 +16,8 @@ use testkit::node::leader_of;
 use testkit::writers::{WriterPool, audit};
 use testkit::{Node, env_or, wait_for};
 
-/// How long a leader that is cut off may keep serving. It steps down once no quorum has responded within the election timeout.
+/// How long a leader that is cut off may keep serving. It steps down once no quorum has responded
+/// within the election timeout.
 const STEP_DOWN_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -81,9 +83,15 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     wait_for("a healthy cluster", || old_client.put(marker_key.as_bytes(), b"before").ok());
     match kind {
         PartitionKind::LeaderUnplugged => lan.unplug(leader),
-        PartitionKind::LeaderIsolated => follower_ids.iter().for_each(|other| lan.partition(leader, *other)),
-        PartitionKind::LeaderCannotSend => follower_ids.iter().for_each(|other| lan.drop_packets(leader, *other)),
-        PartitionKind::LeaderCannotReceive => follower_ids.iter().for_each(|other| lan.drop_packets(*other, leader)),
+        PartitionKind::LeaderIsolated => {
+            follower_ids.iter().for_each(|other| lan.partition(leader, *other))
+        }
+        PartitionKind::LeaderCannotSend => {
+            follower_ids.iter().for_each(|other| lan.drop_packets(leader, *other))
+        }
+        PartitionKind::LeaderCannotReceive => {
+            follower_ids.iter().for_each(|other| lan.drop_packets(*other, leader))
+        }
         PartitionKind::Bridge => lan.partition(leader, follower_ids[0]),
         PartitionKind::AllIsolated => {
             [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| lan.partition(a, b));
@@ -92,7 +100,10 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
             for id in 1..=3 {
                 let result = connect(id).and_then(|mut client| {
                     let read = client.get(marker_key.as_bytes());
-                    assert!(read.is_err(), "node {id}, all alone, answered a linearizable read: {read:?}");
+                    assert!(
+                        read.is_err(),
+                        "node {id}, all alone, answered a linearizable read: {read:?}"
+                    );
                     client.put(marker_key.as_bytes(), b"alone")
                 });
                 assert!(result.is_err(), "node {id}, all alone, acknowledged a write");
@@ -104,12 +115,19 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     if matches!(kind, PartitionKind::Bridge) {
         return; // Either side may lead, because the third node reaches both.
     }
-    let new_leader = wait_for("a leader in the majority", || leader_of(follower_ids.iter().map(|id| lan.node(*id))));
-    // Write through the new leader. If the old leader still serves a read, the result must include this write.
+    let new_leader = wait_for("a leader in the majority", || {
+        leader_of(follower_ids.iter().map(|id| lan.node(*id)))
+    });
+    // Write through the new leader. If the old leader still serves a read, the result must include
+    // this write.
     let mut new_client = wait_for("the new leader", || connect(new_leader.id).ok());
     wait_for("a write in the majority", || new_client.put(marker_key.as_bytes(), b"after").ok());
     match old_client.get(marker_key.as_bytes()) {
-        Ok(record) => assert_eq!(record.unwrap_or_default().value, b"after", "the old leader served a stale read"),
+        Ok(record) => assert_eq!(
+            record.unwrap_or_default().value,
+            b"after",
+            "the old leader served a stale read"
+        ),
         Err(error) => println!("the old leader answered: {error}"),
     }
     if matches!(kind, PartitionKind::LeaderIsolated) {
@@ -118,30 +136,35 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     }
 }
 
-/// The time within which all nodes must serve again after a partition heals, on an idle machine. The soak test uses this limit.
+/// The time within which all nodes must serve again after a partition heals, on an idle machine.
+/// The soak test uses this limit.
 const HEAL_TIME_IDLE: Duration = Duration::from_secs(2);
 
-/// The same limit for a machine that also runs other builds and tests. It is still far below the 40 s that waiting for TCP's
-/// retransmission would take.
+/// The same limit for a machine that also runs other builds and tests. It is still far below the 40
+/// s that waiting for TCP's retransmission would take.
 const HEAL_TIME_BUSY: Duration = Duration::from_secs(10);
 
-/// Returns how long it takes, from now, until each of the nodes `ids` reports that it is ready and has acknowledged a new write.
+/// Returns how long it takes, from now, until each of the nodes `ids` reports that it is ready and
+/// has acknowledged a new write.
 fn time_to_serve(lan: &Lan, ids: &[u64]) -> Duration {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for node in lan.nodes().into_iter().filter(|node| ids.contains(&node.id)) {
             scope.spawn(move || {
                 let key = format!("mark/{}", node.id);
-                let write = || connect_with_timeouts(&node, 250, 500)?.put(key.as_bytes(), b"healed");
-                wait_for(&format!("node {} to serve", node.id), || write().ok().filter(|_| node.is_ready()));
+                let write =
+                    || connect_with_timeouts(&node, 250, 500)?.put(key.as_bytes(), b"healed");
+                wait_for(&format!("node {} to serve", node.id), || {
+                    write().ok().filter(|_| node.is_ready())
+                });
             });
         }
     });
     started_at.elapsed()
 }
 
-/// Regression test: after a partition had healed, TCP's exponential backoff used to keep the link between the two surviving nodes
-/// silent, so they accepted no writes for up to 49 s.
+/// Regression test: after a partition had healed, TCP's exponential backoff used to keep the link
+/// between the two surviving nodes silent, so they accepted no writes for up to 49 s.
 #[test]
 #[ignore = "needs root and iproute2"]
 fn a_healed_link_is_usable_promptly() {
@@ -172,8 +195,8 @@ struct Partition {
 
 const LINKS: [(u64, u64); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 
-/// Checks that all nodes serve again within `HEAL_TIME_IDLE` after partitions of random links and durations. Several clusters run
-/// concurrently, each under a light load whose writes are verified.
+/// Checks that all nodes serve again within `HEAL_TIME_IDLE` after partitions of random links and
+/// durations. Several clusters run concurrently, each under a light load whose writes are verified.
 #[test]
 #[ignore = "manual: scripts/soak partitions"]
 fn partitions_of_every_shape_and_length_heal() {
@@ -191,8 +214,10 @@ fn partitions_of_every_shape_and_length_heal() {
         let duration = Duration::from_secs_f64((rng.next_f64() * 300f64.ln()).exp());
         Partition { links, duration }
     };
-    let mut remaining_partitions: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
-    // Partitions are popped from the end, so the longest run first, and all clusters finish at about the same time.
+    let mut remaining_partitions: Vec<Partition> =
+        (0..rounds).map(|_| random_partition()).collect();
+    // Partitions are popped from the end, so the longest run first, and all clusters finish at
+    // about the same time.
     remaining_partitions.sort_by_key(|partition| partition.duration);
     let remaining_partitions = Mutex::new(remaining_partitions);
     let heal_times = Mutex::new(Vec::new());
@@ -207,12 +232,16 @@ fn partitions_of_every_shape_and_length_heal() {
                 loop {
                     let Some(partition) = remaining_partitions.lock().unwrap().pop() else { break };
                     lan.set_step(format!("{partition:?}"));
-                    let links = LINKS.iter().enumerate().filter(|(bit, _)| partition.links & 1 << bit != 0);
+                    let links =
+                        LINKS.iter().enumerate().filter(|(bit, _)| partition.links & 1 << bit != 0);
                     links.for_each(|(_, &(from, to))| lan.drop_packets(from, to));
                     std::thread::sleep(partition.duration);
                     lan.heal();
                     let elapsed = time_to_serve(&lan, &[1, 2, 3]);
-                    println!("{elapsed:>8.3?} after {:06b} for {:.1?}", partition.links, partition.duration);
+                    println!(
+                        "{elapsed:>8.3?} after {:06b} for {:.1?}",
+                        partition.links, partition.duration
+                    );
                     heal_times.lock().unwrap().push(elapsed);
                     writers.check();
                     std::thread::sleep(Duration::from_secs(1));
@@ -225,9 +254,13 @@ fn partitions_of_every_shape_and_length_heal() {
     let mut heal_times = heal_times.into_inner().unwrap();
     heal_times.sort();
     let late_count = heal_times.iter().filter(|elapsed| **elapsed > HEAL_TIME_IDLE).count();
-    let (Some(worst_time), median_time) = (heal_times.last(), heal_times.get(heal_times.len() / 2)) else { return };
+    let (Some(worst_time), median_time) = (heal_times.last(), heal_times.get(heal_times.len() / 2))
+    else {
+        return;
+    };
     println!(
-        "{} partitions: every node served again after {median_time:?} (median), {worst_time:?} (worst)",
+        "{} partitions: every node served again after {median_time:?} (median), {worst_time:?} \
+         (worst)",
         heal_times.len()
     );
     assert_eq!(late_count, 0, "so many took longer than {HEAL_TIME_IDLE:?} (QUORATE_SEED={seed})");

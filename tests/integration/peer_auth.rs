@@ -1,4 +1,5 @@
-//! Tests of authentication on the peer port. Knowing the peer secret must not be enough, because a removed node still knows it.
+//! Tests of authentication on the peer port. Knowing the peer secret must not be enough, because a
+//! removed node still knows it.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +16,8 @@ fn members_of(cluster: &Cluster, id: u64) -> Vec<Value> {
     cluster.node(id).status()["members"].as_array().cloned().unwrap_or_default()
 }
 
-/// Waits until the cluster has `count` members, and nodes 1 and 2 have recorded the public key of each.
+/// Waits until the cluster has `count` members, and nodes 1 and 2 have recorded the public key of
+/// each.
 fn await_keys(cluster: &Cluster, count: usize) {
     let has_keys = |id| {
         let members = members_of(cluster, id);
@@ -28,12 +30,14 @@ fn dir_key(data: &Path) -> DirKey {
     DirKey::from_seed(&std::fs::read(data.join("key")).unwrap().try_into().unwrap())
 }
 
-/// Sends a query to a node's peer port. The caller authenticates with the peer secret `secret`, and signs with `key` if given.
+/// Sends a query to a node's peer port. The caller authenticates with the peer secret `secret`, and
+/// signs with `key` if given.
 fn query(node: &Node, secret: &[u8], key: Option<&DirKey>, query: &PeerQuery) -> Option<Vec<u8>> {
     let secrets = Secrets::new(secret, false).unwrap();
     let address = node.address("peer");
     let node = NodeId(node.id as u8);
-    let target = QueryTarget { address, host: "127.0.0.1", tls: None, secrets: Some(&secrets), node, key };
+    let target =
+        QueryTarget { address, host: "127.0.0.1", tls: None, secrets: Some(&secrets), node, key };
     query_peer(&target, query, TIMEOUT).ok()
 }
 
@@ -50,7 +54,8 @@ fn a_removed_member_cannot_remove_others() {
         serde_json::from_slice(&response.expect("the node responds")).unwrap()
     };
     cluster.set_step("removing node 3");
-    leader.client().put(b"key", b"").unwrap(); // A new leader must commit before it changes the members.
+    // A new leader must commit before it changes the members.
+    leader.client().put(b"key", b"").unwrap();
     let removed_dir = cluster.node(3).data;
     assert_eq!(query_as(&removed_dir, "node")["status"]["node"], 1, "it is a member still");
     let response = cluster.node(1).admin("DELETE /member/3").unwrap();
@@ -59,21 +64,31 @@ fn a_removed_member_cannot_remove_others() {
     cluster.set_step("asking as node 3");
     for page in ["order DELETE /member/2", "node"] {
         let rejection = query_as(&removed_dir, page);
-        assert!(rejection["error"].as_str().is_some_and(|error| error.contains("only to members")), "{rejection}");
+        assert!(
+            rejection["error"].as_str().is_some_and(|error| error.contains("only to members")),
+            "{rejection}"
+        );
     }
     assert_eq!(members_of(&cluster, 1).len(), 2);
     let log = cluster.node(1).log();
-    assert!(log.contains("result=denied reason=\"the configuration does not record its key\""), "{log}");
+    assert!(
+        log.contains("result=denied reason=\"the configuration does not record its key\""),
+        "{log}"
+    );
 
     cluster.set_step("asking as node 2");
     let response = query_as(&cluster.node(2).data, "order POST /snapshot");
     assert_eq!(response["code"], 200, "{response}");
     let log = cluster.node(1).log();
-    assert!(log.contains("user=\"node 2\"") && log.contains("action=\"POST /snapshot\" result=done"), "{log}");
+    assert!(
+        log.contains("user=\"node 2\"") && log.contains("action=\"POST /snapshot\" result=done"),
+        "{log}"
+    );
 }
 
-/// Rotates the peer secret as described in `docs/security.md`, and checks that no client loses its connection. All nodes of a
-/// `quorate dev` cluster share one secret file, and each reloads it independently.
+/// Rotates the peer secret as described in `docs/security.md`, and checks that no client loses its
+/// connection. All nodes of a `quorate dev` cluster share one secret file, and each reloads it
+/// independently.
 #[test]
 fn the_secret_is_replaced_and_no_client_notices() {
     let mut cluster = Cluster::start();
@@ -83,7 +98,9 @@ fn the_secret_is_replaced_and_no_client_notices() {
     let new_secret = "f".repeat(64);
     let query_with = |secret: &str| {
         let response = query(&cluster.node(2), secret.as_bytes(), None, &PeerQuery::Members)?;
-        MemberList::decode(&response).ok().map(|(_, members): (_, Membership)| members.members().len())
+        MemberList::decode(&response)
+            .ok()
+            .map(|(_, members): (_, Membership)| members.members().len())
     };
     assert_eq!((query_with(&old_secret), query_with(&new_secret)), (Some(3), None));
 
@@ -111,7 +128,8 @@ fn the_secret_is_replaced_and_no_client_notices() {
         ];
         for (index, text) in secret_files.iter().enumerate() {
             std::fs::write(&file, text).unwrap();
-            let has_reloaded = |id| cluster.node(id).log().matches("peer secret(s)").count() > index;
+            let has_reloaded =
+                |id| cluster.node(id).log().matches("peer secret(s)").count() > index;
             let reload_result = poll_until(TIMEOUT, || (1..=3).all(has_reloaded).then_some(()));
             if reload_result.is_none() {
                 is_stopping.store(true, Ordering::Relaxed);
@@ -119,9 +137,14 @@ fn the_secret_is_replaced_and_no_client_notices() {
             }
         }
         let writes_before = write_count.load(Ordering::Relaxed);
-        poll_until(TIMEOUT, || (write_count.load(Ordering::Relaxed) > writes_before + 100).then_some(()));
+        poll_until(TIMEOUT, || {
+            (write_count.load(Ordering::Relaxed) > writes_before + 100).then_some(())
+        });
         is_stopping.store(true, Ordering::Relaxed);
-        assert!(write_count.load(Ordering::Relaxed) > writes_before + 100, "nothing is written any more");
+        assert!(
+            write_count.load(Ordering::Relaxed) > writes_before + 100,
+            "nothing is written any more"
+        );
     });
     assert_eq!((query_with(&old_secret), query_with(&new_secret)), (None, Some(3)));
 

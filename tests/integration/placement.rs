@@ -21,7 +21,9 @@ fn await_connections_per_edge(server: &Server, expected: [u64; 5]) {
     wait_until(&format!("the edges have {expected:?} connections"), || {
         let metrics = server.metrics();
         let samples = metrics.lines().filter(|line| line.starts_with("quorate_edge_connections{"));
-        let mut counts = Vec::from_iter(samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()));
+        let mut counts = Vec::from_iter(
+            samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()),
+        );
         counts.sort();
         counts == expected
     });
@@ -63,8 +65,14 @@ fn connections_are_balanced_with_glommio() {
 fn four_letter_words_list_the_watches_of_all_edges() {
     let tmp = temp_dir();
     let mut server = Server::new(&tmp.join("data"));
-    server.listen("zk").set("cores", 8).set("memory", "2G").set("zk-four-letter-words", "*").start();
-    let mut clients = [(); 3].map(|()| testkit::wait_for("a session", || ZkClient::connect(server.address("zk"))));
+    server
+        .listen("zk")
+        .set("cores", 8)
+        .set("memory", "2G")
+        .set("zk-four-letter-words", "*")
+        .start();
+    let mut clients = [(); 3]
+        .map(|()| testkit::wait_for("a session", || ZkClient::connect(server.address("zk"))));
     clients.iter_mut().for_each(|client| assert!(client.get("/zookeeper", true).unwrap().is_ok()));
     for word in ["wchc", "wchp"] {
         let mut stream = TcpStream::connect(server.address("zk")).unwrap();

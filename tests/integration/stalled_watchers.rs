@@ -1,4 +1,5 @@
-//! Hundreds of watchers that never read their events must not exhaust the memory of a node or cause an election.
+//! Hundreds of watchers that never read their events must not exhaust the memory of a node or cause
+//! an election.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -34,7 +35,8 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Waits until the next write is due, and returns the index of the key to write. Returns `None` when the test is stopping.
+    /// Waits until the next write is due, and returns the index of the key to write. Returns `None`
+    /// when the test is stopping.
     fn await_next_write(&self) -> Option<u64> {
         let write_number = self.write_count.fetch_add(1, Ordering::SeqCst);
         let due_at = Duration::from_secs_f64(write_number as f64 / WRITES_PER_SECOND);
@@ -59,14 +61,19 @@ fn check_stalled_watchers<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "512M"]);
     let nodes = cluster.nodes();
     let leader = cluster.node(cluster.leader());
-    let read_epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
+    let read_epochs =
+        || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
     let epochs_before = read_epochs();
     let resident_kib_before: Vec<u64> = nodes.iter().map(|node| node.memory_kib("VmRSS")).collect();
 
     let _watchers: Vec<W> = (0..WATCHERS).map(|_| connect_watcher(&leader)).collect();
-    let mut client = Client::connect(leader.client_config().timeout(Duration::from_secs(30))).unwrap();
-    let schedule =
-        Schedule { is_stopping: AtomicBool::new(false), write_count: AtomicU64::new(0), started_at: Instant::now() };
+    let mut client =
+        Client::connect(leader.client_config().timeout(Duration::from_secs(30))).unwrap();
+    let schedule = Schedule {
+        is_stopping: AtomicBool::new(false),
+        write_count: AtomicU64::new(0),
+        started_at: Instant::now(),
+    };
     let result = std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| generate_load(&leader, &schedule));
@@ -91,7 +98,8 @@ fn connect_native_watcher(node: &Node) -> TcpStream {
     let mut stream = TcpStream::connect(node.address("native")).unwrap();
     let mut out = Vec::new();
     wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &Hello::default().encode());
-    let watch = HistoryQuery { key: b"big/".to_vec(), end: b"big0".to_vec(), ..HistoryQuery::default() };
+    let watch =
+        HistoryQuery { key: b"big/".to_vec(), end: b"big0".to_vec(), ..HistoryQuery::default() };
     wire::put_frame(&mut out, RequestKind::Watch as u8, 1, &watch.encode());
     stream.write_all(&out).unwrap();
     stream.read_exact(&mut [0; 32]).unwrap(); // Read the `Welcome` frame and nothing after it.
@@ -102,7 +110,9 @@ fn generate_native_load(node: &Node, schedule: &Schedule) {
     let mut pipe = Pipe::connect(node.client_config().timeout(TIMEOUT)).unwrap();
     let mut in_flight = VecDeque::new();
     while let Some(key_number) = schedule.await_next_write() {
-        in_flight.extend(pipe.start_write(&[put_op(format!("big/{key_number:04}"), [b'x'; EVENT_BYTES])]));
+        in_flight.extend(
+            pipe.start_write(&[put_op(format!("big/{key_number:04}"), [b'x'; EVENT_BYTES])]),
+        );
         if in_flight.len() > 64 {
             let _ = pipe.finish(in_flight.pop_front().unwrap());
         }
@@ -122,7 +132,8 @@ fn generate_zookeeper_load(node: &Node, schedule: &Schedule) {
     while let Some(key_number) = schedule.await_next_write() {
         // A ZooKeeper event carries no value, so use a long path to make it large.
         let path = format!("/{key_number:0EVENT_BYTES$}");
-        // Send both `create` and `setData`, so that an event fires whether or not the znode already exists.
+        // Send both `create` and `setData`, so that an event fires whether or not the znode already
+        // exists.
         client.send(op::CREATE, &zk::create_record(&path, "x", OPEN)).unwrap();
         client.send(op::SET_DATA, &zk::set_record(&path, "x")).unwrap();
         in_flight += 2;

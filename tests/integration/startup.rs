@@ -1,4 +1,5 @@
-//! Tests of startup errors caused by the environment. Each error must state what is missing, where, and how to fix it.
+//! Tests of startup errors caused by the environment. Each error must state what is missing, where,
+//! and how to fix it.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
@@ -9,16 +10,21 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use testkit::seccomp::forbid_io_uring;
-use testkit::{Output, Process, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for};
+use testkit::{
+    Output, Process, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for,
+};
 
 fn serve_command(data: &Path, extra_args: &[&str]) -> Command {
     Server::new(data).command(&[&["serve"], extra_args].concat())
 }
 
 pub fn with_limit(mut command: Command, resource: Resource, limit: u64) -> Command {
-    // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
+    // SAFETY: the closure makes one system call and does not allocate, so it may run between fork
+    // and exec.
     unsafe {
-        command.pre_exec(move || Ok(setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?))
+        command.pre_exec(move || {
+            Ok(setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?)
+        })
     };
     command
 }
@@ -38,8 +44,12 @@ fn a_port_or_directory_in_use_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     run_ok(quorate(&["format", "--data"]).arg(&data));
-    let stderr = expect_exit(1, &mut Server::new(&data).listen_at("admin", addr).command(&["serve"]));
-    assert_contains(&stderr, &[&addr.to_string(), "the admin port", "is in use", "ss -lntup", "--admin"]);
+    let stderr =
+        expect_exit(1, &mut Server::new(&data).listen_at("admin", addr).command(&["serve"]));
+    assert_contains(
+        &stderr,
+        &[&addr.to_string(), "the admin port", "is in use", "ss -lntup", "--admin"],
+    );
 
     let mut server = Server::new(&data);
     server.start();
@@ -50,7 +60,10 @@ fn a_port_or_directory_in_use_is_reported() {
     let file = tmp.join("file");
     std::fs::write(&file, "no directory").unwrap();
     assert_contains(&expect_exit(1, &mut serve_command(&file, &[])), &["file", "--data"]);
-    let stderr = expect_exit(2, &mut serve_command(&data, &["--config", path_str(&tmp.join("missing.toml"))]));
+    let stderr = expect_exit(
+        2,
+        &mut serve_command(&data, &["--config", path_str(&tmp.join("missing.toml"))]),
+    );
     assert_contains(&stderr, &["missing.toml", "--config"]);
 }
 
@@ -58,10 +71,16 @@ fn a_port_or_directory_in_use_is_reported() {
 fn an_invalid_configuration_exits_with_status_2() {
     let tmp = temp_dir();
     let data = tmp.join("data");
-    assert_contains(&expect_exit(2, &mut serve_command(&data, &["--node", "0"])), &["not a valid id"]);
+    assert_contains(
+        &expect_exit(2, &mut serve_command(&data, &["--node", "0"])),
+        &["not a valid id"],
+    );
     assert_contains(&expect_exit(2, &mut serve_command(&data, &[])), &["quorate format"]);
     run_ok(quorate(&["format", "--data"]).arg(&data));
-    assert_contains(&expect_exit(2, &mut serve_command(&data, &["--node", "2"])), &["belongs to node 1"]);
+    assert_contains(
+        &expect_exit(2, &mut serve_command(&data, &["--node", "2"])),
+        &["belongs to node 1"],
+    );
     expect_exit(2, &mut quorate(&["etcd", "--heartbeat-interval=often"]));
     expect_exit(2, &mut quorate(&["consul", "agent", "-server", "-config-file=missing.hcl"]));
 }
@@ -102,9 +121,12 @@ fn a_removed_member_exits_with_status_4() {
     let mut servers = Server::cluster(tmp.path(), 2);
     servers[0].spawn();
     run_ok(&mut servers[1].command(&["format"]));
-    let mut second_node =
-        Process::spawn_logged(&mut servers[1].command(&["serve", "--exit-on-removal"]), &tmp.join("log"));
-    let admin_addresses = format!("{},{}", servers[0].address("admin"), servers[1].address("admin"));
+    let mut second_node = Process::spawn_logged(
+        &mut servers[1].command(&["serve", "--exit-on-removal"]),
+        &tmp.join("log"),
+    );
+    let admin_addresses =
+        format!("{},{}", servers[0].address("admin"), servers[1].address("admin"));
     let status = wait_for("the removed node to exit", || {
         run(&mut quorate(&["member", "remove", "2", "--admin", &admin_addresses]));
         second_node.exit_status()
@@ -117,10 +139,14 @@ fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     let tmp = temp_dir();
     let mut command = serve_command(&tmp.join("data"), &["--runtime", "io_uring"]);
     command = with_limit(command, Resource::Memlock, 64 << 10);
-    assert_contains(&expect_exit(1, &mut command), &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"]);
+    assert_contains(
+        &expect_exit(1, &mut command),
+        &["locked memory", "the limit is 64", "ulimit -l", "LimitMEMLOCK"],
+    );
 }
 
-/// Connections without credentials once took all descriptors, and the node halted when it opened the next segment of its log.
+/// Connections without credentials once took all descriptors, and the node halted when it opened
+/// the next segment of its log.
 #[test]
 fn idle_connections_leave_descriptors_for_the_log() {
     let tmp = temp_dir();
@@ -132,7 +158,8 @@ fn idle_connections_leave_descriptors_for_the_log() {
     for (listener, count) in [("etcd", 520), ("admin", 128), ("peer", 450)] {
         for _ in 0..count {
             streams.push(TcpStream::connect(server.address(listener)).unwrap());
-            std::thread::sleep(Duration::from_micros(300)); // A faster client would overflow the listener's backlog.
+            // A faster client would overflow the listener's backlog.
+            std::thread::sleep(Duration::from_micros(300));
         }
     }
     let open_count = std::fs::read_dir(format!("/proc/{}/fd", server.pid)).unwrap().count();
@@ -153,7 +180,9 @@ fn other_sockets_leave_descriptors_for_new_clients() {
         for _ in 0..count {
             let mut stream = TcpStream::connect(server.address(listener)).unwrap();
             if listener == "consul" {
-                _ = stream.write_all(b"GET /v1/kv/a?dc=dc2&index=9&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n");
+                _ = stream.write_all(
+                    b"GET /v1/kv/a?dc=dc2&index=9&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n",
+                );
             }
             streams.push(stream);
             std::thread::sleep(Duration::from_millis(1));
@@ -166,7 +195,8 @@ fn other_sockets_leave_descriptors_for_new_clients() {
     assert_eq!(&status, b"HTTP/1.1 200");
 }
 
-/// The kernel does not apply the limit to root, so the test can count how many threads the node tries to use.
+/// The kernel does not apply the limit to root, so the test can count how many threads the node
+/// tries to use.
 #[test]
 #[ignore = "needs root"]
 fn forwarded_requests_leave_threads_for_the_log() {
@@ -178,7 +208,9 @@ fn forwarded_requests_leave_threads_for_the_log() {
     server.listen("consul").set("consul-datacenters", datacenters).start();
     let streams = [(); 100].map(|()| TcpStream::connect(server.address("consul")).unwrap());
     for mut stream in &streams {
-        stream.write_all(b"GET /v1/kv/a?dc=dc2&index=9&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        stream
+            .write_all(b"GET /v1/kv/a?dc=dc2&index=9&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            .unwrap();
         stream.set_nonblocking(true).unwrap();
     }
     wait_for("errors for the requests beyond a quarter of the limit", || {
@@ -213,5 +245,8 @@ fn a_file_system_without_direct_writes_is_reported() {
     run_ok(Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point));
     let output = quorate(&["doctor", "--data"]).arg(mount_point.join("data")).output();
     run_ok(Command::new("umount").arg(&mount_point));
-    assert_contains(&String::from_utf8_lossy(&output.unwrap().stdout), &["O_DIRECT is not available", "ext4"]);
+    assert_contains(
+        &String::from_utf8_lossy(&output.unwrap().stdout),
+        &["O_DIRECT is not available", "ext4"],
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests of the promises of storage: damage stays local, memory stays within the budget, and disk space comes back.
+//! Tests of the promises of storage: damage stays local, memory stays within the budget, and disk
+//! space comes back.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -22,11 +23,15 @@ pub fn write_values(client: &mut Client, key_count: u32, bytes: usize) {
 fn check_values(node: &Node, key_count: u32, bytes: usize) {
     let mut client = node.client();
     for key in 0..key_count {
-        assert!(client.get(&key.to_be_bytes()).unwrap().unwrap().value == value(key, bytes), "key {key}");
+        assert!(
+            client.get(&key.to_be_bytes()).unwrap().unwrap().value == value(key, bytes),
+            "key {key}"
+        );
     }
 }
 
-/// Flips bits in every copy of these keys' values in the first page file. The values must have more than 512 bytes.
+/// Flips bits in every copy of these keys' values in the first page file. The values must have more
+/// than 512 bytes.
 pub fn damage_values(node: &Node, keys: &[u32]) {
     let mut missed_keys = keys.to_vec();
     for mut file in page_files(&node.data) {
@@ -46,7 +51,13 @@ pub fn damage_values(node: &Node, keys: &[u32]) {
 }
 
 pub fn page_files(data: &std::path::Path) -> Vec<fs::File> {
-    let open = |number| fs::File::options().read(true).write(true).open(data.join(format!("pages-{number:05}"))).ok();
+    let open = |number| {
+        fs::File::options()
+            .read(true)
+            .write(true)
+            .open(data.join(format!("pages-{number:05}")))
+            .ok()
+    };
     (0..).map_while(open).collect()
 }
 
@@ -83,14 +94,18 @@ fn stopped_members_repair_each_other() {
     cluster.restart_and_wait(&[1, 2, 3]);
     for node in cluster.nodes() {
         check_values(&node, 200, 1024);
-        assert_eq!(["repaired_leaves", "received_bytes"].map(|name| checkpoint_counter(&node, name)), [2, 0]);
+        assert_eq!(
+            ["repaired_leaves", "received_bytes"].map(|name| checkpoint_counter(&node, name)),
+            [2, 0]
+        );
     }
 }
 
 #[test]
 #[ignore = "slow: writes a state of 125 MiB"]
 fn long_reads_and_transfers_repair_the_leaves_that_they_need() {
-    let cluster = Cluster::start_with(quorate(&[]), &["--disk", "3G", "--memory", "128M", "--cores", "1"]);
+    let cluster =
+        Cluster::start_with(quorate(&[]), &["--disk", "3G", "--memory", "128M", "--cores", "1"]);
     let leader = cluster.node(cluster.leader());
     let absent_id = cluster.follower();
     let follower = cluster.node(6 - leader.id - absent_id);
@@ -104,7 +119,8 @@ fn long_reads_and_transfers_repair_the_leaves_that_they_need() {
         let repaired_count = checkpoint_counter(&follower, "repaired_leaves");
         damage_values(&follower, &keys);
         call_etcd(&follower, path, &request);
-        // A background task may read the leaf at the same time. Each reader then requests its own copy.
+        // A background task may read the leaf at the same time. Each reader then requests its own
+        // copy.
         let repairs = checkpoint_counter(&follower, "repaired_leaves") - repaired_count;
         assert!((1..=2).contains(&repairs), "{path}: {repairs} repairs");
     }
@@ -128,7 +144,8 @@ fn deletions_keep_the_memory_budget_and_free_the_disk() {
     write_values(&mut client, 6400, 64 << 10);
     let revision = client.put(b"other", b"").unwrap();
     // The last deletion alone is larger than the budget.
-    for bounds in (0..3000u32).step_by(100).map(|first| [first, first + 100]).chain([[3000, 6400]]) {
+    for bounds in (0..3000u32).step_by(100).map(|first| [first, first + 100]).chain([[3000, 6400]])
+    {
         let [key, end] = bounds.map(|key| key.to_be_bytes().to_vec());
         client.delete_range(Delete { key, end, ..Delete::default() }).unwrap();
     }
@@ -146,7 +163,8 @@ fn deletions_keep_the_memory_budget_and_free_the_disk() {
 
     assert!(directory_mb(&server) > 400);
     client.compact(revision + 31).unwrap();
-    let has_shrunk = poll_until(Duration::from_secs(60), || (directory_mb(&server) < 300).then_some(()));
+    let has_shrunk =
+        poll_until(Duration::from_secs(60), || (directory_mb(&server) < 300).then_some(()));
     assert!(has_shrunk.is_some(), "{} MB", directory_mb(&server));
     server.kill();
     server.start();
@@ -166,7 +184,9 @@ fn a_follower_that_cannot_write_checkpoints_keeps_the_memory_budget() {
     write_values(&mut leader.client(), 4000, 64 << 10);
     follower.await_log("applies no writes until a checkpoint succeeds");
     fs::remove_dir(&obstacle).unwrap();
-    wait_until("the follower catches up", || follower.status()["applied"] == leader.status()["applied"]);
+    wait_until("the follower catches up", || {
+        follower.status()["applied"] == leader.status()["applied"]
+    });
     check_values(&follower, 4000, 64 << 10);
     let peak_mib = follower.memory_kib("VmHWM") >> 10;
     assert!(peak_mib <= 147, "{peak_mib} MiB were resident");
@@ -179,15 +199,25 @@ fn consul_keys_are_evicted() {
     let mut server = Server::new(&dir.join("node"));
     server.listen("consul").set("memory", "160M").start();
     for key in 0..2400 {
-        assert_eq!(call_consul(&server, &format!("PUT /v1/kv/a/{key}"), &value(key, 128 << 10)).text(), "true");
+        assert_eq!(
+            call_consul(&server, &format!("PUT /v1/kv/a/{key}"), &value(key, 128 << 10)).text(),
+            "true"
+        );
     }
-    let failing_txn = br#"[{"KV":{"Verb":"delete-tree","Key":"a/"}},{"KV":{"Verb":"get","Key":"missing"}}]"#;
+    let failing_txn =
+        br#"[{"KV":{"Verb":"delete-tree","Key":"a/"}},{"KV":{"Verb":"get","Key":"missing"}}]"#;
     for round in 0..2 {
         assert!(call_consul(&server, "PUT /v1/txn", failing_txn).ok().is_none());
         for key in (0..2400).step_by(3) {
-            assert!(call_consul(&server, &format!("GET /v1/kv/a/{key}?raw"), b"").body == value(key, 128 << 10));
+            assert!(
+                call_consul(&server, &format!("GET /v1/kv/a/{key}?raw"), b"").body
+                    == value(key, 128 << 10)
+            );
         }
-        assert_eq!(call_consul(&server, "GET /v1/kv/a/?keys", b"").text().matches("a/").count(), 2400);
+        assert_eq!(
+            call_consul(&server, "GET /v1/kv/a/?keys", b"").text().matches("a/").count(),
+            2400
+        );
         if round == 1 {
             assert_eq!(call_consul(&server, "DELETE /v1/kv/a/?recurse", b"").text(), "true");
         }
@@ -198,8 +228,8 @@ fn consul_keys_are_evicted() {
     }
 }
 
-/// Each batch takes a large aligned block for a while, and leaves a few small records that stay. These records used to keep glibc
-/// from reusing the blocks.
+/// Each batch takes a large aligned block for a while, and leaves a few small records that stay.
+/// These records used to keep glibc from reusing the blocks.
 #[test]
 fn the_heap_does_not_grow_with_the_number_of_batches() {
     let dir = temp_dir();

@@ -13,7 +13,9 @@ use quorate_base::Rng;
 use quorate_client::Client;
 use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Put, Range};
 use serde_json::json;
-use testkit::{Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until};
+use testkit::{
+    Cluster, Node, Server, env_or, poll_until, put_op, quorate, temp_dir, wait_for_ok, wait_until,
+};
 
 use crate::checkpoints::{checkpoint_counter, make_checkpoint};
 use crate::storage::{directory_mb, page_files, recycle_log, value};
@@ -23,11 +25,16 @@ const LEAF_VALUE_BYTES: usize = 4096;
 
 fn write_batches(client: &mut Client, key_count: u32, bytes: usize) {
     for keys in Vec::from_iter(0..key_count).chunks(100) {
-        client.batch(&Vec::from_iter(keys.iter().map(|key| put_op(key.to_be_bytes(), value(*key, bytes))))).unwrap();
+        client
+            .batch(&Vec::from_iter(
+                keys.iter().map(|key| put_op(key.to_be_bytes(), value(*key, bytes))),
+            ))
+            .unwrap();
     }
 }
 
-/// Damages up to ten random values in the page files, and returns their keys. Each key has one member that is always spared.
+/// Damages up to ten random values in the page files, and returns their keys. Each key has one
+/// member that is always spared.
 fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
     let files = page_files(&node.data);
     let try_damage = |_| {
@@ -35,18 +42,22 @@ fn damage_random_values(node: &Node, rng: &mut Rng) -> Vec<u32> {
         let mut bytes = [0; 32];
         let offset = rng.below(file.metadata().unwrap().len().max(1));
         file.read_exact_at(&mut bytes, offset).ok()?;
-        let key: u32 = str::from_utf8(&bytes).ok()?.split_once("<value ")?.1.get(..8)?.parse().ok()?;
+        let key: u32 =
+            str::from_utf8(&bytes).ok()?.split_once("<value ")?.1.get(..8)?.parse().ok()?;
         // An earlier round may have changed a digit of the key.
         let is_intact = bytes[..16] == bytes[16..];
         (is_intact && u64::from(key % 3 + 1) != node.id).then(|| {
-            file.write_all_at(&[bytes[0] ^ 1 << rng.below(8)], offset).and_then(|()| file.sync_data()).unwrap();
+            file.write_all_at(&[bytes[0] ^ 1 << rng.below(8)], offset)
+                .and_then(|()| file.sync_data())
+                .unwrap();
             key
         })
     };
     (0..20_000).filter_map(try_damage).take(10).collect()
 }
 
-/// `STATE_MB`, `ROUNDS` and `SEED` change the run. In every second round, the members are stopped during the damage.
+/// `STATE_MB`, `ROUNDS` and `SEED` change the run. In every second round, the members are stopped
+/// during the damage.
 #[test]
 #[ignore = "manual: needs an optimised server"]
 fn members_recover_from_rounds_of_random_damage() {
@@ -74,7 +85,8 @@ fn members_recover_from_rounds_of_random_damage() {
         if is_stopped {
             cluster.kill(&[1, 2, 3]);
         }
-        let keys = Vec::from_iter(nodes.iter().flat_map(|node| damage_random_values(node, &mut rng)));
+        let keys =
+            Vec::from_iter(nodes.iter().flat_map(|node| damage_random_values(node, &mut rng)));
         damaged_count += keys.len();
         if is_stopped {
             cluster.restart_and_wait(&[1, 2, 3]);
@@ -90,8 +102,12 @@ fn members_recover_from_rounds_of_random_damage() {
             }
         }
     }
-    cluster.nodes().iter().for_each(|node| check(node, &Vec::from_iter((0..key_count).step_by(state_mb as usize))));
-    // Large backups take so long that their indexes differ. The members also compare their digests after each start.
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| check(node, &Vec::from_iter((0..key_count).step_by(state_mb as usize))));
+    // Large backups take so long that their indexes differ. The members also compare their digests
+    // after each start.
     if state_mb < 100 {
         cluster.assert_equal_states();
     }
@@ -139,8 +155,14 @@ fn a_node_at_its_budget_hashes_a_gigabyte() {
     server.set("memory", "256M").listen("etcd").start();
     write_batches(&mut server.client(), 1_000_000, 1024);
     let hash = || {
-        let stream = testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
-        assert_eq!(testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap().status, 200);
+        let stream =
+            testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
+        assert_eq!(
+            testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}")
+                .unwrap()
+                .status,
+            200
+        );
     };
     std::thread::scope(|scope| {
         let hashes = scope.spawn(|| (0..4).for_each(|_| hash()));
@@ -160,19 +182,26 @@ fn watches_keep_the_budget() {
     let mut server = Server::new(&dir.join("node"));
     server.set("memory", "160M").start();
     let mut clients = Vec::from_iter((0..100).map(|_| server.client()));
-    let query = |n: usize| HistoryQuery { key: format!("{n:040}").into(), ..HistoryQuery::default() };
-    let accepted_count = (0..400_000).filter(|n| clients[n / 4000].watch(query(*n)).is_ok()).count();
+    let query =
+        |n: usize| HistoryQuery { key: format!("{n:040}").into(), ..HistoryQuery::default() };
+    let accepted_count =
+        (0..400_000).filter(|n| clients[n / 4000].watch(query(*n)).is_ok()).count();
     let peak_mib = server.memory_kib("VmHWM") >> 10;
-    println!("{}", json!({ "budget_mib": 160, "peak_mib": peak_mib, "accepted_watches": accepted_count }));
+    println!(
+        "{}",
+        json!({ "budget_mib": 160, "peak_mib": peak_mib, "accepted_watches": accepted_count })
+    );
     assert!(peak_mib <= 184);
 }
 
-/// Fills three disks, overwrites random keys while a member is down, lets that member fetch the state, and deletes everything.
+/// Fills three disks, overwrites random keys while a member is down, lets that member fetch the
+/// state, and deletes everything.
 #[test]
 #[ignore = "manual: needs an optimised server"]
 fn the_state_takes_two_fifths_of_the_disk() {
     const LIMIT_MB: u64 = 1_000;
-    let cluster = Cluster::start_with(quorate(&[]), &["--disk", &(3 * LIMIT_MB * 1_000_000).to_string()]);
+    let cluster =
+        Cluster::start_with(quorate(&[]), &["--disk", &(3 * LIMIT_MB * 1_000_000).to_string()]);
     let mut client = cluster.node(cluster.leader()).client();
     let nodes = cluster.nodes();
     let mut rng = Rng::new(1);
@@ -187,17 +216,25 @@ fn the_state_takes_two_fifths_of_the_disk() {
     }
     let disk_status = cluster.node(1).status()["disk"].clone();
     let kept_count = key_count / 10 * 9;
-    client.delete_range(Delete { key: kept_count.to_be_bytes().into(), end: vec![0], ..Delete::default() }).unwrap();
+    client
+        .delete_range(Delete {
+            key: kept_count.to_be_bytes().into(),
+            end: vec![0],
+            ..Delete::default()
+        })
+        .unwrap();
     wait_for_ok("writes resume", || client.put(b"probe", b""));
     let follower = cluster.follower();
     for round in 0..4_000 {
         if round == 2_000 {
             cluster.kill(&[follower]);
         }
-        _ = client.batch(&Vec::from_iter((0..100).map(|_| put(rng.below(kept_count.into()) as u32))));
+        _ = client
+            .batch(&Vec::from_iter((0..100).map(|_| put(rng.below(kept_count.into()) as u32))));
         measure();
     }
-    let checkpoint_mb = checkpoint_counter(&cluster.node(cluster.leader()), "used_bytes") / 1_000_000;
+    let checkpoint_mb =
+        checkpoint_counter(&cluster.node(cluster.leader()), "used_bytes") / 1_000_000;
     assert!(checkpoint_mb <= LIMIT_MB / 2, "the cleaner leaves a checkpoint of {checkpoint_mb} MB");
     let last_index = cluster.node(cluster.leader()).status()["last"].as_u64();
     cluster.restart_with(follower, &[]);
@@ -231,20 +268,26 @@ fn long_reads_end_at_the_disk_limit() {
     let mut readers = Vec::new();
     for _ in 0..8 {
         for key in 0..400u32 {
-            let revision = wait_for_ok("writes resume", || client.put(&key.to_be_bytes(), &[1; 200_000]));
+            let revision =
+                wait_for_ok("writes resume", || client.put(&key.to_be_bytes(), &[1; 200_000]));
             _ = client.compact(revision);
             assert!(directory_mb(&node) <= 400);
         }
         make_checkpoint(&node, &node);
         let mut reader = TcpStream::connect(node.address("etcd")).unwrap();
-        reader.write_all(b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}").unwrap();
+        reader
+            .write_all(
+                b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}",
+            )
+            .unwrap();
         reader.peek(&mut [0]).unwrap();
         readers.push(reader);
     }
     assert!(server.log().contains("its long read keeps old data"), "{}", server.log());
 }
 
-/// Between two checkpoints, the writes change most leaves of a nearly full disk. One member misses some of them.
+/// Between two checkpoints, the writes change most leaves of a nearly full disk. One member misses
+/// some of them.
 #[test]
 #[ignore = "manual: needs an optimised server"]
 fn nearly_full_disks_survive_random_overwrites() {
@@ -265,13 +308,20 @@ fn nearly_full_disks_survive_random_overwrites() {
                 cluster.restart_with(follower, &[]);
             }
             let keys = (0..100).map(|_| rng.below(KEY_COUNT.into()) as u32);
-            _ = client.batch(&Vec::from_iter(keys.map(|key| put_op(key.to_be_bytes(), value(key, 290)))));
+            _ = client
+                .batch(&Vec::from_iter(keys.map(|key| put_op(key.to_be_bytes(), value(key, 290)))));
             peak_mb = nodes.iter().map(directory_mb).fold(peak_mb, u64::max);
         }
         wait_for_ok("writes resume", || client.put(b"probe", b""));
-        cluster.nodes().iter().for_each(|node| make_checkpoint(&cluster.node(cluster.leader()), node));
+        cluster
+            .nodes()
+            .iter()
+            .for_each(|node| make_checkpoint(&cluster.node(cluster.leader()), node));
     }
-    println!("{}", json!({ "disk": cluster.node(1).status()["disk"], "peak_directory_mb": peak_mb }));
+    println!(
+        "{}",
+        json!({ "disk": cluster.node(1).status()["disk"], "peak_directory_mb": peak_mb })
+    );
     assert!(peak_mb <= 1_000);
     assert!(nodes.iter().any(|node| node.log().contains("requesting the whole state")));
 }
@@ -290,7 +340,12 @@ fn a_spilled_deletion_keeps_both_limits() {
     // A range would get a tombstone instead.
     let (lease, _) = client.grant(Grant { ttl_s: 600, ..Grant::default() }).unwrap();
     let put = |key: u32| {
-        let put = || Put { key: key.to_be_bytes().into(), value: value(key, VALUE_BYTES), lease, ..Put::default() };
+        let put = || Put {
+            key: key.to_be_bytes().into(),
+            value: value(key, VALUE_BYTES),
+            lease,
+            ..Put::default()
+        };
         let (revision, _) = wait_for_ok("writes resume", || client.put_with(put()));
         _ = client.compact(revision);
         revision
@@ -301,7 +356,8 @@ fn a_spilled_deletion_keeps_both_limits() {
         let files = std::fs::read_dir(format!("/proc/{}/fd", node.pid))
             .unwrap()
             .filter_map(|fd| fd.ok()?.path().metadata().ok());
-        files.filter(|file| file.nlink() == 0).map(|file| file.blocks() * 512).sum::<u64>() / 1_000_000
+        files.filter(|file| file.nlink() == 0).map(|file| file.blocks() * 512).sum::<u64>()
+            / 1_000_000
     };
     let mut peak_mb = 0;
     let mut peak_spill_mb = 0;
@@ -311,7 +367,10 @@ fn a_spilled_deletion_keeps_both_limits() {
             // These reads meet the blocks while they move into the checkpoint.
             for key in (0..KEY_COUNT).step_by(3) {
                 let range = Range { key: key.to_be_bytes().into(), revision, ..Range::default() };
-                assert!(client.range(range).unwrap().kvs[0].value == value(key, VALUE_BYTES), "key {key}");
+                assert!(
+                    client.range(range).unwrap().kvs[0].value == value(key, VALUE_BYTES),
+                    "key {key}"
+                );
             }
             wait_until("the spill file is gone", || spill_mb() == 0);
             wait_for_ok("writes resume", || client.put(b"other", b""));

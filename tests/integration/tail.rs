@@ -67,10 +67,13 @@ fn local_reads_continue_during_a_recursive_removal() {
     let dir = temp_dir();
     let mut server = Server::new(&dir.join("node"));
     server.listen("zk").set("cores", 1).start();
-    let [mut writer, mut reader] = [(); 2].map(|()| ZkClient::connect(server.address("zk")).unwrap());
+    let [mut writer, mut reader] =
+        [(); 2].map(|()| ZkClient::connect(server.address("zk")).unwrap());
     writer.create("/t", "");
     for group in 0..300 {
-        let record = |number| zk::create_record(&format!("/t/{group}-{number}"), "", &zk::acl("world", "anyone"));
+        let record = |number| {
+            zk::create_record(&format!("/t/{group}-{number}"), "", &zk::acl("world", "anyone"))
+        };
         (0..200).for_each(|number| writer.send(CREATE, &record(number)).unwrap());
         (0..200).for_each(|_| assert_eq!(writer.receive().unwrap().0, 0));
     }
@@ -81,7 +84,11 @@ fn local_reads_continue_during_a_recursive_removal() {
     while reader.get("/t/99-99", false).unwrap().is_ok() {
         last_found_after = started_at.elapsed();
     }
-    assert!(last_found_after > started_at.elapsed() / 4, "{last_found_after:?} of {:?}", started_at.elapsed());
+    assert!(
+        last_found_after > started_at.elapsed() / 4,
+        "{last_found_after:?} of {:?}",
+        started_at.elapsed()
+    );
     assert!(reader.get("/t", false).unwrap().is_err());
 }
 
@@ -91,8 +98,11 @@ fn busy_polling_needs_a_cpu_for_each_loop() {
     for runtime in ["io_uring", "epoll"] {
         let mut server = Server::new(&dir.join(runtime));
         server.set("busy-poll-us", 200).set("cores", 1).set("runtime", runtime).start();
-        let mut client =
-            Client::connect(Config { busy_poll: Duration::from_micros(200), ..server.client_config() }).unwrap();
+        let mut client = Client::connect(Config {
+            busy_poll: Duration::from_micros(200),
+            ..server.client_config()
+        })
+        .unwrap();
         client.put(b"key", b"value").unwrap();
         assert_eq!(client.get(b"key").unwrap().unwrap().value, b"value");
     }
@@ -114,8 +124,11 @@ fn concurrent_hashes_keep_the_memory_budget() {
     let peak_kib = server.memory_kib("VmHWM");
     std::thread::scope(|scope| {
         for _ in 0..60 {
-            let stream = testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
-            let hash = || testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap();
+            let stream =
+                testkit::connect(server.address("etcd"), None, Duration::from_secs(60)).unwrap();
+            let hash = || {
+                testkit::http::request_on(stream, "POST /v3/maintenance/hashkv", "", b"{}").unwrap()
+            };
             scope.spawn(|| assert_eq!(hash().status, 200));
         }
     });
@@ -133,7 +146,8 @@ fn a_compaction_empties_a_lease_whose_keys_were_deleted_last() {
     let revision = (0..50).map(|number| client.put(&[b'k', number], b"").unwrap()).max().unwrap();
     client.delete_range(Delete { key: b"k".into(), end: b"l".into(), flags: 0 }).unwrap();
     client.compact(revision + 1).unwrap();
-    testkit::poll_until(Duration::from_secs(40), || attach(&mut client, b"c").then_some(())).unwrap();
+    testkit::poll_until(Duration::from_secs(40), || attach(&mut client, b"c").then_some(()))
+        .unwrap();
 }
 
 #[test]
@@ -143,12 +157,18 @@ fn a_leader_without_a_quorum_acknowledges_no_renewal() {
     wait_until("renewals bypass the log", || leader.status()["level"].as_u64() >= Some(5));
     grant(&mut leader.client(), 600);
     let signal_followers = |signal| {
-        cluster.nodes().iter().filter(|node| node.id != leader.id).for_each(|node| testkit::signal(node.pid, signal))
+        cluster
+            .nodes()
+            .iter()
+            .filter(|node| node.id != leader.id)
+            .for_each(|node| testkit::signal(node.pid, signal))
     };
     let mut etcd = EtcdClient::connect(leader.address("etcd"), None).unwrap();
     signal_followers(Signal::STOP);
     std::thread::sleep(Duration::from_millis(20));
-    let renewal = std::thread::spawn(move || etcd.call("/etcdserverpb.Lease/LeaseKeepAlive", &[8, LEASE]).is_ok());
+    let renewal = std::thread::spawn(move || {
+        etcd.call("/etcdserverpb.Lease/LeaseKeepAlive", &[8, LEASE]).is_ok()
+    });
     std::thread::sleep(Duration::from_secs(1));
     let is_acknowledged = renewal.is_finished() && renewal.join().unwrap();
     signal_followers(Signal::CONT);

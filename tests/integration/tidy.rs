@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 /// APIs that cause nondeterminism. Only the code under `IO_PATHS` may use them.
 const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
-const IO_PATHS: &[&str] = &["runtime", "client", "tools", "tls", "search", "sim/command", "main.rs"];
+const IO_PATHS: &[&str] =
+    &["runtime", "client", "tools", "tls", "search", "sim/command", "main.rs"];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -25,40 +26,51 @@ fn non_test_code(path: &Path) -> String {
         let part = part.as_os_str().to_string_lossy();
         ["tests", "tests.rs", "harness.rs"].contains(&&*part) || part.ends_with("_tests.rs")
     });
-    if is_test_file { String::new() } else { text.split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned() }
+    if is_test_file {
+        String::new()
+    } else {
+        text.split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned()
+    }
 }
 
 fn all_sources() -> BTreeMap<String, String> {
     let root = Path::new(ROOT).join("src");
-    let relative_name = |path: &Path| path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
+    let relative_name =
+        |path: &Path| path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
     rust_files(root.clone()).iter().map(|path| (relative_name(path), non_test_code(path))).collect()
 }
 
-/// Calls `check` with each line of non-test code in the files that `is_selected` accepts, without the line's comment. `check`
-/// returns a message if the line violates a rule, and the test then fails with all such messages.
+/// Calls `check` with each line of non-test code in the files that `is_selected` accepts, without
+/// the line's comment. `check` returns a message if the line violates a rule, and the test then
+/// fails with all such messages.
 fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Option<String>) {
     let mut violations = Vec::new();
     for (file, text) in all_sources().iter().filter(|(file, _)| is_selected(file)) {
         for (number, line) in (1..).zip(text.lines()) {
             let code = line.split("//").next().unwrap();
-            violations.extend(check(code).map(|complaint| format!("src/{file}:{number}: {complaint}")));
+            violations
+                .extend(check(code).map(|complaint| format!("src/{file}:{number}: {complaint}")));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The pipeline and the runtime must not name any door, so that adding a door requires only a new crate and a line in
-/// `doors/all.rs`.
+/// The pipeline and the runtime must not name any door, so that adding a door requires only a new
+/// crate and a line in `doors/all.rs`.
 #[test]
 fn pipeline_and_runtime_mention_no_door() {
     let sources = all_sources();
-    let folders = sources.keys().filter_map(|file| file.strip_prefix("doors/")?.strip_suffix("/server.rs"));
+    let folders =
+        sources.keys().filter_map(|file| file.strip_prefix("doors/")?.strip_suffix("/server.rs"));
     let doors: Vec<&str> = folders.filter(|folder| *folder != "common").collect();
     assert!(doors.len() > 2, "{doors:?}");
     let is_selected = |file: &str| file.starts_with("pipeline/") || file.starts_with("runtime/");
     check_lines(is_selected, |code| {
-        let mut words = code.split(|c: char| !(c.is_alphanumeric() || c == '_')).map(str::to_lowercase);
-        words.find(|word| doors.contains(&word.as_str())).map(|door| format!("names the door {door}"))
+        let mut words =
+            code.split(|c: char| !(c.is_alphanumeric() || c == '_')).map(str::to_lowercase);
+        words
+            .find(|word| doors.contains(&word.as_str()))
+            .map(|door| format!("names the door {door}"))
     });
 }
 
@@ -77,8 +89,8 @@ fn without_layout(code: &str) -> String {
     code.replace(",)", ")").replace(",]", "]").replace(",}", "}")
 }
 
-/// Checks that the text which each planted bug replaces still occurs exactly once. `scripts/bugs` would report this too, but only
-/// when someone runs its separate build.
+/// Checks that the text which each planted bug replaces still occurs exactly once. `scripts/bugs`
+/// would report this too, but only when someone runs its separate build.
 #[test]
 fn each_edit_of_a_planted_bug_matches_once() {
     #[derive(serde::Deserialize)]
@@ -87,16 +99,23 @@ fn each_edit_of_a_planted_bug_matches_once() {
     }
 
     let root = Path::new(ROOT);
-    let paths = std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
+    let paths =
+        std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
     let mut names = BTreeSet::new();
     let mut violations = Vec::new();
     for bug_file in paths.filter(|path| path.extension().is_some_and(|ext| ext == "toml")) {
-        let bugs: BTreeMap<String, Bug> = toml::from_str(&std::fs::read_to_string(&bug_file).unwrap()).unwrap();
+        let bugs: BTreeMap<String, Bug> =
+            toml::from_str(&std::fs::read_to_string(&bug_file).unwrap()).unwrap();
         for (name, bug) in bugs {
             assert!(names.insert(name.clone()), "two bugs are named {name}");
             for (file, find, replacement) in bug.edits {
-                assert_eq!(replacement.matches('@').count(), 1, "a replacement of {name} must contain one @");
-                let text = std::fs::read_to_string(root.join("src").join(&file)).unwrap_or_default();
+                assert_eq!(
+                    replacement.matches('@').count(),
+                    1,
+                    "a replacement of {name} must contain one @"
+                );
+                let text =
+                    std::fs::read_to_string(root.join("src").join(&file)).unwrap_or_default();
                 let count = without_layout(&text).matches(&without_layout(&find)).count();
                 if count != 1 {
                     violations.push(format!(
@@ -111,14 +130,19 @@ fn each_edit_of_a_planted_bug_matches_once() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The Cargo profile `dist` inherits the per-package settings of `dev`. It must override each of them that lowers `opt-level`, or
-/// the released binary would be slower.
+/// The Cargo profile `dist` inherits the per-package settings of `dev`. It must override each of
+/// them that lowers `opt-level`, or the released binary would be slower.
 #[test]
 fn dist_optimises_every_crate_fully() {
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
-    let package_overrides = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
+    let package_overrides =
+        |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
     for (name, dev_settings) in package_overrides("dev") {
         let settings = package_overrides("dist").get(name).unwrap_or(dev_settings);
-        assert_eq!(settings["opt-level"].as_integer(), Some(3), "add {name} to [profile.dist.package]");
+        assert_eq!(
+            settings["opt-level"].as_integer(),
+            Some(3),
+            "add {name} to [profile.dist.package]"
+        );
     }
 }

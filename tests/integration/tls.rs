@@ -1,5 +1,5 @@
-//! Tests doors, peers and tools with TLS and real certificates: which clients are accepted, which are rejected, and with which
-//! errors.
+//! Tests doors, peers and tools with TLS and real certificates: which clients are accepted, which
+//! are rejected, and with which errors.
 
 mod close_notify;
 mod memory;
@@ -19,11 +19,12 @@ use quorate_tls::Socket;
 use testkit::certificates::{Authority, Credentials};
 use testkit::zk::{self, ZkClient};
 use testkit::{
-    Node, Server, TIMEOUT, TlsConfig, assert_contains, http, path_str, put_op, quorate, run, run_failing, temp_dir,
-    wait_for,
+    Node, Server, TIMEOUT, TlsConfig, assert_contains, http, path_str, put_op, quorate, run,
+    run_failing, temp_dir, wait_for,
 };
 
-/// Configures a single node with a certificate from `authority`. Returns the node and its certificate.
+/// Configures a single node with a certificate from `authority`. Returns the node and its
+/// certificate.
 fn new_server(dir: &Path, authority: &Authority) -> (Server, Credentials) {
     let mut server = Server::new(&dir.join("data"));
     let credentials = authority.issue_node("server", 1);
@@ -45,27 +46,40 @@ fn is_closed(mut stream: &TcpStream) -> bool {
     !stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
-/// Configures three members with certificates from `authority`. Returns the members and their certificates.
+/// Configures three members with certificates from `authority`. Returns the members and their
+/// certificates.
 fn new_cluster(dir: &Path, authority: &Authority) -> (Vec<Server>, Vec<Credentials>) {
     let mut servers = Server::cluster(dir, 3);
-    let credentials: Vec<Credentials> = (1..=3).map(|id| authority.issue_node(&format!("n{id}"), id)).collect();
+    let credentials: Vec<Credentials> =
+        (1..=3).map(|id| authority.issue_node(&format!("n{id}"), id)).collect();
     for (server, credentials) in servers.iter_mut().zip(&credentials) {
         server.set_tls(credentials, &authority.ca);
     }
     (servers, credentials)
 }
 
-/// Connects a native client over TLS, trusting `ca` and presenting `identity`. Retries until `timeout` has passed, but does not
-/// interrupt an attempt in progress.
-fn connect(node: &Node, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> anyhow::Result<Client> {
+/// Connects a native client over TLS, trusting `ca` and presenting `identity`. Retries until
+/// `timeout` has passed, but does not interrupt an attempt in progress.
+fn connect(
+    node: &Node,
+    ca: &Path,
+    identity: Option<&Credentials>,
+    timeout: Duration,
+) -> anyhow::Result<Client> {
     let tls = Tls::load(ca, identity.map(Credentials::paths))?;
-    let mut client = Client::connect(Config { connect_timeout: TIMEOUT, timeout, ..node.client_config().tls(tls) })?;
-    // Send a request, because in TLS 1.3 a client learns only after the handshake that it was rejected.
+    let mut client = Client::connect(Config {
+        connect_timeout: TIMEOUT,
+        timeout,
+        ..node.client_config().tls(tls)
+    })?;
+    // Send a request, because in TLS 1.3 a client learns only after the handshake that it was
+    // rejected.
     client.get(b"anything")?;
     Ok(client)
 }
 
-/// Checks that a znode whose ACL lists a certificate's subject is accessible only to the client with that certificate.
+/// Checks that a znode whose ACL lists a certificate's subject is accessible only to the client
+/// with that certificate.
 fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
     let create = |client: &mut ZkClient, path: &str, scheme: &str, id: &str| {
         client.call(op::CREATE, &zk::create_record(path, "data", &zk::acl(scheme, id))).unwrap().0
@@ -74,14 +88,19 @@ fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
     assert_eq!(create(&mut bob, "/his", "auth", ""), 0);
     assert_eq!(create(&mut ann, "/hers/too", "x509", "CN=bob,O=acme"), 0);
     let read_codes = |client: &mut ZkClient| {
-        ["/hers", "/his", "/hers/too"].map(|path| client.get(path, false).unwrap().err().unwrap_or(0))
+        ["/hers", "/his", "/hers/too"]
+            .map(|path| client.get(path, false).unwrap().err().unwrap_or(0))
     };
     assert_eq!(read_codes(&mut ann), [0, -102, -102]);
     assert_eq!(read_codes(&mut bob), [-102, 0, 0]);
     assert_eq!(create(&mut bob, "/hers/more", "world", "anyone"), -102);
     let (error, list) = bob.call(op::GET_ACL, &zk::string("/his")).unwrap();
     let expected = zk::acl("x509", "CN=bob,O=acme");
-    assert_eq!((error, &list[..expected.len()]), (0, &expected[..]), "only the authenticated id counts");
+    assert_eq!(
+        (error, &list[..expected.len()]),
+        (0, &expected[..]),
+        "only the authenticated id counts"
+    );
 }
 
 fn check_doors_with_tls(runtime: &str) {
@@ -93,16 +112,19 @@ fn check_doors_with_tls(runtime: &str) {
     let foreign_cert = untrusted_ca.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
     let (mut node, _) = new_server(dir, &trusted_ca);
     node.listen("zk-tls").set("runtime", runtime).spawn();
-    // Open a connection that sends nothing. Its handshake timeout runs during the other checks, and the node must have closed it
-    // by the end.
-    let mut silent_stream = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
+    // Open a connection that sends nothing. Its handshake timeout runs during the other checks, and
+    // the node must have closed it by the end.
+    let mut silent_stream =
+        wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
 
     // An accepted client can send small, large and pipelined requests.
-    let mut client = connect(&node, &trusted_ca.ca, Some(&ann_cert), TIMEOUT).expect("a good certificate");
+    let mut client =
+        connect(&node, &trusted_ca.ca, Some(&ann_cert), TIMEOUT).expect("a good certificate");
     let large_value = vec![b'v'; 900_000];
     client.put(b"long", &large_value).unwrap();
     assert_eq!(client.get(b"long").unwrap().unwrap().value, large_value);
-    let config = node.client_config().tls(Tls::load(&trusted_ca.ca, Some(ann_cert.paths())).unwrap());
+    let config =
+        node.client_config().tls(Tls::load(&trusted_ca.ca, Some(ann_cert.paths())).unwrap());
     let mut pipe = Pipe::connect(config).unwrap();
     let start_put = |n| pipe.start_write(&[put_op(format!("key-{n}"), [b'w'; 500])]).unwrap();
     let request_ids: Vec<_> = (0..2_000).map(start_put).collect();
@@ -110,11 +132,19 @@ fn check_doors_with_tls(runtime: &str) {
     assert!(client.get(b"key-1999").unwrap().is_some());
 
     // A connection fails without TLS, or if either side does not accept the other's certificate.
-    let error_for = |ca: &Path, credentials| connect(&node, ca, credentials, Duration::from_millis(500)).err();
-    assert_contains(&error_for(&untrusted_ca.ca, Some(&ann_cert)).expect("an error").to_string(), &["unknown CA"]);
-    for (label, credentials) in [("no", None), ("a foreign", Some(&foreign_cert)), ("an expired", Some(&expired_cert))]
+    let error_for =
+        |ca: &Path, credentials| connect(&node, ca, credentials, Duration::from_millis(500)).err();
+    assert_contains(
+        &error_for(&untrusted_ca.ca, Some(&ann_cert)).expect("an error").to_string(),
+        &["unknown CA"],
+    );
+    for (label, credentials) in
+        [("no", None), ("a foreign", Some(&foreign_cert)), ("an expired", Some(&expired_cert))]
     {
-        assert!(error_for(&trusted_ca.ca, credentials).is_some(), "a client with {label} certificate was accepted");
+        assert!(
+            error_for(&trusted_ca.ca, credentials).is_some(),
+            "a client with {label} certificate was accepted"
+        );
     }
     let mut config = node.client_config().timeout(Duration::from_secs(1));
     config.connect_timeout = Duration::from_millis(500);
@@ -125,7 +155,11 @@ fn check_doors_with_tls(runtime: &str) {
     let status_command = |ca: Option<&Path>, identity: Option<&Credentials>| {
         let mut command = quorate(&["status", "--admin", &node.admin_address()]);
         command.args(ca.iter().flat_map(|ca| ["--tls-ca", path_str(ca)]));
-        command.args(identity.iter().flat_map(|id| ["--tls-cert", path_str(&id.cert), "--tls-key", path_str(&id.key)]));
+        command.args(
+            identity
+                .iter()
+                .flat_map(|id| ["--tls-cert", path_str(&id.cert), "--tls-key", path_str(&id.key)]),
+        );
         command
     };
     let output = run(&mut status_command(Some(&trusted_ca.ca), Some(&ann_cert)));
@@ -138,7 +172,10 @@ fn check_doors_with_tls(runtime: &str) {
         status_command(Some(&trusted_ca.ca), Some(&expired_cert)),
     ] {
         let output = run_failing(&mut command);
-        assert!(output.contains("--tls-ca") || output.contains("--tls-cert"), "{command:?}: {output}");
+        assert!(
+            output.contains("--tls-ca") || output.contains("--tls-cert"),
+            "{command:?}: {output}"
+        );
     }
 
     // The ZooKeeper door identifies clients by their certificates.
@@ -189,11 +226,27 @@ fn an_openssl_client_is_served() {
     node.listen("zk-tls").spawn();
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
     let mut openssl = Command::new("openssl");
-    openssl.args(["s_client", "-quiet", "-verify_return_error", "-connect", &node.address("zk-tls").to_string()]);
-    openssl.arg("-CAfile").arg(&authority.ca).arg("-cert").arg(&credentials.cert).arg("-key").arg(&credentials.key);
-    let mut child = openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    openssl.args([
+        "s_client",
+        "-quiet",
+        "-verify_return_error",
+        "-connect",
+        &node.address("zk-tls").to_string(),
+    ]);
+    openssl
+        .arg("-CAfile")
+        .arg(&authority.ca)
+        .arg("-cert")
+        .arg(&credentials.cert)
+        .arg("-key")
+        .arg(&credentials.key);
+    let mut child =
+        openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"srvr").unwrap();
-    assert_contains(&String::from_utf8_lossy(&child.wait_with_output().unwrap().stdout), &["Mode: standalone"]);
+    assert_contains(
+        &String::from_utf8_lossy(&child.wait_with_output().unwrap().stdout),
+        &["Mode: standalone"],
+    );
 }
 
 #[test]
@@ -204,7 +257,8 @@ fn unusable_certificates_are_rejected_at_startup() {
     let valid_cert = trusted_ca.issue("good", "/CN=good", &["127.0.0.1"], 10);
     let other_cert = trusted_ca.issue("other", "/CN=other", &["127.0.0.1"], 10);
     let expired_cert = trusted_ca.issue("late", "/CN=late", &["127.0.0.1"], -1);
-    let mismatched_cert = Credentials { cert: valid_cert.cert.clone(), key: other_cert.key.clone() };
+    let mismatched_cert =
+        Credentials { cert: valid_cert.cert.clone(), key: other_cert.key.clone() };
     let missing_cert = Credentials { cert: dir.join("nothing"), key: valid_cert.key.clone() };
     std::fs::write(dir.join("empty"), "no certificate here\n").unwrap();
     let empty_cert = Credentials { cert: dir.join("empty"), key: valid_cert.key.clone() };
@@ -219,13 +273,14 @@ fn unusable_certificates_are_rejected_at_startup() {
         (&valid_cert, &valid_cert.key, vec![], "certificate"),
         (&valid_cert, &trusted_ca.ca, cluster_flags, "node-1.quorate"),
     ] {
-        let mut command = Server::new(&dir.join("data")).set_tls(credentials, ca).command(&["serve"]);
+        let mut command =
+            Server::new(&dir.join("data")).set_tls(credentials, ca).command(&["serve"]);
         assert_contains(&run_failing(command.args(extra_args)), &[expected]);
     }
 }
 
-/// Checks that three nodes replicate over mutual TLS while one is killed and restarted, and that no client can impersonate a
-/// node.
+/// Checks that three nodes replicate over mutual TLS while one is killed and restarted, and that no
+/// client can impersonate a node.
 #[test]
 fn peers_authenticate_each_other() {
     let dir = &temp_dir();
@@ -233,7 +288,9 @@ fn peers_authenticate_each_other() {
     let (mut nodes, credentials) = new_cluster(dir, &authority);
     nodes.iter_mut().for_each(Server::spawn);
     let ann_cert = authority.issue("ann", "/CN=ann", &["127.0.0.1"], 10);
-    let connect_to = |node: &Node| connect(node, &authority.ca, Some(&ann_cert), TIMEOUT).expect("the node serves");
+    let connect_to = |node: &Node| {
+        connect(node, &authority.ca, Some(&ann_cert), TIMEOUT).expect("the node serves")
+    };
     // Retry, because requests fail during elections, which are more frequent on a slow machine.
     let put = |client: &mut Client, key: &str| {
         wait_for("a response", || client.put(key.as_bytes(), &[b'v'; 2_000]).ok());
@@ -256,14 +313,29 @@ fn peers_authenticate_each_other() {
         let cluster = ClusterId(u128::from_str_radix(testkit::CLUSTER_ID, 16).unwrap());
         let from = MemberId { id: NodeId(from), incarnation: Incarnation(7) };
         let to = NodeId(1);
-        let peer_state = PeerState { boot: BootCount(1 << 47), promised: Epoch(0), last_index: Index(0), max_level: 1 };
-        Hello { cluster, from, to, peer_state, connection_seq: 1, address: None, nonce: None, signature: None }
-            .encode(&mut bytes);
+        let peer_state = PeerState {
+            boot: BootCount(1 << 47),
+            promised: Epoch(0),
+            last_index: Index(0),
+            max_level: 1,
+        };
+        Hello {
+            cluster,
+            from,
+            to,
+            peer_state,
+            connection_seq: 1,
+            address: None,
+            nonce: None,
+            signature: None,
+        }
+        .encode(&mut bytes);
         bytes
     };
     let peer = nodes[0].address("peer");
     let is_rejected = |identity: Option<&Credentials>, bytes: &[u8]| {
-        let mut socket = testkit::connect(peer, Some(&authority.client_config(identity)), TIMEOUT).unwrap();
+        let mut socket =
+            testkit::connect(peer, Some(&authority.client_config(identity)), TIMEOUT).unwrap();
         let _ = socket.write_all(bytes);
         match socket.read(&mut [0; 64]) {
             Ok(count) => count == 0,
@@ -271,7 +343,10 @@ fn peers_authenticate_each_other() {
         }
     };
     assert!(is_rejected(Some(&ann_cert), &encode_hello(2)));
-    assert!(is_rejected(Some(&credentials[2]), &encode_hello(2)), "node 3's certificate spoke for node 2");
+    assert!(
+        is_rejected(Some(&credentials[2]), &encode_hello(2)),
+        "node 3's certificate spoke for node 2"
+    );
     assert!(is_rejected(None, &encode_hello(2)));
     nodes[0].await_log("does not name the node");
     nodes[0].await_log("no certificate was presented");

@@ -1,8 +1,10 @@
-//! Tests a cluster whose members run different builds, under load. The cluster is upgraded, downgraded, and upgraded again. It is
-//! also upgraded to a feature level that exists only in tests.
+//! Tests a cluster whose members run different builds, under load. The cluster is upgraded,
+//! downgraded, and upgraded again. It is also upgraded to a feature level that exists only in
+//! tests.
 //!
-//! `scripts/upgrade` builds the binaries and passes their paths in `QUORATE_OLD` (the previous release), `QUORATE_NEW` (this
-//! release) and `QUORATE_NEXT` (this release with the feature `next`).
+//! `scripts/upgrade` builds the binaries and passes their paths in `QUORATE_OLD` (the previous
+//! release), `QUORATE_NEW` (this release) and `QUORATE_NEXT` (this release with the feature
+//! `next`).
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -17,13 +19,21 @@ use testkit::{Cluster, path_str, put_op, wait_for, wait_until};
 const HELD_LEVEL_BUILD: &str = "QUORATE_NEW with a held level";
 
 fn binary_path(name: &str) -> PathBuf {
-    std::env::var_os(name).unwrap_or_else(|| panic!("{name} names a binary; run scripts/upgrade")).into()
+    std::env::var_os(name)
+        .unwrap_or_else(|| panic!("{name} names a binary; run scripts/upgrade"))
+        .into()
 }
 
-/// Kills the nodes `ids` one at a time, and restarts each with another build. `build` is `HELD_LEVEL_BUILD`, or the name of the
-/// environment variable that holds the binary's path.
-fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, build: &str, ids: std::ops::RangeInclusive<u64>) {
-    let program = if build == HELD_LEVEL_BUILD { held_level_script(cluster) } else { binary_path(build) };
+/// Kills the nodes `ids` one at a time, and restarts each with another build. `build` is
+/// `HELD_LEVEL_BUILD`, or the name of the environment variable that holds the binary's path.
+fn rolling_restart(
+    cluster: &mut Cluster,
+    writers: &WriterPool,
+    build: &str,
+    ids: std::ops::RangeInclusive<u64>,
+) {
+    let program =
+        if build == HELD_LEVEL_BUILD { held_level_script(cluster) } else { binary_path(build) };
     for id in ids {
         cluster.set_step(format!("starting node {id} as {build}"));
         writers.time_to_ack();
@@ -34,11 +44,15 @@ fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, build: &str, ids
         writers.time_to_ack();
     }
     writers.while_paused(|| cluster.assert_equal_states());
-    println!("rolled to {build}; feature levels {:?}; {} writes acknowledged", feature_levels(cluster), writers.acks());
+    println!(
+        "rolled to {build}; feature levels {:?}; {} writes acknowledged",
+        feature_levels(cluster),
+        writers.acks()
+    );
 }
 
-/// Writes a script that runs this release with `--hold-feature-level`. The option cannot go into the configuration file, because
-/// the previous release's `quorate dev` would reject it.
+/// Writes a script that runs this release with `--hold-feature-level`. The option cannot go into
+/// the configuration file, because the previous release's `quorate dev` would reject it.
 fn held_level_script(cluster: &Cluster) -> PathBuf {
     let script = cluster.dir.join("held");
     let new_binary = binary_path("QUORATE_NEW");
@@ -49,13 +63,14 @@ fn held_level_script(cluster: &Cluster) -> PathBuf {
     script
 }
 
-/// Removes the configuration keys that `quorate dev` of release 0.3 writes and that have since been renamed, so that both
-/// releases accept the files.
+/// Removes the configuration keys that `quorate dev` of release 0.3 writes and that have since been
+/// renamed, so that both releases accept the files.
 fn remove_renamed_keys(cluster: &Cluster) {
     for id in 1..=3 {
         let file = cluster.config_file(id);
         let text = std::fs::read_to_string(&file).unwrap();
-        std::fs::write(&file, text.replace("zk-words = [\"*\"]\nzk-per-address = 0\n", "")).unwrap();
+        std::fs::write(&file, text.replace("zk-words = [\"*\"]\nzk-per-address = 0\n", ""))
+            .unwrap();
     }
 }
 
@@ -63,16 +78,26 @@ fn feature_levels(cluster: &Cluster) -> [Option<u64>; 3] {
     [1, 2, 3].map(|id| cluster.node(id).status()["level"].as_u64())
 }
 
-/// Waits until the cluster reaches the feature level `level`. Then checks that node 3 refuses to start with `older_build` and
-/// logs the reason, and restarts the node with `newer_build`.
-fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, newer_build: &str, older_build: &str) {
+/// Waits until the cluster reaches the feature level `level`. Then checks that node 3 refuses to
+/// start with `older_build` and logs the reason, and restarts the node with `newer_build`.
+fn assert_level_raised(
+    cluster: &mut Cluster,
+    writers: &WriterPool,
+    level: u16,
+    newer_build: &str,
+    older_build: &str,
+) {
     cluster.set_step(format!("waiting for feature level {level}"));
     wait_until("the level is raised", || feature_levels(cluster) == [Some(level.into()); 3]);
     writers.time_to_ack();
 
     cluster.kill(&[3]);
     cluster.restart_with(3, &["--program", path_str(&binary_path(older_build))]);
-    cluster.node(3).await_log(if level == STORAGE_LEVEL { "has format 4" } else { "this build knows levels up to" });
+    cluster.node(3).await_log(if level == STORAGE_LEVEL {
+        "has format 4"
+    } else {
+        "this build knows levels up to"
+    });
     wait_until("the older build exits", || !cluster.node(3).is_running());
     cluster.restart_with(3, &["--program", path_str(&binary_path(newer_build))]);
     cluster.await_ready(&[3]);
@@ -85,7 +110,8 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     let mut cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
     remove_renamed_keys(&cluster);
     let writers = WriterPool::start(&cluster.nodes(), 6, 11);
-    // As long as one member runs the older release, the other members can be downgraded to that release.
+    // As long as one member runs the older release, the other members can be downgraded to that
+    // release.
     rolling_restart(&mut cluster, &writers, "QUORATE_NEW", 1..=2);
     rolling_restart(&mut cluster, &writers, "QUORATE_OLD", 1..=2);
     // With a held feature level, all members can be upgraded and then downgraded.
@@ -148,14 +174,22 @@ fn all_members_agree_on_a_compare_of_many_keys() {
     let puts: Vec<_> = (0..5_000).map(|key| put_op(format!("many/{key}"), "")).collect();
     wait_for("the keys are written", || client.batch(&puts).ok());
 
-    let compare =
-        Compare { key: b"many/".into(), end: b"many0".into(), op: CompareOp::Greater, target: Target::Version(0) };
+    let compare = Compare {
+        key: b"many/".into(),
+        end: b"many0".into(),
+        op: CompareOp::Greater,
+        target: Target::Version(0),
+    };
     let put = Step::Put(Put { key: b"compared".into(), ..Put::default() });
-    let txn = Txn { nodes: vec![Node { compares: vec![compare], then: vec![put], otherwise: vec![] }] };
+    let txn =
+        Txn { nodes: vec![Node { compares: vec![compare], then: vec![put], otherwise: vec![] }] };
 
     // The outcome depends on the feature level, and must be the same on all members.
     let outcome = client.txn(txn);
-    assert!(matches!(outcome, Ok(_) | Err(Error::Rejected(_))), "the transaction has no outcome: {outcome:?}");
+    assert!(
+        matches!(outcome, Ok(_) | Err(Error::Rejected(_))),
+        "the transaction has no outcome: {outcome:?}"
+    );
     println!("at feature levels {:?}: {outcome:?}", feature_levels(&cluster));
     cluster.assert_equal_states();
 }

@@ -1,5 +1,5 @@
-//! Selects a planted bug at run time. The script `plant` copies this file into the crate `base`, and appends the list `NAMES` of
-//! all bugs.
+//! Selects a planted bug at run time. The script `plant` copies this file into the crate `base`,
+//! and appends the list `NAMES` of all bugs.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 static SELECTED: LazyLock<Option<usize>> = LazyLock::new(|| {
     let name = std::env::var("QUORATE_BUG").ok()?;
     NAMES.iter().position(|known| *known == name).or_else(|| {
-        // Exit instead of panicking, because a panic would be mistaken for the effect of a planted bug.
+        // Exit instead of panicking, because a panic would be mistaken for the effect of a planted
+        // bug.
         eprintln!("QUORATE_BUG names the unknown bug {name}; tests/planted lists the bugs");
         std::process::exit(2)
     })

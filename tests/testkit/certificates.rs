@@ -6,8 +6,9 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
+    SerialNumber, date_time_ymd,
 };
 
 use crate::TlsConfig;
@@ -53,26 +54,34 @@ impl Authority {
         Credentials { cert: self.ca.clone(), key: self.ca.with_extension("key") }
     }
 
-    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, valid for the host names or IP addresses in `names`, and
-    /// writes it to `{file}.pem`. The certificate expires after `days` days. If `days` is -1, it expired yesterday.
+    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, valid for the host names or IP
+    /// addresses in `names`, and writes it to `{file}.pem`. The certificate expires after `days`
+    /// days. If `days` is -1, it expired yesterday.
     pub fn issue(&self, file: &str, subject: &str, names: &[&str], days: i32) -> Credentials {
         let cert = self.ca.with_file_name(format!("{file}.pem"));
         let key = new_key();
         let mut params = params(subject, names, days);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.serial_number = Some(serial_number(&cert));
         fs::write(&cert, params.signed_by(&key, &self.issuer).unwrap().pem()).unwrap();
         fs::write(cert.with_extension("key"), key.serialize_pem()).unwrap();
         Credentials { key: cert.with_extension("key"), cert }
     }
 
-    /// Issues a certificate for the member `id`. It is also valid for `localhost` and the loopback address.
+    /// Issues a certificate for the member `id`. It is also valid for `localhost` and the loopback
+    /// address.
     pub fn issue_node(&self, file: &str, id: u64) -> Credentials {
-        self.issue(file, &format!("/CN={file}"), &["127.0.0.1", "localhost", &format!("node-{id}.quorate")], 10)
+        self.issue(
+            file,
+            &format!("/CN={file}"),
+            &["127.0.0.1", "localhost", &format!("node-{id}.quorate")],
+            10,
+        )
     }
 
-    /// Adds the certificate in `credentials`, if given, to the revocation list. Writes the list to a file, and returns the file's
-    /// path.
+    /// Adds the certificate in `credentials`, if given, to the revocation list. Writes the list to
+    /// a file, and returns the file's path.
     pub fn revoke(&self, credentials: Option<&Credentials>) -> PathBuf {
         let mut revoked_files = self.revoked_files.lock().unwrap();
         revoked_files.extend(credentials.map(|credentials| credentials.cert.clone()));
@@ -96,7 +105,8 @@ impl Authority {
         file
     }
 
-    /// The TLS configuration of a client that trusts this authority, and presents `identity` if given.
+    /// The TLS configuration of a client that trusts this authority, and presents `identity` if
+    /// given.
     pub fn client_config(&self, identity: Option<&Credentials>) -> TlsConfig {
         quorate_tls::client_config(&self.ca, identity.map(Credentials::paths)).unwrap()
     }
@@ -116,7 +126,8 @@ fn serial_number(cert: &Path) -> SerialNumber {
 }
 
 fn params(subject: &str, names: &[&str], days: i32) -> CertificateParams {
-    let mut params = CertificateParams::new(Vec::from_iter(names.iter().map(|name| name.to_string()))).unwrap();
+    let mut params =
+        CertificateParams::new(Vec::from_iter(names.iter().map(|name| name.to_string()))).unwrap();
     params.distinguished_name = DistinguishedName::new();
     for part in subject.split('/').skip(1) {
         match part.split_once('=') {

@@ -10,12 +10,12 @@ use serde_json::Value;
 use crate::node::leader_of;
 use crate::small_disk::SmallDisk;
 use crate::{
-    Node, Process, Signal, TIMEOUT, TempDir, free_offset, path_str, poll_until, quorate, run, signal, temp_dir,
-    wait_for, wait_for_ok, wait_until,
+    Node, Process, Signal, TIMEOUT, TempDir, free_offset, path_str, poll_until, quorate, run,
+    signal, temp_dir, wait_for, wait_for_ok, wait_until,
 };
 
-/// A running cluster. The order of the fields matters: the processes must end before the file systems are unmounted, and those
-/// before the directory is removed.
+/// A running cluster. The order of the fields matters: the processes must end before the file
+/// systems are unmounted, and those before the directory is removed.
 pub struct Cluster {
     dev: Process,
     /// The file systems that the test has mounted for the nodes.
@@ -31,7 +31,8 @@ impl Cluster {
         Cluster::start_with(quorate(&[]), &[])
     }
 
-    /// Starts three nodes with `program` as the `quorate` binary, and passes `flags` to `quorate dev`.
+    /// Starts three nodes with `program` as the `quorate` binary, and passes `flags` to
+    /// `quorate dev`.
     pub fn start_with(program: Command, flags: &[&str]) -> Cluster {
         Cluster::spawn(program, flags, 3, temp_dir(), Vec::new())
     }
@@ -39,17 +40,35 @@ impl Cluster {
     /// Starts `nodes` nodes, each on its own file system of `megabytes` MiB. Needs root.
     pub fn on_small_disks(nodes: u8, megabytes: u64) -> Cluster {
         let dir = temp_dir();
-        let disks = (1..=nodes).map(|id| SmallDisk::new(&dir.join(format!("node-{id}")), megabytes)).collect();
+        let disks = (1..=nodes)
+            .map(|id| SmallDisk::new(&dir.join(format!("node-{id}")), megabytes))
+            .collect();
         Cluster::spawn(quorate(&[]), &[], nodes, dir, disks)
     }
 
-    fn spawn(mut command: Command, flags: &[&str], nodes: u8, dir: TempDir, disks: Vec<SmallDisk>) -> Cluster {
-        command.args(["dev", "--nodes", &nodes.to_string(), "--port-offset", &free_offset().to_string()]);
+    fn spawn(
+        mut command: Command,
+        flags: &[&str],
+        nodes: u8,
+        dir: TempDir,
+        disks: Vec<SmallDisk>,
+    ) -> Cluster {
+        command.args([
+            "dev",
+            "--nodes",
+            &nodes.to_string(),
+            "--port-offset",
+            &free_offset().to_string(),
+        ]);
         let log = dir.join("dev.log");
         let dev = Process::spawn_logged(command.arg("--data").arg(dir.path()).args(flags), &log);
         let mut cluster = Cluster { dev, disks, dir, step: "starting".into() };
         wait_until("the cluster is ready", || {
-            assert!(cluster.dev.exit_status().is_none(), "{}", std::fs::read_to_string(&log).unwrap());
+            assert!(
+                cluster.dev.exit_status().is_none(),
+                "{}",
+                std::fs::read_to_string(&log).unwrap()
+            );
             cluster.file().exists()
         });
         cluster
@@ -77,8 +96,8 @@ impl Cluster {
         self.nodes().swap_remove(id as usize - 1)
     }
 
-    /// The configuration of a native client that uses all nodes. It does not leave a node that a busy machine has stalled for a
-    /// moment.
+    /// The configuration of a native client that uses all nodes. It does not leave a node that a
+    /// busy machine has stalled for a moment.
     pub fn client_config(&self) -> Config {
         Config::new(self.nodes().iter().map(|node| node.address("native").to_string()))
             .failover_timeout(Duration::from_secs(10))
@@ -98,7 +117,8 @@ impl Cluster {
 
     /// Kills nodes with SIGKILL and waits until they have exited.
     pub fn kill(&self, ids: &[u64]) {
-        let nodes: Vec<Node> = ids.iter().map(|id| self.node(*id)).filter(Node::is_running).collect();
+        let nodes: Vec<Node> =
+            ids.iter().map(|id| self.node(*id)).filter(Node::is_running).collect();
         nodes.iter().for_each(|node| signal(node.pid, Signal::KILL));
         wait_until("the killed nodes exit", || !nodes.iter().any(Node::is_running));
     }
@@ -113,9 +133,11 @@ impl Cluster {
         self.await_ready(ids);
     }
 
-    /// Restarts a stopped node, and does not wait until it is ready. Passes `flags` to `quorate dev restart`.
+    /// Restarts a stopped node, and does not wait until it is ready. Passes `flags` to
+    /// `quorate dev restart`.
     pub fn restart_with(&self, id: u64, flags: &[&str]) {
-        let mut command = quorate(&["dev", "restart", &id.to_string(), "--data", path_str(self.dir.path())]);
+        let mut command =
+            quorate(&["dev", "restart", &id.to_string(), "--data", path_str(self.dir.path())]);
         command.args(flags);
         wait_for_ok("the restart of a node", || {
             let output = run(&mut command);
@@ -126,7 +148,11 @@ impl Cluster {
     pub fn await_ready(&self, ids: &[u64]) {
         for id in ids {
             let wait_result = poll_until(TIMEOUT, || self.node(*id).is_ready().then_some(()));
-            assert!(wait_result.is_some(), "node {id} is not ready after {TIMEOUT:?}:\n{}", self.node(*id).log_tail());
+            assert!(
+                wait_result.is_some(),
+                "node {id} is not ready after {TIMEOUT:?}:\n{}",
+                self.node(*id).log_tail()
+            );
         }
     }
 
@@ -162,7 +188,9 @@ pub fn read_nodes(dir: &Path) -> Option<Vec<Node>> {
             id: node["id"].as_u64().unwrap(),
             pid: node["pid"].as_i64().unwrap() as i32,
             data: dir.join(format!("node-{}", node["id"])),
-            addresses: fields.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.parse().ok()?))).collect(),
+            addresses: fields
+                .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.parse().ok()?)))
+                .collect(),
         }
     };
     Some(file["nodes"].as_array().unwrap().iter().map(parse_node).collect())

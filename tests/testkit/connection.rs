@@ -49,7 +49,8 @@ impl Connection {
         let tls = target.tls.as_ref();
         Ok(match target.protocol {
             Protocol::Native => {
-                // Use a short timeout, because the native client keeps retrying a dead server until the timeout has passed.
+                // Use a short timeout, because the native client keeps retrying a dead server until
+                // the timeout has passed.
                 let config = Config::new([address.to_string()]).timeout(Duration::from_secs(1));
                 Connection::Native(Box::new(Client::connect(config)?))
             }
@@ -87,9 +88,15 @@ impl Connection {
             }
             Connection::Zk { client, acl } => {
                 let path = format!("/{key}");
-                let mut error = client.call(op::SET_DATA, &zk::set_record(&path, value)).context(DISCONNECTED)?.0;
+                let mut error = client
+                    .call(op::SET_DATA, &zk::set_record(&path, value))
+                    .context(DISCONNECTED)?
+                    .0;
                 if error == code::NO_NODE {
-                    error = client.call(op::CREATE, &zk::create_record(&path, value, acl)).context(DISCONNECTED)?.0;
+                    error = client
+                        .call(op::CREATE, &zk::create_record(&path, value, acl))
+                        .context(DISCONNECTED)?
+                        .0;
                 }
                 ensure!(error == code::OK, "ZooKeeper error {error}");
             }
@@ -100,7 +107,9 @@ impl Connection {
     /// Reads a key linearizably. Returns an empty vector if the key does not exist.
     pub fn get(&mut self, key: &str) -> Result<Vec<u8>> {
         match self {
-            Connection::Native(client) => Ok(client.get(key.as_bytes())?.map(|kv| kv.value).unwrap_or_default()),
+            Connection::Native(client) => {
+                Ok(client.get(key.as_bytes())?.map(|kv| kv.value).unwrap_or_default())
+            }
             Connection::Etcd(client) => client.get(key.as_bytes()),
             Connection::Consul { socket, token } => {
                 call_consul(socket, &format!("GET /v1/kv/{key}?raw&consistent"), token, "")
@@ -119,9 +128,14 @@ impl Connection {
     }
 }
 
-/// Encodes a Consul request that keeps the connection open. `call` is the method and the path, such as `GET /v1/kv/a`.
+/// Encodes a Consul request that keeps the connection open. `call` is the method and the path, such
+/// as `GET /v1/kv/a`.
 pub fn consul_request(call: &str, token: &str, body: &str) -> Vec<u8> {
-    format!("{call} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
+    format!(
+        "{call} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+    .into()
 }
 
 fn call_consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Result<Vec<u8>> {
@@ -132,9 +146,15 @@ fn call_consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Resu
         let count = socket.read(&mut buffer)?;
         ensure!(count > 0, DISCONNECTED);
         input.extend_from_slice(&buffer[..count]);
-        if let Some(response) = take_response(&mut &input[..], RESPONSE_MAX).ok().context("invalid HTTP response")? {
+        if let Some(response) =
+            take_response(&mut &input[..], RESPONSE_MAX).ok().context("invalid HTTP response")?
+        {
             let status = response.status;
-            ensure!(matches!(status, 200 | 404), "status {status}: {}", response.body.escape_ascii());
+            ensure!(
+                matches!(status, 200 | 404),
+                "status {status}: {}",
+                response.body.escape_ascii()
+            );
             return Ok(response.body.into_owned());
         }
     }

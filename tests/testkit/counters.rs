@@ -1,7 +1,7 @@
 //! Well-behaved clients for any protocol, which check each response and measure its latency.
 //!
-//! Each client is the only writer of one counter. It writes the counter through one member and reads it linearizably through the
-//! next member, so it knows which values the read may return.
+//! Each client is the only writer of one counter. It writes the counter through one member and
+//! reads it linearizably through the next member, so it knows which values the read may return.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -32,8 +32,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts one client thread for each target. The target's user must be allowed to read and write the keys with the prefix
-    /// `good/`. For ZooKeeper, the znode `/good` must exist.
+    /// Starts one client thread for each target. The target's user must be allowed to read and
+    /// write the keys with the prefix `good/`. For ZooKeeper, the znode `/good` must exist.
     pub fn start(targets: Vec<Target>) -> Clients {
         let shared = Arc::new(Shared::default());
         let spawn = |(index, target)| {
@@ -43,7 +43,8 @@ impl Clients {
         Clients { threads: targets.into_iter().enumerate().map(spawn).collect(), shared }
     }
 
-    /// Excludes errors and latencies from the reports for the next `duration`. The values that reads return are still checked.
+    /// Excludes errors and latencies from the reports for the next `duration`. The values that
+    /// reads return are still checked.
     pub fn expect_outage(&self, duration: Duration) {
         *self.shared.outage_ends_at.lock().expect("not poisoned") = Some(Instant::now() + duration);
     }
@@ -87,11 +88,16 @@ impl Report {
         self.latencies[..rank].last().copied().unwrap_or_default()
     }
 
-    /// Fails if the p99 latency exceeds `p99_limit`, if more than 1% of the requests have failed, or if there were no requests.
+    /// Fails if the p99 latency exceeds `p99_limit`, if more than 1% of the requests have failed,
+    /// or if there were no requests.
     pub fn check(&self, p99_limit: Duration) -> Result<()> {
-        let was_served = !self.latencies.is_empty() && self.error_count * 100 <= self.latencies.len();
+        let was_served =
+            !self.latencies.is_empty() && self.error_count * 100 <= self.latencies.len();
         ensure!(was_served, "a well-behaved client was not served: {self}");
-        ensure!(self.percentile(99) <= p99_limit, "the p99 of a well-behaved client is above {p99_limit:?}: {self}");
+        ensure!(
+            self.percentile(99) <= p99_limit,
+            "the p99 of a well-behaved client is above {p99_limit:?}: {self}"
+        );
         Ok(())
     }
 }
@@ -101,7 +107,11 @@ impl fmt::Display for Report {
         let Report { protocol, latencies, error_count, last_error } = self;
         let [p50, p99, max] = [50, 99, 100].map(|percent| self.percentile(percent));
         let count = latencies.len();
-        write!(f, "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, {error_count} errors")?;
+        write!(
+            f,
+            "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, \
+             {error_count} errors"
+        )?;
         if *error_count > 0 { write!(f, " (the last: {last_error})") } else { Ok(()) }
     }
 }
@@ -110,7 +120,8 @@ impl fmt::Display for Report {
 #[derive(Debug, Default)]
 struct Counter {
     current_value: u64,
-    /// The values of writes whose outcome is unknown. Each of these writes may still take effect once, at any time.
+    /// The values of writes whose outcome is unknown. Each of these writes may still take effect
+    /// once, at any time.
     unknown_writes: BTreeSet<u64>,
 }
 
@@ -137,8 +148,12 @@ struct Client {
 
 impl Client {
     fn new(index: usize, target: Target, shared: Arc<Shared>) -> Client {
-        let report =
-            Report { protocol: target.protocol, latencies: Vec::new(), error_count: 0, last_error: String::new() };
+        let report = Report {
+            protocol: target.protocol,
+            latencies: Vec::new(),
+            error_count: 0,
+            last_error: String::new(),
+        };
         let connections = target.addresses.iter().map(|_| None).collect();
         Client { target, key: format!("good/counter-{index}"), connections, shared, report }
     }
@@ -149,7 +164,8 @@ impl Client {
         let key = self.key.clone();
         while !self.shared.is_stopping.load(Ordering::Relaxed) {
             value += 1;
-            if self.request(value, |connection| connection.put(&key, &value.to_string())).is_some() {
+            if self.request(value, |connection| connection.put(&key, &value.to_string())).is_some()
+            {
                 counter.current_value = value;
             } else {
                 counter.unknown_writes.insert(value);
@@ -158,12 +174,16 @@ impl Client {
                 if !counter.accepts(&read_value) {
                     let protocol = self.target.protocol;
                     let read_value = read_value.escape_ascii();
-                    let error =
-                        format!("{protocol:?}: a read of {key} returned \"{read_value}\", expected {counter:?}");
+                    let error = format!(
+                        "{protocol:?}: a read of {key} returned \"{read_value}\", expected \
+                         {counter:?}"
+                    );
                     self.shared.violation.get_or_init(|| error);
                     break;
                 }
-                self.shared.confirmed_writes.fetch_add(u64::from(counter.current_value == value), Ordering::Relaxed);
+                self.shared
+                    .confirmed_writes
+                    .fetch_add(u64::from(counter.current_value == value), Ordering::Relaxed);
             }
             thread::sleep(PAUSE);
         }
@@ -171,20 +191,32 @@ impl Client {
         self.report
     }
 
-    /// Sends a request to the member at index `sequence` modulo the number of members, and records its latency. The latency
-    /// excludes the time to connect and log in.
-    fn request<T>(&mut self, sequence: u64, send: impl FnOnce(&mut Connection) -> Result<T>) -> Option<T> {
+    /// Sends a request to the member at index `sequence` modulo the number of members, and records
+    /// its latency. The latency excludes the time to connect and log in.
+    fn request<T>(
+        &mut self,
+        sequence: u64,
+        send: impl FnOnce(&mut Connection) -> Result<T>,
+    ) -> Option<T> {
         let member = sequence as usize % self.connections.len();
         let address = self.target.addresses[member];
         let mut started_at = Instant::now();
-        let connection = self.connections[member].take().map_or_else(|| Connection::open(&self.target, address), Ok);
+        let connection = self.connections[member]
+            .take()
+            .map_or_else(|| Connection::open(&self.target, address), Ok);
         let result = connection.and_then(|mut connection| {
             started_at = Instant::now();
             let response = send(&mut connection)?;
             self.connections[member] = Some(connection);
             Ok(response)
         });
-        if self.shared.outage_ends_at.lock().expect("not poisoned").is_none_or(|end| end < started_at) {
+        if self
+            .shared
+            .outage_ends_at
+            .lock()
+            .expect("not poisoned")
+            .is_none_or(|end| end < started_at)
+        {
             self.report.latencies.push(started_at.elapsed());
             if let Err(error) = &result {
                 self.report.error_count += 1;
@@ -203,6 +235,9 @@ mod tests {
     fn only_an_unacknowledged_write_may_take_effect_late() {
         let mut counter = Counter { current_value: 5, unknown_writes: [3].into() };
         let reads = ["", "4", "5", "3", "5"];
-        assert_eq!(reads.map(|value| counter.accepts(value.as_bytes())), [false, false, true, true, false]);
+        assert_eq!(
+            reads.map(|value| counter.accepts(value.as_bytes())),
+            [false, false, true, true, false]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Proxies that forward all bytes after a delay, to simulate slow links between nodes on one machine.
+//! Proxies that forward all bytes after a delay, to simulate slow links between nodes on one
+//! machine.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 const CHUNKS_MAX: usize = 4096;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Starts a proxy that forwards connections to `to`, and delays all bytes by `delay` in each direction. Returns the proxy's
-/// address. The proxy runs until this process ends.
+/// Starts a proxy that forwards connections to `to`, and delays all bytes by `delay` in each
+/// direction. Returns the proxy's address. The proxy runs until this process ends.
 pub fn spawn_delay_proxy(to: SocketAddr, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();

@@ -7,17 +7,25 @@ use quorate_journal::snapshot::Trailer;
 
 use crate::{Node, TIMEOUT, poll_until, wait_for};
 
-/// Asserts that all `nodes` have the same state, by comparing the digests of their snapshots at a common log index. No client may
-/// be writing meanwhile. `step` is used in failure messages. Returns the path of the first node's snapshot.
+/// Asserts that all `nodes` have the same state, by comparing the digests of their snapshots at a
+/// common log index. No client may be writing meanwhile. `step` is used in failure messages.
+/// Returns the path of the first node's snapshot.
 pub fn assert_equal_states(nodes: &[Node], step: &str) -> PathBuf {
-    // Requesting a checkpoint has a useful side effect: the members have to load it at their next start.
-    let request_checkpoint = || nodes.iter().find_map(|node| node.admin("POST /snapshot")?.json()["index"].as_u64());
+    // Requesting a checkpoint has a useful side effect: the members have to load it at their next
+    // start.
+    let request_checkpoint =
+        || nodes.iter().find_map(|node| node.admin("POST /snapshot")?.json()["index"].as_u64());
     let snapshots = wait_for(&format!("a common index after {step}"), || {
         let min_index = request_checkpoint()?;
-        // Wait only briefly before requesting another checkpoint, because a change of leader can lose the request.
+        // Wait only briefly before requesting another checkpoint, because a change of leader can
+        // lose the request.
         poll_until(TIMEOUT / 20, || {
-            let downloads: Vec<_> = nodes.iter().map(|node| download(node, min_index)).collect::<Option<_>>()?;
-            downloads.iter().all(|(_, trailer)| trailer.index == downloads[0].1.index).then_some(downloads)
+            let downloads: Vec<_> =
+                nodes.iter().map(|node| download(node, min_index)).collect::<Option<_>>()?;
+            downloads
+                .iter()
+                .all(|(_, trailer)| trailer.index == downloads[0].1.index)
+                .then_some(downloads)
         })
     });
     assert_equal_digests(&snapshots, step);
@@ -28,9 +36,15 @@ pub fn assert_equal_digests(snapshots: &[(PathBuf, Trailer)], step: &str) {
     assert!(snapshots.len() >= 3, "the comparison needs three members");
     let (file, Trailer { index, data_hash, length, .. }) = &snapshots[0];
     for (other_file, other) in snapshots {
-        assert_eq!(*data_hash, other.data_hash, "after {step}, the states in {file:?} and {other_file:?} differ");
+        assert_eq!(
+            *data_hash, other.data_hash,
+            "after {step}, the states in {file:?} and {other_file:?} differ"
+        );
     }
-    println!("{step}: {} members have digest {data_hash:032x} at batch {index} ({length} bytes)", snapshots.len());
+    println!(
+        "{step}: {} members have digest {data_hash:032x} at batch {index} ({length} bytes)",
+        snapshots.len()
+    );
 }
 
 fn download(node: &Node, min_index: u64) -> Option<(PathBuf, Trailer)> {
@@ -40,7 +54,8 @@ fn download(node: &Node, min_index: u64) -> Option<(PathBuf, Trailer)> {
     trailer(&file).map(|trailer| (file, trailer))
 }
 
-/// Decodes the trailer in the last page of a snapshot file. The trailer's `data_hash` is the digest of the state.
+/// Decodes the trailer in the last page of a snapshot file. The trailer's `data_hash` is the digest
+/// of the state.
 pub fn trailer(file: &Path) -> Option<Trailer> {
     Trailer::decode(std::fs::read(file).ok()?.last_chunk::<PAGE>()?).ok()?
 }

@@ -19,8 +19,8 @@ pub const LOGIN: &str = rpc::AUTHENTICATE.path;
 /// The timeout for one response.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The error of a call that the server has ended with a gRPC error status. Errors of any other type mean that the connection has
-/// failed.
+/// The error of a call that the server has ended with a gRPC error status. Errors of any other type
+/// mean that the connection has failed.
 #[derive(Debug)]
 pub struct Status(pub String);
 
@@ -59,7 +59,9 @@ impl EtcdClient {
                     GrpcEvent::Ready => {}
                     GrpcEvent::Message(_, message) => response = message,
                     GrpcEvent::Ended(_, 0, _) => return Ok(response),
-                    GrpcEvent::Ended(_, code, text) => return Err(anyhow!(Status(format!("status {code}: {text}")))),
+                    GrpcEvent::Ended(_, code, text) => {
+                        return Err(anyhow!(Status(format!("status {code}: {text}"))));
+                    }
                 }
             }
         }
@@ -82,7 +84,8 @@ impl EtcdClient {
     }
 }
 
-/// Encodes a protobuf message whose fields 1 and 2 are these two strings. It serves as a put, a range or a login request.
+/// Encodes a protobuf message whose fields 1 and 2 are these two strings. It serves as a put, a
+/// range or a login request.
 pub fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
     PutRequest { key: first.into(), value: second.into(), ..PutRequest::default() }.encode_to_vec()
 }

@@ -1,4 +1,5 @@
-//! A proxy that can hold back all traffic without closing a connection, as a partition or a vanished host does. It needs no root.
+//! A proxy that can hold back all traffic without closing a connection, as a partition or a
+//! vanished host does. It needs no root.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -32,7 +33,8 @@ struct Trigger {
 impl FreezingProxy {
     pub fn start(to: SocketAddr) -> FreezingProxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let proxy = FreezingProxy { address: listener.local_addr().unwrap(), shared: Arc::default() };
+        let proxy =
+            FreezingProxy { address: listener.local_addr().unwrap(), shared: Arc::default() };
         let shared = proxy.shared.clone();
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -50,12 +52,14 @@ impl FreezingProxy {
 
     /// Freezes when a request contains `pattern`, and holds that request back.
     pub fn freeze_before(&self, pattern: &[u8]) {
-        self.shared.state.lock().unwrap().trigger = Some(Trigger { pattern: pattern.to_vec(), passes: false });
+        self.shared.state.lock().unwrap().trigger =
+            Some(Trigger { pattern: pattern.to_vec(), passes: false });
     }
 
     /// Freezes when a request contains `pattern`, and holds its response back.
     pub fn freeze_after(&self, pattern: &[u8]) {
-        self.shared.state.lock().unwrap().trigger = Some(Trigger { pattern: pattern.to_vec(), passes: true });
+        self.shared.state.lock().unwrap().trigger =
+            Some(Trigger { pattern: pattern.to_vec(), passes: true });
     }
 
     pub fn is_frozen(&self) -> bool {
@@ -73,7 +77,9 @@ impl Shared {
     /// Waits until these bytes may pass.
     fn admit(&self, chunk: &[u8]) {
         let mut state = self.state.lock().unwrap();
-        let matches = |trigger: &mut Trigger| chunk.windows(trigger.pattern.len()).any(|part| part == trigger.pattern);
+        let matches = |trigger: &mut Trigger| {
+            chunk.windows(trigger.pattern.len()).any(|part| part == trigger.pattern)
+        };
         if let Some(trigger) = state.trigger.take_if(matches) {
             state.is_frozen = true;
             if trigger.passes {

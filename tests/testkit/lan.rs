@@ -1,8 +1,9 @@
-//! Three nodes, each in its own network namespace, connected by a bridge that the test process can also reach. Needs root and
-//! iproute2.
+//! Three nodes, each in its own network namespace, connected by a bridge that the test process can
+//! also reach. Needs root and iproute2.
 //!
-//! To cut a link, the sender's neighbor table maps the receiver to a nonexistent MAC address. Packets are then lost silently, and
-//! not even the sender's kernel sees an error. The link stays cut until `Lan::heal`.
+//! To cut a link, the sender's neighbor table maps the receiver to a nonexistent MAC address.
+//! Packets are then lost silently, and not even the sender's kernel sees an error. The link stays
+//! cut until `Lan::heal`.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,11 +16,13 @@ const NODES: u64 = 3;
 /// A MAC address that no device has.
 const BLACKHOLE_MAC: &str = "02:de:ad:00:00:01";
 
-/// The number of clusters that this process has started, used to give each cluster unique names and addresses.
+/// The number of clusters that this process has started, used to give each cluster unique names and
+/// addresses.
 static CLUSTER_COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// A cluster on its own virtual network. The bridge is named `{tag}b`. Node N runs in the namespace `{tag}nN`, and uses the end
-/// `{tag}xN` of a veth pair. The other end, `{tag}vN`, is attached to the bridge.
+/// A cluster on its own virtual network. The bridge is named `{tag}b`. Node N runs in the namespace
+/// `{tag}nN`, and uses the end `{tag}xN` of a veth pair. The other end, `{tag}vN`, is attached to
+/// the bridge.
 pub struct Lan {
     servers: Vec<Server>,
     _dir: TempDir,
@@ -102,11 +105,13 @@ impl Lan {
         self.servers.iter_mut().for_each(Server::await_ready);
     }
 
-    /// Drops all packets that node `from` sends to node `to`. Packets in the other direction still arrive.
+    /// Drops all packets that node `from` sends to node `to`. Packets in the other direction still
+    /// arrive.
     pub fn drop_packets(&self, from: u64, to: u64) {
         let Lan { tag, subnet, .. } = self;
         ip_ok(&format!(
-            "-n {tag}n{from} neigh replace {subnet}.{to} lladdr {BLACKHOLE_MAC} nud permanent dev {tag}x{from}"
+            "-n {tag}n{from} neigh replace {subnet}.{to} lladdr {BLACKHOLE_MAC} nud permanent dev \
+             {tag}x{from}"
         ));
     }
 

@@ -1,10 +1,11 @@
 //! Helpers for tests of real `quorate` processes.
 //!
-//! [`Cluster`] runs `quorate dev`, and [`Server`] runs one `quorate serve` with the flags that a test chooses. Dropping either
-//! one kills its processes. The modules [`writers`] and [`counters`] generate load and check every response.
+//! [`Cluster`] runs `quorate dev`, and [`Server`] runs one `quorate serve` with the flags that a
+//! test chooses. Dropping either one kills its processes. The modules [`writers`] and [`counters`]
+//! generate load and check every response.
 //!
-//! Timing on test machines is unreliable, so a test should wait for a condition with [`wait_for`] instead of sleeping for a fixed
-//! time.
+//! Timing on test machines is unreliable, so a test should wait for a condition with [`wait_for`]
+//! instead of sleeping for a fixed time.
 
 pub mod certificates;
 pub mod cluster;
@@ -43,7 +44,8 @@ use quorate_client::{Op, Put};
 use quorate_tls::Socket;
 pub use server::{CLUSTER_ID, Server};
 
-/// The time limit of `wait_for` and similar functions. It is generous, because its only purpose is to end tests that hang.
+/// The time limit of `wait_for` and similar functions. It is generous, because its only purpose is
+/// to end tests that hang.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub type TlsConfig = Arc<rustls::ClientConfig>;
@@ -54,9 +56,11 @@ fn build_dir() -> PathBuf {
     test_program.ancestors().nth(2).unwrap().to_owned()
 }
 
-/// The `quorate` binary that Cargo has built with the running test, unless `QUORATE_PROGRAM` names another one.
+/// The `quorate` binary that Cargo has built with the running test, unless `QUORATE_PROGRAM` names
+/// another one.
 pub fn program() -> PathBuf {
-    let program = std::env::var_os("QUORATE_PROGRAM").map_or_else(|| build_dir().join("quorate"), PathBuf::from);
+    let program = std::env::var_os("QUORATE_PROGRAM")
+        .map_or_else(|| build_dir().join("quorate"), PathBuf::from);
     assert!(program.exists(), "{} does not exist; run `cargo build` first", program.display());
     program
 }
@@ -70,7 +74,8 @@ pub fn quorate(args: &[&str]) -> Command {
 /// A temporary directory that is kept if the test fails.
 pub struct TempDir(tempfile::TempDir);
 
-/// Creates a directory in `target/tmp`. The system's temporary directory often does not support direct I/O.
+/// Creates a directory in `target/tmp`. The system's temporary directory often does not support
+/// direct I/O.
 pub fn temp_dir() -> TempDir {
     TempDir::new_in(&build_dir().with_file_name("tmp"))
 }
@@ -117,7 +122,11 @@ pub fn put_op(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Op {
 }
 
 /// Opens a blocking connection. `timeout` limits the connection attempt and each read.
-pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>, timeout: Duration) -> io::Result<Socket> {
+pub fn connect(
+    address: SocketAddr,
+    tls: Option<&TlsConfig>,
+    timeout: Duration,
+) -> io::Result<Socket> {
     let stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(timeout))?;
@@ -141,7 +150,9 @@ pub fn poll_until<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> 
 /// Calls `poll` until it returns `Some`. Panics after [`TIMEOUT`].
 #[track_caller]
 pub fn wait_for<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
-    let Some(value) = poll_until(TIMEOUT, poll) else { panic!("timed out waiting for {description}") };
+    let Some(value) = poll_until(TIMEOUT, poll) else {
+        panic!("timed out waiting for {description}")
+    };
     value
 }
 
@@ -170,5 +181,7 @@ pub fn assert_contains(text: &str, fragments: &[&str]) {
 
 /// Reads a number from an environment variable, or returns `default` if the variable is not set.
 pub fn env_or(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+    std::env::var(name).map_or(default, |text| {
+        text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"))
+    })
 }

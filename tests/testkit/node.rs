@@ -62,7 +62,8 @@ impl Node {
         self.admin("GET /readyz").and_then(Response::ok).is_some()
     }
 
-    /// Whether the node's process is running. A zombie, or another process that has reused the pid, does not count.
+    /// Whether the node's process is running. A zombie, or another process that has reused the pid,
+    /// does not count.
     pub fn is_running(&self) -> bool {
         let command_line = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&command_line).contains(&*self.data.to_string_lossy())
@@ -81,18 +82,26 @@ impl Node {
     #[track_caller]
     pub fn await_log(&self, expected: &str) {
         let wait_result = poll_until(TIMEOUT, || self.log().contains(expected).then_some(()));
-        assert!(wait_result.is_some(), "node {} has not logged {expected:?}:\n{}", self.id, self.log_tail());
+        assert!(
+            wait_result.is_some(),
+            "node {} has not logged {expected:?}:\n{}",
+            self.id,
+            self.log_tail()
+        );
     }
 
-    /// Reads a memory field, such as `VmRSS`, from the process's `/proc/PID/status`. The result is in KiB.
+    /// Reads a memory field, such as `VmRSS`, from the process's `/proc/PID/status`. The result is
+    /// in KiB.
     pub fn memory_kib(&self, field: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         line.expect("the node is running").trim().trim_end_matches(" kB").parse().unwrap()
     }
 }
 
-/// The node that reports itself as the leader. If several nodes claim to lead, returns the node with the highest epoch.
+/// The node that reports itself as the leader. If several nodes claim to lead, returns the node
+/// with the highest epoch.
 pub fn leader_of(nodes: impl IntoIterator<Item = Node>) -> Option<Node> {
     let statuses = nodes.into_iter().map(|node| (node.status(), node));
     let leaders = statuses.filter(|(status, node)| status["leader"] == node.id);
@@ -108,22 +117,30 @@ pub fn await_agreement(nodes: &[Node]) {
     wait_for_ok("agreement on the applied index, commit index, damaged batches and leader", || {
         let states: Vec<_> = nodes.iter().map(read_state).collect();
         let is_settled = matches!(states[0], [Some(applied), Some(commit), Some(0), Some(_)] if applied == commit);
-        if is_settled && states.iter().all(|state| *state == states[0]) { Ok(()) } else { Err(states) }
+        if is_settled && states.iter().all(|state| *state == states[0]) {
+            Ok(())
+        } else {
+            Err(states)
+        }
     });
 }
 
 /// Extracts the new disk's incarnation from the output of `quorate format --join`.
 pub fn incarnation_in(output: &str) -> String {
-    let (_, rest) = output.split_once("this is its incarnation ").expect("the output names the incarnation");
+    let (_, rest) =
+        output.split_once("this is its incarnation ").expect("the output names the incarnation");
     rest.chars().take_while(char::is_ascii_hexdigit).collect()
 }
 
-/// Asks the leader to record the new incarnation of the member `id`, whose disk was replaced. Returns `None` if the member is not
-/// a voter again yet, so that the caller can poll.
+/// Asks the leader to record the new incarnation of the member `id`, whose disk was replaced.
+/// Returns `None` if the member is not a voter again yet, so that the caller can poll.
 pub fn readmit(nodes: &[Node], id: u64, incarnation: &str) -> Option<()> {
     let leader = leader_of(nodes.to_vec())?;
     let member = leader.member(id)?;
-    leader.admin(&format!("POST /member/{id}?address={}&incarnation={incarnation}", member["address"].as_str()?));
+    leader.admin(&format!(
+        "POST /member/{id}?address={}&incarnation={incarnation}",
+        member["address"].as_str()?
+    ));
     let member = leader.member(id)?;
     (member["role"] == "voter" && member["incarnation"] == incarnation).then_some(())
 }

@@ -16,7 +16,8 @@ pub struct Process(pub Child);
 
 impl Process {
     pub fn spawn(command: &mut Command) -> Process {
-        // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
+        // SAFETY: the closure makes one system call and does not allocate, so it may run between
+        // fork and exec.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
         let child = command.stdin(Stdio::null()).spawn();
         Process(child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")))
@@ -55,7 +56,8 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal to a process that the test has started. Does nothing if the process has already exited.
+/// Sends a signal to a process that the test has started. Does nothing if the process has already
+/// exited.
 pub fn signal(pid: i32, number: Signal) {
     let _ = kill_process(Pid::from_raw(pid).expect("a process id"), number);
 }
@@ -90,11 +92,15 @@ pub fn run_ok(command: &mut Command) -> String {
     stdout
 }
 
-/// Returns the stderr of a command that must fail with an error message, rather than through a panic or a signal.
+/// Returns the stderr of a command that must fail with an error message, rather than through a
+/// panic or a signal.
 #[track_caller]
 pub fn run_failing(command: &mut Command) -> String {
     let Output { status, stderr, .. } = run(command);
     let has_failed = status.code().is_some_and(|code| code != 0);
-    assert!(has_failed && !stderr.is_empty() && !stderr.contains("panicked"), "{command:?} ({status}): {stderr}");
+    assert!(
+        has_failed && !stderr.is_empty() && !stderr.contains("panicked"),
+        "{command:?} ({status}): {stderr}"
+    );
     stderr
 }

@@ -13,11 +13,13 @@ use crate::{Node, Process, Signal, free_port, quorate, run_ok, wait_until};
 /// The cluster id that [`Server::cluster`] configures.
 pub const CLUSTER_ID: &str = "0123456789abcdef0123456789abcdef";
 
-/// A node that the test starts and stops. It is killed on drop. Its output goes to a `.log` file next to its data directory.
+/// A node that the test starts and stops. It is killed on drop. Its output goes to a `.log` file
+/// next to its data directory.
 pub struct Server {
     node: Node,
     flags: BTreeMap<String, String>,
-    /// Creates the `Command` that runs `quorate`, without arguments. A test can replace it to use another binary or a wrapper.
+    /// Creates the `Command` that runs `quorate`, without arguments. A test can replace it to use
+    /// another binary or a wrapper.
     pub launcher: Box<dyn Fn() -> Command + Send + Sync>,
     process: Option<Process>,
 }
@@ -26,13 +28,19 @@ impl Server {
     /// Configures a single node with one core, a native port and an admin port.
     pub fn new(data: &Path) -> Server {
         let node = Node { id: 1, pid: 0, data: data.into(), addresses: BTreeMap::new() };
-        let mut server = Server { node, flags: BTreeMap::new(), launcher: Box::new(|| quorate(&[])), process: None };
+        let mut server = Server {
+            node,
+            flags: BTreeMap::new(),
+            launcher: Box::new(|| quorate(&[])),
+            process: None,
+        };
         server.set("data", data.display()).set("cores", 1).set("pin", "no").set("zk", "off");
         server.listen("native").listen("admin");
         server
     }
 
-    /// Configures the initial members of a cluster. Their data directories are `node-1`, `node-2` and so on in `dir`.
+    /// Configures the initial members of a cluster. Their data directories are `node-1`, `node-2`
+    /// and so on in `dir`.
     pub fn cluster(dir: &Path, count: u64) -> Vec<Server> {
         let new_member = |id| {
             let mut server = Server::new(&dir.join(format!("node-{id}")));
@@ -45,7 +53,8 @@ impl Server {
         servers
     }
 
-    /// Sets the flag `--members` on all `servers`. `address_of` returns the address at which the others reach a server.
+    /// Sets the flag `--members` on all `servers`. `address_of` returns the address at which the
+    /// others reach a server.
     pub fn set_members(servers: &mut [Server], address_of: impl Fn(&Server) -> SocketAddr) {
         let members: Vec<String> =
             servers.iter().map(|server| format!("{}={}", server.id, address_of(server))).collect();
@@ -54,7 +63,8 @@ impl Server {
         }
     }
 
-    /// Sets a command-line flag, given without its dashes, for all commands that this server runs from now on.
+    /// Sets a command-line flag, given without its dashes, for all commands that this server runs
+    /// from now on.
     pub fn set(&mut self, flag: &str, value: impl Display) -> &mut Server {
         self.flags.insert(flag.into(), value.to_string());
         self
@@ -80,11 +90,13 @@ impl Server {
         self.set("tls-ca", ca.display())
     }
 
-    /// Builds a `quorate` command with `args` and the node's flags. It runs in the parent of the data directory.
+    /// Builds a `quorate` command with `args` and the node's flags. It runs in the parent of the
+    /// data directory.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = (self.launcher)();
         command.current_dir(self.data.parent().unwrap()).args(args);
-        command.args(self.flags.iter().flat_map(|(flag, value)| [format!("--{flag}"), value.clone()]));
+        command
+            .args(self.flags.iter().flat_map(|(flag, value)| [format!("--{flag}"), value.clone()]));
         command
     }
 
@@ -93,7 +105,8 @@ impl Server {
         if !self.data.exists() {
             run_ok(&mut self.command(&["format"]));
         }
-        let process = Process::spawn_logged(&mut self.command(&["serve"]), &self.data.with_extension("log"));
+        let process =
+            Process::spawn_logged(&mut self.command(&["serve"]), &self.data.with_extension("log"));
         self.node.pid = process.pid();
         self.process = Some(process);
     }
@@ -114,7 +127,9 @@ impl Server {
     /// Fails if the process has exited although the test did not stop it.
     pub fn check(&mut self) -> anyhow::Result<()> {
         match self.process.as_mut().and_then(Process::exit_status) {
-            Some(status) => anyhow::bail!("node {} has exited ({status}):\n{}", self.id, self.log_tail()),
+            Some(status) => {
+                anyhow::bail!("node {} has exited ({status}):\n{}", self.id, self.log_tail())
+            }
             None => Ok(()),
         }
     }

@@ -1,4 +1,5 @@
-//! A small loop-mounted file system for one node, which a test can fill without affecting other tests. Needs root.
+//! A small loop-mounted file system for one node, which a test can fill without affecting other
+//! tests. Needs root.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,8 +8,9 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::{run_ok, wait_for};
 
-/// The size of the file system that `mount_over` creates. It must hold two checkpoints and the log between them, or a long test
-/// would fill it before calling `fill`. The image file is sparse, so the size costs little.
+/// The size of the file system that `mount_over` creates. It must hold two checkpoints and the log
+/// between them, or a long test would fill it before calling `fill`. The image file is sparse, so
+/// the size costs little.
 const MEGABYTES: u64 = 3_000;
 
 /// The space that `fill` leaves free.
@@ -29,7 +31,8 @@ impl SmallDisk {
         SmallDisk { mount_point: mount_point.into() }
     }
 
-    /// Mounts a new file system at `mount_point`, and copies the directory's existing files into it.
+    /// Mounts a new file system at `mount_point`, and copies the directory's existing files into
+    /// it.
     pub fn mount_over(mount_point: &Path) -> SmallDisk {
         let original_dir = mount_point.with_extension("original");
         std::fs::rename(mount_point, &original_dir).unwrap();
@@ -39,8 +42,8 @@ impl SmallDisk {
         disk
     }
 
-    /// Fills the disk, except for `FREE_BYTES`, with a ballast file. Retries if the node takes some of the space at the same
-    /// time.
+    /// Fills the disk, except for `FREE_BYTES`, with a ballast file. Retries if the node takes some
+    /// of the space at the same time.
     pub fn fill(&self) {
         wait_for("a full disk", || {
             let ballast = std::fs::File::create(self.mount_point.join("ballast")).ok()?;
@@ -58,8 +61,14 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Do not panic here, so that the test's own failure is reported. Unmount lazily, because files may still be open.
-        if !Command::new("umount").arg("-l").arg(&self.mount_point).status().is_ok_and(|status| status.success()) {
+        // Do not panic here, so that the test's own failure is reported. Unmount lazily, because
+        // files may still be open.
+        if !Command::new("umount")
+            .arg("-l")
+            .arg(&self.mount_point)
+            .status()
+            .is_ok_and(|status| status.success())
+        {
             eprintln!("{} stays mounted", self.mount_point.display());
         }
     }

@@ -1,8 +1,10 @@
-//! Writer threads that put a cluster under load, and record the value and revision of each acknowledged write.
+//! Writer threads that put a cluster under load, and record the value and revision of each
+//! acknowledged write.
 //!
-//! Every writer has its own keys and writes each key once. A key's value and revision are therefore final once acknowledged, so a
-//! read has only one correct result. Each writer also rewrites one counter key in an exactly-once session. The version of that
-//! key counts how many of these writes were applied.
+//! Every writer has its own keys and writes each key once. A key's value and revision are therefore
+//! final once acknowledged, so a read has only one correct result. Each writer also rewrites one
+//! counter key in an exactly-once session. The version of that key counts how many of these writes
+//! were applied.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,7 +29,8 @@ pub struct WriteHistory {
     pub acked_writes: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
     /// Writes with an unknown outcome, which may or may not have been applied.
     pub unknown_writes: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The number of acknowledged writes to the counter key. `unknown_counter_writes` counts those with an unknown outcome.
+    /// The number of acknowledged writes to the counter key. `unknown_counter_writes` counts those
+    /// with an unknown outcome.
     pub acked_counter_writes: u64,
     pub unknown_counter_writes: u64,
 }
@@ -59,7 +62,8 @@ impl WriterPool {
     pub fn paced(nodes: &[Node], writers: usize, seed: u64, pause: Duration) -> WriterPool {
         let histories = (0..writers).map(|_| Mutex::default()).collect();
         let shared = Arc::new(Shared { histories, ..Shared::default() });
-        let servers: Vec<String> = nodes.iter().map(|node| node.address("native").to_string()).collect();
+        let servers: Vec<String> =
+            nodes.iter().map(|node| node.address("native").to_string()).collect();
         let mut seed_rng = Rng::new(seed);
         let spawn = |id: usize| {
             let shared = shared.clone();
@@ -67,7 +71,9 @@ impl WriterPool {
             let mut servers = servers.clone();
             let server_count = servers.len();
             servers.rotate_left(id % server_count);
-            std::thread::spawn(move || Writer { id, shared, rng, servers, next_key: 0, pause }.run())
+            std::thread::spawn(move || {
+                Writer { id, shared, rng, servers, next_key: 0, pause }.run()
+            })
         };
         let threads = (0..writers).map(spawn).collect();
         WriterPool { shared, threads }
@@ -77,8 +83,9 @@ impl WriterPool {
         self.shared.ack_count.load(Ordering::SeqCst)
     }
 
-    /// Waits until a write that was sent after this call is acknowledged, and returns how long that took. Each writer may already
-    /// have one write in flight, so this waits for more acknowledgements than there are writers.
+    /// Waits until a write that was sent after this call is acknowledged, and returns how long that
+    /// took. Each writer may already have one write in flight, so this waits for more
+    /// acknowledgements than there are writers.
     pub fn time_to_ack(&self) -> Duration {
         let acks_before = self.acks();
         let started_at = Instant::now();
@@ -110,8 +117,15 @@ impl WriterPool {
         self.check();
         let acks = self.acks();
         let reads = self.shared.read_count.load(Ordering::SeqCst);
-        assert!(acks > 0 && reads > 0, "nothing was tested: {acks} writes acknowledged, {reads} reads checked");
-        self.shared.histories.iter().map(|history| std::mem::take(&mut *history.lock().unwrap())).collect()
+        assert!(
+            acks > 0 && reads > 0,
+            "nothing was tested: {acks} writes acknowledged, {reads} reads checked"
+        );
+        self.shared
+            .histories
+            .iter()
+            .map(|history| std::mem::take(&mut *history.lock().unwrap()))
+            .collect()
     }
 }
 
@@ -122,7 +136,8 @@ impl Drop for WriterPool {
     }
 }
 
-/// Sends one request, and returns whether it got a response. An error means that the response was incorrect.
+/// Sends one request, and returns whether it got a response. An error means that the response was
+/// incorrect.
 type Request = fn(&mut Writer, &mut Client) -> Result<bool>;
 
 struct Writer {
@@ -158,9 +173,14 @@ impl Writer {
         }
     }
 
-    /// Calls `request` with `client`, after connecting it if necessary. If connecting or the request fails, the next call uses
-    /// the next server.
-    fn with_client(&mut self, client: &mut Option<Client>, exactly_once: bool, request: Request) -> Result<()> {
+    /// Calls `request` with `client`, after connecting it if necessary. If connecting or the
+    /// request fails, the next call uses the next server.
+    fn with_client(
+        &mut self,
+        client: &mut Option<Client>,
+        exactly_once: bool,
+        request: Request,
+    ) -> Result<()> {
         if client.is_none() {
             let mut config = Config::new(self.servers.clone()).timeout(TIMEOUT);
             config.connect_timeout = TIMEOUT / 2;
@@ -189,8 +209,12 @@ impl Writer {
             history.unknown_writes.insert(key, value);
             return Ok(false);
         };
-        let previous_revision = history.acked_writes.last_key_value().map_or(0, |(_, (_, revision))| *revision);
-        ensure!(revision > previous_revision, "a write got revision {revision}, an earlier one {previous_revision}");
+        let previous_revision =
+            history.acked_writes.last_key_value().map_or(0, |(_, (_, revision))| *revision);
+        ensure!(
+            revision > previous_revision,
+            "a write got revision {revision}, an earlier one {previous_revision}"
+        );
         history.acked_writes.insert(key, (value, revision));
         self.shared.ack_count.fetch_add(1, Ordering::SeqCst);
         Ok(true)
@@ -203,7 +227,12 @@ impl Writer {
             let history = self.shared.histories[writer].lock().unwrap();
             // Prefer a recent write, because the latest writes are the most likely to be lost.
             let skip_count = self.rng.below(4) as usize * self.rng.below(20) as usize;
-            history.acked_writes.iter().rev().nth(skip_count).map(|(key, write)| (key.clone(), write.clone()))
+            history
+                .acked_writes
+                .iter()
+                .rev()
+                .nth(skip_count)
+                .map(|(key, write)| (key.clone(), write.clone()))
         };
         let Some((key, (value, revision))) = acked_write else { return Ok(true) };
         let Ok(actual_kv) = client.get(&key) else { return Ok(false) };
@@ -231,13 +260,19 @@ fn counter_key(writer: usize) -> String {
 
 fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) -> Result<()> {
     let name = key.escape_ascii();
-    let actual = actual.with_context(|| format!("{name}, acknowledged at revision {revision}, is missing"))?;
+    let actual = actual
+        .with_context(|| format!("{name}, acknowledged at revision {revision}, is missing"))?;
     ensure!(actual.value == value, "{name} has another value than was acknowledged");
-    ensure!(actual.modified == revision, "{name} was acknowledged at revision {revision}, it has {}", actual.modified);
+    ensure!(
+        actual.modified == revision,
+        "{name} was acknowledged at revision {revision}, it has {}",
+        actual.modified
+    );
     Ok(())
 }
 
-/// Reads all keys through each node, and asserts that they match the writers' histories and the other nodes' keys.
+/// Reads all keys through each node, and asserts that they match the writers' histories and the
+/// other nodes' keys.
 pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
     await_agreement(nodes);
     let mut first_node_kvs: Option<Vec<Kv>> = None;
@@ -245,7 +280,8 @@ pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
         let mut client = node.client();
         let all_keys = Range { key: b"\0".to_vec(), end: b"\0".to_vec(), ..Range::default() };
         // Retry, because a stalled machine causes elections, during which reads fail.
-        let linearizable_range = wait_for("a linearizable read", || client.range(all_keys.clone()).ok());
+        let linearizable_range =
+            wait_for("a linearizable read", || client.range(all_keys.clone()).ok());
         client.local_reads(true);
         let local_range = wait_for("a local read", || client.range(all_keys.clone()).ok());
         assert!(
@@ -263,19 +299,25 @@ pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
 }
 
 fn audit_node(stored_kvs: &[Kv], histories: &[WriteHistory]) {
-    let mut stored_kvs: BTreeMap<&[u8], &Kv> = stored_kvs.iter().map(|kv| (&kv.key[..], kv)).collect();
+    let mut stored_kvs: BTreeMap<&[u8], &Kv> =
+        stored_kvs.iter().map(|kv| (&kv.key[..], kv)).collect();
     for (writer, history) in histories.iter().enumerate() {
         for (key, (value, revision)) in &history.acked_writes {
             check_record(key, value, *revision, stored_kvs.remove(&key[..])).unwrap();
         }
         for (key, value) in &history.unknown_writes {
             if let Some(kv) = stored_kvs.remove(&key[..]) {
-                assert!(kv.value == *value, "{} has a value that was never written", String::from_utf8_lossy(key));
+                assert!(
+                    kv.value == *value,
+                    "{} has a value that was never written",
+                    String::from_utf8_lossy(key)
+                );
             }
         }
-        let write_count = stored_kvs.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);
-        let expected_counts =
-            history.acked_counter_writes..=history.acked_counter_writes + history.unknown_counter_writes;
+        let write_count =
+            stored_kvs.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);
+        let expected_counts = history.acked_counter_writes
+            ..=history.acked_counter_writes + history.unknown_counter_writes;
         assert!(
             expected_counts.contains(&write_count),
             "an exactly-once key has {write_count} writes, not {expected_counts:?}"

@@ -33,7 +33,8 @@ impl ZkClient {
 
     pub fn connect_with(address: SocketAddr, tls: Option<&TlsConfig>) -> Option<ZkClient> {
         let socket = crate::connect(address, tls, TIMEOUT).ok()?;
-        let mut client = ZkClient { socket, last_sent_xid: 0, last_received_xid: 0, events: Vec::new() };
+        let mut client =
+            ZkClient { socket, last_sent_xid: 0, last_received_xid: 0, events: Vec::new() };
         let mut request = Vec::new();
         request.put_i32(0); // The protocol version.
         request.put_i64(0); // The last zxid.
@@ -59,14 +60,18 @@ impl ZkClient {
 
     pub fn send(&mut self, opcode: i32, record: &[u8]) -> Option<()> {
         self.last_sent_xid += 1;
-        self.write_frame(&[&self.last_sent_xid.to_be_bytes()[..], &opcode.to_be_bytes(), record].concat())
+        self.write_frame(
+            &[&self.last_sent_xid.to_be_bytes()[..], &opcode.to_be_bytes(), record].concat(),
+        )
     }
 
-    /// Returns the error code and the body of the next response. Watch events that arrive before it are added to `events`.
+    /// Returns the error code and the body of the next response. Watch events that arrive before it
+    /// are added to `events`.
     pub fn receive(&mut self) -> Option<(i32, Vec<u8>)> {
         loop {
             let frame = self.read_frame()?;
-            let int_at = |offset: usize| i32::from_be_bytes(frame[offset..offset + 4].try_into().unwrap());
+            let int_at =
+                |offset: usize| i32::from_be_bytes(frame[offset..offset + 4].try_into().unwrap());
             if int_at(0) == EVENT_XID {
                 self.events.push((int_at(16), data_of(&frame[24..])));
                 continue;

@@ -1,4 +1,5 @@
-//! The echo client. It keeps `depth` frames outstanding on each connection and records the latency of each frame.
+//! The echo client. It keeps `depth` frames outstanding on each connection and records the latency
+//! of each frame.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -36,7 +37,13 @@ struct Connection {
 }
 
 impl Client {
-    pub fn new(server: SocketAddr, conn_count: usize, depth: usize, body_len: usize, duration: Nanos) -> Client {
+    pub fn new(
+        server: SocketAddr,
+        conn_count: usize,
+        depth: usize,
+        body_len: usize,
+        duration: Nanos,
+    ) -> Client {
         let mut frame = vec![0; HEADER_LEN + body_len];
         frame[..4].copy_from_slice(&(body_len as u32).to_le_bytes());
         Client {
@@ -59,8 +66,11 @@ impl StageGroup for Client {
     fn on_net<P: Ports>(&mut self, _: Nanos, event: NetEvent<'_>, _: &mut P) {
         match event {
             NetEvent::Dialled { conn, .. } => {
-                let connection =
-                    Connection { unsent_frames: self.depth as u64, buffer: Some(Vec::new()), ..Connection::default() };
+                let connection = Connection {
+                    unsent_frames: self.depth as u64,
+                    buffer: Some(Vec::new()),
+                    ..Connection::default()
+                };
                 self.connections.insert(conn.slot, connection);
                 self.dirty_connections.push(conn);
             }

@@ -33,7 +33,9 @@ struct Connection {
 impl StageGroup for EchoServer {
     fn on_net<P: Ports>(&mut self, _: Nanos, event: NetEvent<'_>, ports: &mut P) {
         match event {
-            NetEvent::Accepted { conn, .. } => self.connections.insert(conn.slot, Connection::default()),
+            NetEvent::Accepted { conn, .. } => {
+                self.connections.insert(conn.slot, Connection::default())
+            }
             NetEvent::Closed { conn, .. } => self.connections.remove(conn.slot),
             NetEvent::Bytes { conn, bytes } => {
                 let Some(connection) = self.connections.get_mut(conn.slot) else { return };
@@ -44,8 +46,9 @@ impl StageGroup for EchoServer {
                     }
                 }
                 let out = &mut connection.out;
-                self.frame_count +=
-                    take_frames(&mut connection.partial_frame, bytes, |frames| out.extend_from_slice(frames));
+                self.frame_count += take_frames(&mut connection.partial_frame, bytes, |frames| {
+                    out.extend_from_slice(frames)
+                });
                 if connection.out.len() > OUTPUT_BYTES_MAX && !connection.is_paused {
                     connection.is_paused = true;
                     ports.pause(conn, true);
@@ -62,7 +65,9 @@ impl StageGroup for EchoServer {
                     self.dirty_connections.push(conn);
                 }
             }
-            NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => unreachable!("the echo server never dials"),
+            NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {
+                unreachable!("the echo server never dials")
+            }
             NetEvent::Datagrams { .. } => unreachable!("the echo server has no UDP socket"),
         }
     }

@@ -1,5 +1,5 @@
-//! Fuzz targets for the parsers of the Consul door and of the importer for Consul snapshots. The inputs are corrupted versions of
-//! real requests, filters, ACL rules and snapshots.
+//! Fuzz targets for the parsers of the Consul door and of the importer for Consul snapshots. The
+//! inputs are corrupted versions of real requests, filters, ACL rules and snapshots.
 
 use std::io::{Read, Write};
 use std::sync::LazyLock;
@@ -14,14 +14,19 @@ use serde_json::Value;
 
 use super::{corrupt, edge_case_u64};
 
-/// Requests captured from Consul's CLI, its Go client, curl and Python, one per line. CRLF is escaped as `\r\n`.
+/// Requests captured from Consul's CLI, its Go client, curl and Python, one per line. CRLF is
+/// escaped as `\r\n`.
 const REQUESTS: &str = include_str!("captured/consul.txt");
 
-/// The head and the body of each captured request. The headers that determine the body length are removed.
+/// The head and the body of each captured request. The headers that determine the body length are
+/// removed.
 static PARSED_REQUESTS: LazyLock<Vec<(String, &str)>> = LazyLock::new(|| {
     let parts = REQUESTS.lines().map(|line| line.split_once(r"\r\n\r\n").expect("a head ends"));
-    let should_keep = |line: &&str| !line.starts_with("Content-Length") && !line.starts_with("Transfer-");
-    let build_head = |head: &str| head.split(r"\r\n").filter(should_keep).flat_map(|line| [line, "\r\n"]).collect();
+    let should_keep =
+        |line: &&str| !line.starts_with("Content-Length") && !line.starts_with("Transfer-");
+    let build_head = |head: &str| {
+        head.split(r"\r\n").filter(should_keep).flat_map(|line| [line, "\r\n"]).collect()
+    };
     parts.map(|(raw_head, body)| (build_head(raw_head), body)).collect()
 });
 
@@ -41,7 +46,8 @@ const UNUSUAL_VALUES: [&str; 12] = [
     "{\"a\":{\"a\":1}}",
 ];
 
-/// Appends a randomly mutated captured request to `out`. The head usually stays intact, and the body usually remains JSON.
+/// Appends a randomly mutated captured request to `out`. The head usually stays intact, and the
+/// body usually remains JSON.
 fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
     let (head, body) = rng.pick(&PARSED_REQUESTS);
     let mut head = head.clone().into_bytes();
@@ -50,8 +56,10 @@ fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
         let colons: Vec<usize> = (0..body.len()).filter(|offset| body[*offset] == b':').collect();
         if !colons.is_empty() {
             let start = *rng.pick(&colons) + 1;
-            let end =
-                body[start..].iter().position(|byte| b",}]".contains(byte)).map_or(body.len(), |offset| start + offset);
+            let end = body[start..]
+                .iter()
+                .position(|byte| b",}]".contains(byte))
+                .map_or(body.len(), |offset| start + offset);
             body.splice(start..end, rng.pick(&UNUSUAL_VALUES).bytes());
         }
     }
@@ -75,7 +83,8 @@ fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
     }
 }
 
-/// Parses the requests in `stream`, which reaches the parser in chunks of at most `chunk_len` bytes.
+/// Parses the requests in `stream`, which reaches the parser in chunks of at most `chunk_len`
+/// bytes.
 fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
     const BODY_MAX: usize = 2000;
     let mut reader = RequestReader::default();
@@ -93,7 +102,10 @@ fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
                 start = end - input.len();
             }
             ParseResult::Incomplete(needed_bytes) => {
-                assert!(needed_bytes > input.len(), "the parser waits for bytes that it already has");
+                assert!(
+                    needed_bytes > input.len(),
+                    "the parser waits for bytes that it already has"
+                );
                 if end == stream.len() {
                     return requests;
                 }
@@ -139,7 +151,8 @@ const FILTER_FIELDS: &Fields = &[
     ("Checks", FieldType::List(&[("Status", FieldType::Text), ("Output", FieldType::Text)])),
 ];
 
-/// Checks that, for every filter that parses, each row matches either the filter or its negation, but not both.
+/// Checks that, for every filter that parses, each row matches either the filter or its negation,
+/// but not both.
 pub fn fuzz_filter(rng: &mut Rng) -> bool {
     static ROWS: LazyLock<Vec<Value>> = LazyLock::new(|| {
         let rows = [
@@ -152,28 +165,35 @@ pub fn fuzz_filter(rng: &mut Rng) -> bool {
     let mut text = rng.pick(FILTERS).as_bytes().to_vec();
     if rng.chance(0.3) {
         let words: Vec<&str> = FILTERS.iter().flat_map(|filter| filter.split(' ')).collect();
-        text = (0..rng.below(12)).flat_map(|_| [rng.pick(&words), " "].concat().into_bytes()).collect();
+        text = (0..rng.below(12))
+            .flat_map(|_| [rng.pick(&words), " "].concat().into_bytes())
+            .collect();
     }
     if rng.chance(0.7) {
         corrupt(rng, &mut text);
     }
     let text = String::from_utf8_lossy(&text);
     let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
-    let negated_filter =
-        Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the negation of a filter is valid");
+    let negated_filter = Filter::new(&format!("not ({text})"), FILTER_FIELDS)
+        .expect("the negation of a filter is valid");
     assert!(ROWS.iter().all(|row| filter.matches(row) != negated_filter.matches(row)), "{text}");
     true
 }
 
 /// ACL policies and agent configuration files, modelled on Consul's manual.
 const RULES: &[&str] = &[
-    "key_prefix \"app/\" { policy = \"write\" }\nservice \"web\" {\n  policy = \"read\"\n  intentions = \"deny\"\n}\nacl = \"read\"",
-    "# An agent.\nports { http = 8500, dns = -1 }\nservice { name = \"web\", tags = [\"a\", \"b\",], weight = 0.5 }\nservice { id = \"b\" }",
-    "node_prefix \"\" { policy = \"read\" } note = <<-END\n    two\n      lines\n    END\nhex = 0x1f // so\nacl { tokens { agent = \"\\u00e9\" } }",
-    "{\"service\": {\"name\": \"web\", \"checks\": [{\"http\": \"http://x\", \"interval\": \"10s\"}]}}",
+    "key_prefix \"app/\" { policy = \"write\" }\nservice \"web\" {\n  policy = \"read\"\n  \
+     intentions = \"deny\"\n}\nacl = \"read\"",
+    "# An agent.\nports { http = 8500, dns = -1 }\nservice { name = \"web\", tags = [\"a\", \
+     \"b\",], weight = 0.5 }\nservice { id = \"b\" }",
+    "node_prefix \"\" { policy = \"read\" } note = <<-END\n    two\n      lines\n    END\nhex = \
+     0x1f // so\nacl { tokens { agent = \"\\u00e9\" } }",
+    "{\"service\": {\"name\": \"web\", \"checks\": [{\"http\": \"http://x\", \"interval\": \
+     \"10s\"}]}}",
 ];
 
-/// Checks that HCL text that parses yields the same value after it has been converted to JSON and parsed again.
+/// Checks that HCL text that parses yields the same value after it has been converted to JSON and
+/// parsed again.
 pub fn fuzz_rules(rng: &mut Rng) -> bool {
     let mut text = rng.pick(RULES).as_bytes().to_vec();
     corrupt(rng, &mut text);
@@ -187,7 +207,8 @@ pub fn fuzz_rules(rng: &mut Rng) -> bool {
 /// A file written by `consul snapshot save`.
 const SNAPSHOT: &[u8] = include_bytes!("captured/consul.snap");
 
-/// Checks that the importer never panics. Most rounds corrupt the archive's contents but keep the gzip layer valid.
+/// Checks that the importer never panics. Most rounds corrupt the archive's contents but keep the
+/// gzip layer valid.
 pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
     static TAR_BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let mut tar_bytes = Vec::new();
@@ -214,7 +235,8 @@ pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
         }
     }
     let is_valid = reader.verify().is_ok();
-    // Finish the import even if a checksum is wrong, because the importer must not rely on checksums to avoid a panic.
+    // Finish the import even if a checksum is wrong, because the importer must not rely on
+    // checksums to avoid a panic.
     drop(catalog_importer.finish(reader.importer.last_index));
     is_valid
 }

@@ -1,20 +1,26 @@
-//! Fuzz targets for the codecs of the etcd door. The inputs are corrupted HPACK blocks and JSON from real clients and servers.
+//! Fuzz targets for the codecs of the etcd door. The inputs are corrupted HPACK blocks and JSON
+//! from real clients and servers.
 
 use quorate_base::Rng;
-use quorate_wire::etcd::{PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchResponse};
+use quorate_wire::etcd::{
+    PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchResponse,
+};
 use quorate_wire::schema::HasSchema;
 use quorate_wire::{hpack, json};
 
 use super::corrupt;
 
-/// HPACK blocks captured from etcdctl, curl and etcd. Each line holds the blocks of one direction of a connection.
+/// HPACK blocks captured from etcdctl, curl and etcd. Each line holds the blocks of one direction
+/// of a connection.
 const HPACK_BLOCKS: &str = include_str!("captured/hpack.txt");
 
-/// Checks that the decoded headers have a bounded size and survive a round trip through an uncompressed encoding.
+/// Checks that the decoded headers have a bounded size and survive a round trip through an
+/// uncompressed encoding.
 pub fn fuzz_headers(rng: &mut Rng) -> bool {
     let lines: Vec<&str> = HPACK_BLOCKS.lines().collect();
     let mut decoder = hpack::Decoder::default();
-    // The lines share one decoder, so each line sees the dynamic table entries of the previous lines.
+    // The lines share one decoder, so each line sees the dynamic table entries of the previous
+    // lines.
     let blocks: Vec<&str> = (0..3).flat_map(|_| rng.pick(&lines).split(' ')).collect();
     for block in blocks {
         let mut block: Vec<u8> = hex::decode(block).expect("hex");
@@ -27,16 +33,22 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
             header_bytes += name.len() + value.len();
             headers.push((name.to_vec(), value.to_vec()));
         });
-        assert!(header_bytes <= (256 << 10) + 2 * block.len().max(4096), "{header_bytes} bytes of headers");
+        assert!(
+            header_bytes <= (256 << 10) + 2 * block.len().max(4096),
+            "{header_bytes} bytes of headers"
+        );
         if decode_result.is_err() {
             return false;
         }
         let mut uncompressed_block = Vec::new();
         let mut roundtrip_headers = Vec::new();
-        headers.iter().for_each(|(name, value)| hpack::put_header(&mut uncompressed_block, (0, name), value));
+        headers
+            .iter()
+            .for_each(|(name, value)| hpack::put_header(&mut uncompressed_block, (0, name), value));
         let mut fresh_decoder = hpack::Decoder::default();
-        let result = fresh_decoder
-            .decode(&uncompressed_block, |name, value| roundtrip_headers.push((name.to_vec(), value.to_vec())));
+        let result = fresh_decoder.decode(&uncompressed_block, |name, value| {
+            roundtrip_headers.push((name.to_vec(), value.to_vec()))
+        });
         assert!(result.is_ok() && roundtrip_headers == headers);
     }
     true
@@ -45,13 +57,15 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
 /// Requests to etcd's JSON gateway and its responses, one per line.
 const JSON_SAMPLES: &str = include_str!("captured/json.txt");
 
-/// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip through JSON.
+/// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip
+/// through JSON.
 pub fn fuzz_json(rng: &mut Rng) -> bool {
     let lines: Vec<&str> = JSON_SAMPLES.lines().collect();
     let mut text = rng.pick(&lines).as_bytes().to_vec();
     match rng.below(4) {
         0 => {}
-        // Replace everything after the first field's name with another sample, so that the text remains JSON.
+        // Replace everything after the first field's name with another sample, so that the text
+        // remains JSON.
         1 => {
             let replacement = rng.pick(&lines).as_bytes();
             let colon = text.iter().position(|byte| *byte == b':').unwrap_or(0);
@@ -60,7 +74,8 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         _ => corrupt(rng, &mut text),
     }
     let request_schemas = [PutRequest::schema(), RangeRequest::schema(), TxnRequest::schema()];
-    let response_schemas = [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
+    let response_schemas =
+        [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
     let schema = *rng.pick([request_schemas, response_schemas].as_flattened());
     let mut is_accepted = false;
     for value in json::parse_values(&text) {

@@ -44,7 +44,10 @@ impl Links {
     }
 
     fn get_mut(&mut self, conn: ConnId) -> Option<&mut Link> {
-        self.slots.get_mut(conn.slot as usize)?.as_mut().filter(|link| link.generation == conn.generation)
+        self.slots
+            .get_mut(conn.slot as usize)?
+            .as_mut()
+            .filter(|link| link.generation == conn.generation)
     }
 
     pub fn partial_frame(&mut self, conn: ConnId) -> Option<&mut Vec<u8>> {
@@ -93,8 +96,8 @@ impl Links {
     }
 }
 
-/// The kind of a message between nodes. Each message has the layout `length u32 | kind u32 | number u64 | payload`, where
-/// `length` is the size of the payload.
+/// The kind of a message between nodes. Each message has the layout `length u32 | kind u32 | number
+/// u64 | payload`, where `length` is the size of the payload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum MessageKind {
@@ -104,10 +107,11 @@ pub enum MessageKind {
     Forward = 2,
     /// Follower to leader: the follower's log is durable up to index `number`.
     Durable = 3,
-    /// Follower to leader: the follower has pending reads. `number` identifies its read round. The leader's response completes a
-    /// quorum of two nodes.
+    /// Follower to leader: the follower has pending reads. `number` identifies its read round. The
+    /// leader's response completes a quorum of two nodes.
     ReadIndex = 4,
-    /// Leader to follower: the leader has pending reads. The follower sends this message back to confirm the leader.
+    /// Leader to follower: the leader has pending reads. The follower sends this message back to
+    /// confirm the leader.
     ReadRound = 5,
     /// Leader to follower: the response to `ReadIndex`.
     ReadIndexResponse = 6,
@@ -135,7 +139,11 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> Option<(MessageKind, u64, &'a [u8
     let u32_at = |offset| u32_at(header, offset);
     let (payload, tail) = rest.split_at_checked(u32_at(0) as usize)?;
     *input = tail;
-    Some((ALL_KINDS[u32_at(4) as usize - 1], u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32, payload))
+    Some((
+        ALL_KINDS[u32_at(4) as usize - 1],
+        u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32,
+        payload,
+    ))
 }
 
 /// Reads a little-endian `u32`.

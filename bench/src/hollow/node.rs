@@ -1,4 +1,5 @@
-//! A node of `bench hollow`. The node logs its clients' writes and responds once they are durable on two nodes.
+//! A node of `bench hollow`. The node logs its clients' writes and responds once they are durable
+//! on two nodes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -6,7 +7,9 @@ use std::path::PathBuf;
 
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Index, Nanos};
-use quorate_doors::native::wire::{self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome};
+use quorate_doors::native::wire::{
+    self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome,
+};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_realms::kv::ops::Record;
 use quorate_realms::reply::{self, Status};
@@ -19,8 +22,9 @@ use super::log::Log;
 const BATCH_BYTES_MAX: usize = 512 << 10;
 const BATCHES_IN_FLIGHT_MAX: u64 = 4;
 
-/// The length of the prefix that precedes each client request in the log. The prefix identifies the client's connection and gives
-/// the request's length: `slot u32 | generation u32 | node u32 | length u32`.
+/// The length of the prefix that precedes each client request in the log. The prefix identifies the
+/// client's connection and gives the request's length: `slot u32 | generation u32 | node u32 |
+/// length u32`.
 const PREFIX_LEN: usize = 16;
 
 pub struct Node {
@@ -30,13 +34,14 @@ pub struct Node {
     /// The file that the node creates once it can serve clients.
     ready_file: Option<PathBuf>,
     links: Links,
-    /// The connected nodes: both followers if this node is the leader, and otherwise only the leader.
+    /// The connected nodes: both followers if this node is the leader, and otherwise only the
+    /// leader.
     peers: Vec<Peer>,
     log: Log,
     /// Commands that wait to be batched or forwarded to the leader.
     proposals: Vec<u8>,
-    /// The length in bytes and the command count of each chunk, a group of consecutive commands in `proposals`. A batch consists
-    /// of whole chunks.
+    /// The length in bytes and the command count of each chunk, a group of consecutive commands in
+    /// `proposals`. A batch consists of whole chunks.
     chunks: VecDeque<(usize, u32)>,
     /// The number of commands in `proposals` that are not in a chunk yet.
     unchunked_count: u32,
@@ -51,8 +56,8 @@ struct Peer {
     sent_commit: Index,
 }
 
-/// Linearizable reads that wait for their read round to start or to end. A read round is an exchange in which a quorum confirms
-/// the leader, on behalf of a group of reads.
+/// Linearizable reads that wait for their read round to start or to end. A read round is an
+/// exchange in which a quorum confirms the leader, on behalf of a group of reads.
 #[derive(Default)]
 struct PendingReads {
     unsent_reads: Vec<(ConnId, u64)>,
@@ -129,11 +134,15 @@ impl Node {
     fn take_frames(&mut self, conn: ConnId, rest: &mut &[u8]) {
         loop {
             let frame_start = *rest;
-            let Ok(ParseResult::Frame(header, body)) = wire::take_frame(rest, BODY_MAX) else { return };
+            let Ok(ParseResult::Frame(header, body)) = wire::take_frame(rest, BODY_MAX) else {
+                return;
+            };
             match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) => {
                     let frame = &frame_start[..wire::HEADER_BYTES + body.len()];
-                    for word in [conn.slot, conn.generation, u32::from(self.node_id), frame.len() as u32] {
+                    for word in
+                        [conn.slot, conn.generation, u32::from(self.node_id), frame.len() as u32]
+                    {
                         self.proposals.extend_from_slice(&word.to_le_bytes());
                     }
                     self.proposals.extend_from_slice(frame);
@@ -145,7 +154,9 @@ impl Node {
                     let Some(out) = self.links.out(conn) else { return };
                     let (kind, body) = match kind {
                         RequestKind::ReadLocal => (ResponseKind::Reply, &self.responses.read[..]),
-                        RequestKind::Hello => (ResponseKind::Welcome, &Welcome { body_max: BODY_MAX }.encode()[..]),
+                        RequestKind::Hello => {
+                            (ResponseKind::Welcome, &Welcome { body_max: BODY_MAX }.encode()[..])
+                        }
                         _ => (ResponseKind::Pong, &[][..]),
                     };
                     wire::put_frame(out, kind as u8, header.request_id, body);
@@ -155,7 +166,14 @@ impl Node {
         }
     }
 
-    fn on_peer(&mut self, conn: ConnId, kind: MessageKind, number: u64, payload: &[u8], ports: &mut impl Ports) {
+    fn on_peer(
+        &mut self,
+        conn: ConnId,
+        kind: MessageKind,
+        number: u64,
+        payload: &[u8],
+        ports: &mut impl Ports,
+    ) {
         match kind {
             MessageKind::Hello => {}
             MessageKind::Forward => {
@@ -164,8 +182,11 @@ impl Node {
                 self.close_chunk();
             }
             MessageKind::Durable => {
-                let peer =
-                    self.peers.iter_mut().find(|peer| peer.conn == conn).expect("the connection belongs to a peer");
+                let peer = self
+                    .peers
+                    .iter_mut()
+                    .find(|peer| peer.conn == conn)
+                    .expect("the connection belongs to a peer");
                 peer.durable_index = Index(number);
             }
             MessageKind::ReadIndex => self.send(conn, MessageKind::ReadIndexResponse, number, &[]),
@@ -190,16 +211,26 @@ impl Node {
     fn close_chunk(&mut self) {
         let chunked_len: usize = self.chunks.iter().map(|chunk| chunk.0).sum();
         if self.proposals.len() > chunked_len {
-            self.chunks.push_back((self.proposals.len() - chunked_len, std::mem::take(&mut self.unchunked_count)));
+            self.chunks.push_back((
+                self.proposals.len() - chunked_len,
+                std::mem::take(&mut self.unchunked_count),
+            ));
         }
     }
 
     /// Responds to the reads of all rounds up to `round`, after a quorum has confirmed the leader.
     fn confirm_reads(&mut self, round: u64) {
         while self.reads.in_flight.front().is_some_and(|entry| entry.0 <= round) {
-            for (conn, request_id) in self.reads.in_flight.pop_front().expect("the queue is not empty").1 {
+            for (conn, request_id) in
+                self.reads.in_flight.pop_front().expect("the queue is not empty").1
+            {
                 if let Some(out) = self.links.out(conn) {
-                    wire::put_frame(out, ResponseKind::Reply as u8, request_id, &self.responses.read);
+                    wire::put_frame(
+                        out,
+                        ResponseKind::Reply as u8,
+                        request_id,
+                        &self.responses.read,
+                    );
                 }
             }
         }
@@ -218,8 +249,8 @@ impl Node {
         }
     }
 
-    /// Packs the proposals into batches and replicates them, until `BATCHES_IN_FLIGHT_MAX` batches are uncommitted. Only the
-    /// leader calls this method.
+    /// Packs the proposals into batches and replicates them, until `BATCHES_IN_FLIGHT_MAX` batches
+    /// are uncommitted. Only the leader calls this method.
     fn propose(&mut self, now: Nanos, ports: &mut impl Ports) {
         self.close_chunk();
         let mut offset = 0;
@@ -236,7 +267,8 @@ impl Node {
                 count += command_count;
                 self.chunks.pop_front();
             }
-            let block = self.log.seal(&self.proposals[offset..offset + batch_bytes], count, now, ports);
+            let block =
+                self.log.seal(&self.proposals[offset..offset + batch_bytes], count, now, ports);
             offset += batch_bytes;
             for index in 0..self.peers.len() {
                 self.peers[index].sent_commit = self.commit_index;
@@ -248,8 +280,10 @@ impl Node {
 
     /// Commits the batches that are durable on the leader and on at least one follower.
     fn advance_commit(&mut self) {
-        let follower_durable_index = self.peers.iter().map(|peer| peer.durable_index).max().unwrap_or_default();
-        self.commit_index = self.commit_index.max(follower_durable_index.min(self.log.durable_index));
+        let follower_durable_index =
+            self.peers.iter().map(|peer| peer.durable_index).max().unwrap_or_default();
+        self.commit_index =
+            self.commit_index.max(follower_durable_index.min(self.log.durable_index));
         for index in 0..self.peers.len() {
             if self.peers[index].sent_commit < self.commit_index {
                 self.peers[index].sent_commit = self.commit_index;
@@ -265,10 +299,16 @@ impl Node {
                 let u32_at = |offset| links::u32_at(prefix, offset);
                 let length = u32_at(12) as usize;
                 if u32_at(8) == u32::from(self.node_id)
-                    && let Some(out) = self.links.out(ConnId { slot: u32_at(0), generation: u32_at(4) })
+                    && let Some(out) =
+                        self.links.out(ConnId { slot: u32_at(0), generation: u32_at(4) })
                 {
                     let request_id = frame[8..16].try_into().map_or(0, u64::from_le_bytes);
-                    wire::put_frame(out, ResponseKind::Reply as u8, request_id, &self.responses.write);
+                    wire::put_frame(
+                        out,
+                        ResponseKind::Reply as u8,
+                        request_id,
+                        &self.responses.write,
+                    );
                 }
                 rest = &frame[length.next_multiple_of(16)..];
             }
@@ -297,7 +337,9 @@ impl StageGroup for Node {
     }
 
     fn on_disk<P: Ports>(&mut self, _: Nanos, event: DiskEvent, _: &mut P) {
-        let DiskEvent::Written { token, result } = event else { unreachable!("a node submits only writes") };
+        let DiskEvent::Written { token, result } = event else {
+            unreachable!("a node submits only writes")
+        };
         result.expect("the disk works");
         if self.log.on_written(token) && !self.is_leader() {
             let leader = self.peers[0].conn;

@@ -1,4 +1,5 @@
-//! Writes a history for other checkers. Each key is a register. Local reads are left out, because they may be stale.
+//! Writes a history for other checkers. Each key is a register. Local reads are left out, because
+//! they may be stale.
 
 use std::io::{self, Write};
 
@@ -14,7 +15,11 @@ pub enum Format {
     Edn,
 }
 
-pub fn write(mut entries: Vec<HistoryEntry>, format: Format, mut out: impl Write) -> io::Result<()> {
+pub fn write(
+    mut entries: Vec<HistoryEntry>,
+    format: Format,
+    mut out: impl Write,
+) -> io::Result<()> {
     entries.retain(|entry| entry.op != HistoryOp::LocalRead);
     match format {
         Format::Porcupine => write_operations(&entries, &mut out)?,
@@ -28,7 +33,8 @@ fn write_operations(entries: &[HistoryEntry], out: &mut impl Write) -> io::Resul
         let is_write = entry.op == HistoryOp::Write;
         let end = match entry.outcome {
             Outcome::Ok => entry.end_ns,
-            Outcome::Unknown if is_write => i64::MAX as u64, // The write may take effect at any later time.
+            // The write may take effect at any later time.
+            Outcome::Unknown if is_write => i64::MAX as u64,
             _ => continue,
         };
         let (written, read) = if is_write { (entry.value, 0) } else { (0, entry.value) };
@@ -42,10 +48,13 @@ fn write_operations(entries: &[HistoryEntry], out: &mut impl Write) -> io::Resul
     Ok(())
 }
 
-/// A Jepsen process has one operation at a time, and ends after an unknown outcome. A pipelining client becomes several processes.
+/// A Jepsen process has one operation at a time, and ends after an unknown outcome. A pipelining
+/// client becomes several processes.
 fn write_events(entries: &[HistoryEntry], out: &mut impl Write) -> io::Result<()> {
-    let events =
-        entries.iter().enumerate().flat_map(|(id, entry)| [(entry.start_ns, false, id), (entry.end_ns, true, id)]);
+    let events = entries
+        .iter()
+        .enumerate()
+        .flat_map(|(id, entry)| [(entry.start_ns, false, id), (entry.end_ns, true, id)]);
     let mut events = Vec::from_iter(events);
     let mut processes = vec![0; entries.len()];
     let mut idle_processes = Vec::new();
@@ -62,14 +71,21 @@ fn write_events(entries: &[HistoryEntry], out: &mut impl Write) -> io::Result<()
             _ => "fail",
         };
         match kind {
-            "invoke" => *process = idle_processes.pop().or_else(|| new_processes.next()).expect("the range has no end"),
+            "invoke" => {
+                *process = idle_processes
+                    .pop()
+                    .or_else(|| new_processes.next())
+                    .expect("the range has no end")
+            }
             "info" => {}
             _ => idle_processes.push(*process),
         }
-        let value = if op == HistoryOp::Write || kind == "ok" { value.to_string() } else { "nil".into() };
+        let value =
+            if op == HistoryOp::Write || kind == "ok" { value.to_string() } else { "nil".into() };
         writeln!(
             out,
-            "{{:index {index}, :time {time}, :type :{kind}, :process {process}, :f :{function}, :value [{key} {value}]}}"
+            "{{:index {index}, :time {time}, :type :{kind}, :process {process}, :f :{function}, \
+             :value [{key} {value}]}}"
         )?;
     }
     Ok(())
@@ -83,11 +99,31 @@ mod tests {
     fn an_unknown_write_never_ends_and_retires_its_process() {
         let op = HistoryOp::Write;
         let outcome = Outcome::Unknown;
-        let first = HistoryEntry { client: 0, op, key: 7, value: 5, start_ns: 1, end_ns: 2, outcome, revision: 0 };
-        let read = HistoryEntry { op: HistoryOp::Read, start_ns: 3, end_ns: 4, outcome: Outcome::Ok, ..first };
+        let first = HistoryEntry {
+            client: 0,
+            op,
+            key: 7,
+            value: 5,
+            start_ns: 1,
+            end_ns: 2,
+            outcome,
+            revision: 0,
+        };
+        let read = HistoryEntry {
+            op: HistoryOp::Read,
+            start_ns: 3,
+            end_ns: 4,
+            outcome: Outcome::Ok,
+            ..first
+        };
         let export = |format| {
             let mut out = Vec::new();
-            write(vec![first, read, HistoryEntry { op: HistoryOp::LocalRead, ..read }], format, &mut out).unwrap();
+            write(
+                vec![first, read, HistoryEntry { op: HistoryOp::LocalRead, ..read }],
+                format,
+                &mut out,
+            )
+            .unwrap();
             String::from_utf8(out).unwrap()
         };
         let events = "{:index 0, :time 1, :type :invoke, :process 0, :f :write, :value [7 5]}\n\

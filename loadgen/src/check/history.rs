@@ -43,8 +43,8 @@ pub struct HistoryEntry {
     pub revision: u64,
 }
 
-/// Writes one thread's part of the history to a file. After an I/O error, recording stops but the run continues, and `finish`
-/// returns the error.
+/// Writes one thread's part of the history to a file. After an I/O error, recording stops but the
+/// run continues, and `finish` returns the error.
 pub struct HistoryWriter {
     out: BufWriter<File>,
     read_op: HistoryOp,
@@ -65,12 +65,20 @@ impl HistoryWriter {
                 OpKind::Write => HistoryOp::Write,
                 OpKind::Read => self.read_op,
                 OpKind::VerifyRead => HistoryOp::Read,
-                // The history records only plain reads and writes. It can omit the creation of the keys, because every initial
-                // value is overwritten before the first read.
-                OpKind::CreateRoot | OpKind::Create | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => return,
+                // The history records only plain reads and writes. It can omit the creation of the
+                // keys, because every initial value is overwritten before the first read.
+                OpKind::CreateRoot
+                | OpKind::Create
+                | OpKind::Rmw
+                | OpKind::CompareAndSwap
+                | OpKind::Scan => return,
             },
             key: finished_op.op.key,
-            value: if finished_op.op.kind.is_read() { finished_op.stamp } else { finished_op.op.stamp },
+            value: if finished_op.op.kind.is_read() {
+                finished_op.stamp
+            } else {
+                finished_op.op.stamp
+            },
             start_ns: finished_op.sent_at,
             end_ns: finished_op.finished_at,
             outcome: match finished_op.verdict {

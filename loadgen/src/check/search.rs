@@ -7,21 +7,30 @@ use crate::check::history::{HistoryEntry, HistoryOp, Outcome};
 /// The linearizability search gives up after visiting this many states.
 const STATES_MAX: usize = 300_000;
 
-/// Checks the history of one key. Ignores failed operations and local reads. A write with an unknown outcome may or may not have
-/// taken effect.
+/// Checks the history of one key. Ignores failed operations and local reads. A write with an
+/// unknown outcome may or may not have taken effect.
 pub fn check_key_history(entries: &[HistoryEntry]) -> Result<(), Box<CheckError>> {
     check_linearizable(&entries.iter().filter_map(to_operation).collect::<Vec<_>>(), STATES_MAX)
 }
 
 fn to_operation(entry: &HistoryEntry) -> Option<Operation> {
     let (request, read_value) = match (entry.op, entry.outcome) {
-        (HistoryOp::Write, Outcome::Ok | Outcome::Unknown) => (RegisterOp::Write(entry.value), None),
+        (HistoryOp::Write, Outcome::Ok | Outcome::Unknown) => {
+            (RegisterOp::Write(entry.value), None)
+        }
         (HistoryOp::Read, Outcome::Ok) => (RegisterOp::Read, Some(entry.value)),
         _ => return None,
     };
     let end = (entry.outcome == Outcome::Ok).then_some(entry.end_ns);
     let reply = end.map(|_| Reply { previous: read_value, revision: entry.revision });
-    Some(Operation { client: entry.client, register: 0, request, start: entry.start_ns, end, reply })
+    Some(Operation {
+        client: entry.client,
+        register: 0,
+        request,
+        start: entry.start_ns,
+        end,
+        reply,
+    })
 }
 
 #[cfg(test)]
@@ -30,7 +39,13 @@ mod tests {
 
     use super::*;
 
-    fn entry(op: HistoryOp, value: u64, start_ns: u64, end_ns: u64, outcome: Outcome) -> HistoryEntry {
+    fn entry(
+        op: HistoryOp,
+        value: u64,
+        start_ns: u64,
+        end_ns: u64,
+        outcome: Outcome,
+    ) -> HistoryEntry {
         HistoryEntry { client: 0, op, key: 1, value, start_ns, end_ns, outcome, revision: 0 }
     }
 
@@ -71,7 +86,10 @@ mod tests {
             vec![write(1, 0, 1), unknown_write(2, 2, 3), read(2, 4, 5), read(1, 6, 7)],
         ] {
             let result = check_key_history(&history);
-            assert!(result.is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })), "{history:?}");
+            assert!(
+                result.is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })),
+                "{history:?}"
+            );
         }
     }
 
@@ -80,8 +98,8 @@ mod tests {
         let mut rng = Rng::new(5);
         let mut value = 0;
         let mut entries = Vec::new();
-        // Each operation takes effect at time `step * 10`. It starts a little earlier and ends a little later, so neighbouring
-        // operations overlap.
+        // Each operation takes effect at time `step * 10`. It starts a little earlier and ends a
+        // little later, so neighbouring operations overlap.
         for step in 1..2_000u64 {
             let start_ns = step * 10 - rng.below(25).min(step * 10);
             let end_ns = step * 10 + rng.below(25);

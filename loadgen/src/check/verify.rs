@@ -1,5 +1,5 @@
-//! Checks that a history has the consistency that the system promises. Fast checks of revisions and values cover the whole
-//! history. A linearizability search then covers the most used keys.
+//! Checks that a history has the consistency that the system promises. Fast checks of revisions and
+//! values cover the whole history. A linearizability search then covers the most used keys.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -13,7 +13,8 @@ use serde::Serialize;
 use crate::check::history::{HistoryEntry, HistoryOp, Outcome};
 use crate::check::search;
 
-/// The linearizability search covers the first `SEARCHED_OPS_MAX` operations of the `SEARCHED_KEYS_MAX` most used keys.
+/// The linearizability search covers the first `SEARCHED_OPS_MAX` operations of the
+/// `SEARCHED_KEYS_MAX` most used keys.
 const SEARCHED_KEYS_MAX: usize = 16;
 const SEARCHED_OPS_MAX: usize = 2_000;
 /// The maximum number of violations that a report describes. Further violations are only counted.
@@ -51,14 +52,19 @@ impl Report {
 
     pub fn to_text(&self) -> String {
         let mut text = format!(
-            "history: {} writes, {} reads, {} unknown, {} keys; {} keys searched in full, {} undecided: {}\n",
+            "history: {} writes, {} reads, {} unknown, {} keys; {} keys searched in full, {} \
+             undecided: {}\n",
             self.writes,
             self.reads,
             self.unknown_outcomes,
             self.keys,
             self.searched_keys,
             self.undecided_keys,
-            if self.passed() { "passed".into() } else { format!("FAILED, {} violations", self.violations) }
+            if self.passed() {
+                "passed".into()
+            } else {
+                format!("FAILED, {} violations", self.violations)
+            }
         );
         for example in &self.examples {
             text.push_str(&format!("  {example}\n"));
@@ -77,8 +83,8 @@ pub fn load(path: &Path) -> Result<Vec<HistoryEntry>> {
         if text.is_empty() {
             continue;
         }
-        let entry: HistoryEntry =
-            serde_json::from_str(&text).with_context(|| format!("{} is not a history line", location()))?;
+        let entry: HistoryEntry = serde_json::from_str(&text)
+            .with_context(|| format!("{} is not a history line", location()))?;
         if entry.end_ns < entry.start_ns {
             bail!("{} ends before it starts", location());
         }
@@ -113,7 +119,9 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
             Err(CheckError::SearchLimitReached { .. }) => report.undecided_keys += 1,
             Err(_) => {
                 let key = key_history[0].key;
-                report.add_violation(|| format!("key {key}: no order of its operations is linearizable"));
+                report.add_violation(|| {
+                    format!("key {key}: no order of its operations is linearizable")
+                });
             }
         }
     }
@@ -125,8 +133,9 @@ fn has_revision(entry: &&HistoryEntry) -> bool {
     entry.outcome == Outcome::Ok && entry.revision > 0
 }
 
-/// Finds revisions that go backwards in real time. Returns each entry of `entries_by_start` that began after one of
-/// `predecessors` had ended with a higher revision. Each entry is paired with the predecessor whose revision was highest.
+/// Finds revisions that go backwards in real time. Returns each entry of `entries_by_start` that
+/// began after one of `predecessors` had ended with a higher revision. Each entry is paired with
+/// the predecessor whose revision was highest.
 fn find_regressions<'a>(
     entries_by_start: impl Iterator<Item = &'a HistoryEntry>,
     predecessors: impl Iterator<Item = &'a HistoryEntry>,
@@ -137,8 +146,11 @@ fn find_regressions<'a>(
     let mut newest_entry = None::<&HistoryEntry>;
     let mut regressions = Vec::new();
     for entry in entries_by_start {
-        while let Some(predecessor) = entries_by_end.next_if(|predecessor| predecessor.end_ns < entry.start_ns) {
-            if newest_entry.is_none_or(|newest_entry| predecessor.revision > newest_entry.revision) {
+        while let Some(predecessor) =
+            entries_by_end.next_if(|predecessor| predecessor.end_ns < entry.start_ns)
+        {
+            if newest_entry.is_none_or(|newest_entry| predecessor.revision > newest_entry.revision)
+            {
                 newest_entry = Some(predecessor);
             }
         }
@@ -151,17 +163,22 @@ fn find_regressions<'a>(
     regressions
 }
 
-/// Fills in the missing revision of a write from a read that returned its value. Consul does not report the revisions of writes.
+/// Fills in the missing revision of a write from a read that returned its value. Consul does not
+/// report the revisions of writes.
 fn infer_revisions(entries: &mut [HistoryEntry]) {
     let reads = entries.iter().filter(has_revision).filter(|entry| entry.op != HistoryOp::Write);
-    let revisions: HashMap<(u64, u64), u64> = reads.map(|read| ((read.key, read.value), read.revision)).collect();
-    for write in entries.iter_mut().filter(|entry| entry.op == HistoryOp::Write && entry.revision == 0) {
+    let revisions: HashMap<(u64, u64), u64> =
+        reads.map(|read| ((read.key, read.value), read.revision)).collect();
+    for write in
+        entries.iter_mut().filter(|entry| entry.op == HistoryOp::Write && entry.revision == 0)
+    {
         write.revision = revisions.get(&(write.key, write.value)).copied().unwrap_or(0);
     }
 }
 
-/// Checks that writes have unique revisions, and that a write that began after another was acknowledged has a higher revision.
-/// This holds across keys because all writes go through one log.
+/// Checks that writes have unique revisions, and that a write that began after another was
+/// acknowledged has a higher revision. This holds across keys because all writes go through one
+/// log.
 fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
     let writes = entries.iter().filter(has_revision).filter(|entry| entry.op == HistoryOp::Write);
     let mut writes_by_start: Vec<&HistoryEntry> = writes.clone().collect();
@@ -169,12 +186,17 @@ fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
     writes_by_revision.sort_by_key(|entry| entry.revision);
     for pair in writes_by_revision.windows(2).filter(|pair| pair[0].revision == pair[1].revision) {
         report.add_violation(|| {
-            format!("two writes have revision {}: {:?} and {:?}", pair[0].revision, pair[0], pair[1])
+            format!(
+                "two writes have revision {}: {:?} and {:?}",
+                pair[0].revision, pair[0], pair[1]
+            )
         });
     }
     writes_by_start.sort_by_key(|entry| entry.start_ns);
     for (entry, earlier_entry) in find_regressions(writes_by_start.into_iter(), writes) {
-        report.add_violation(|| format!("real-time order: {entry:?} began after {earlier_entry:?} was acknowledged"));
+        report.add_violation(|| {
+            format!("real-time order: {entry:?} began after {earlier_entry:?} was acknowledged")
+        });
     }
 }
 
@@ -185,28 +207,43 @@ fn check_sessions(entries: &mut [HistoryEntry], report: &mut Report) {
         let ops = session.iter().filter(has_revision);
         let reads = ops.clone().filter(|entry| entry.op != HistoryOp::Write);
         for (read, earlier_entry) in find_regressions(reads, ops) {
-            report.add_violation(|| format!("a client's revision went backwards: {read:?} after {earlier_entry:?}"));
+            report.add_violation(|| {
+                format!("a client's revision went backwards: {read:?} after {earlier_entry:?}")
+            });
         }
     }
 }
 
-/// Checks that every read is consistent with the write of its value. `entries` is the history of one key, sorted by start time.
+/// Checks that every read is consistent with the write of its value. `entries` is the history of
+/// one key, sorted by start time.
 fn check_key(entries: &[HistoryEntry], report: &mut Report) {
-    let writes: HashMap<u64, &HistoryEntry> =
-        entries.iter().filter(|entry| entry.op == HistoryOp::Write).map(|entry| (entry.value, entry)).collect();
-    for read in entries.iter().filter(|entry| entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok) {
+    let writes: HashMap<u64, &HistoryEntry> = entries
+        .iter()
+        .filter(|entry| entry.op == HistoryOp::Write)
+        .map(|entry| (entry.value, entry))
+        .collect();
+    for read in
+        entries.iter().filter(|entry| entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok)
+    {
         if read.value == 0 {
             continue; // `check_read_freshness` checks reads of a missing key.
         }
         match writes.get(&read.value) {
-            None => report.add_violation(|| format!("a read returned a value that was never written: {read:?}")),
+            None => report.add_violation(|| {
+                format!("a read returned a value that was never written: {read:?}")
+            }),
             Some(write) if write.outcome == Outcome::Fail => {
-                report.add_violation(|| format!("a rejected write was read: {read:?} and {write:?}"));
+                report
+                    .add_violation(|| format!("a rejected write was read: {read:?} and {write:?}"));
             }
             Some(write) if write.start_ns > read.end_ns => {
-                report.add_violation(|| format!("read before it was written: {read:?} and {write:?}"));
+                report.add_violation(|| {
+                    format!("read before it was written: {read:?} and {write:?}")
+                });
             }
-            Some(write) if write.revision > 0 && read.revision > 0 && write.revision != read.revision => {
+            Some(write)
+                if write.revision > 0 && read.revision > 0 && write.revision != read.revision =>
+            {
                 report.add_violation(|| format!("revisions differ: {read:?} and {write:?}"));
             }
             Some(_) => {}
@@ -215,25 +252,34 @@ fn check_key(entries: &[HistoryEntry], report: &mut Report) {
     check_read_freshness(entries, report);
 }
 
-/// Checks that a linearizable read returns at least the highest revision that was acknowledged before the read began. A lower
-/// revision means a lost write or a stale read.
+/// Checks that a linearizable read returns at least the highest revision that was acknowledged
+/// before the read began. A lower revision means a lost write or a stale read.
 fn check_read_freshness(entries: &[HistoryEntry], report: &mut Report) {
-    let predecessors = entries.iter().filter(has_revision).filter(|entry| entry.op != HistoryOp::LocalRead);
-    let reads = entries.iter().filter(|entry| entry.op == HistoryOp::Read && entry.outcome == Outcome::Ok);
-    // A read of a missing key has revision 0. A read that returned a value without a revision cannot be checked.
+    let predecessors =
+        entries.iter().filter(has_revision).filter(|entry| entry.op != HistoryOp::LocalRead);
+    let reads =
+        entries.iter().filter(|entry| entry.op == HistoryOp::Read && entry.outcome == Outcome::Ok);
+    // A read of a missing key has revision 0. A read that returned a value without a revision
+    // cannot be checked.
     let reads = reads.filter(|read| read.revision > 0 || read.value == 0);
     for (read, earlier_entry) in find_regressions(reads, predecessors) {
-        report.add_violation(|| format!("lost or stale: {read:?} does not reflect {earlier_entry:?}"));
+        report.add_violation(|| {
+            format!("lost or stale: {read:?} does not reflect {earlier_entry:?}")
+        });
     }
 }
 
-/// Cuts the history of a key after `SEARCHED_OPS_MAX` operations, without introducing violations. Writes that were still running
-/// at the cutoff get an unknown outcome, and such reads are dropped.
+/// Cuts the history of a key after `SEARCHED_OPS_MAX` operations, without introducing violations.
+/// Writes that were still running at the cutoff get an unknown outcome, and such reads are dropped.
 fn truncate_history(entries: &[HistoryEntry]) -> Vec<HistoryEntry> {
-    let Some(cutoff_ns) = entries.get(SEARCHED_OPS_MAX).map(|entry| entry.start_ns) else { return entries.to_vec() };
+    let Some(cutoff_ns) = entries.get(SEARCHED_OPS_MAX).map(|entry| entry.start_ns) else {
+        return entries.to_vec();
+    };
     let mut prefix = entries[..SEARCHED_OPS_MAX].to_vec();
     prefix.retain(|entry| entry.op == HistoryOp::Write || entry.end_ns < cutoff_ns);
-    for entry in prefix.iter_mut().filter(|entry| entry.end_ns >= cutoff_ns && entry.outcome == Outcome::Ok) {
+    for entry in
+        prefix.iter_mut().filter(|entry| entry.end_ns >= cutoff_ns && entry.outcome == Outcome::Ok)
+    {
         entry.outcome = Outcome::Unknown;
     }
     prefix
@@ -251,7 +297,16 @@ mod tests {
         outcome: Outcome,
         revision: u64,
     ) -> HistoryEntry {
-        HistoryEntry { client, op, key: 1, value, start_ns: times_ns.0, end_ns: times_ns.1, outcome, revision }
+        HistoryEntry {
+            client,
+            op,
+            key: 1,
+            value,
+            start_ns: times_ns.0,
+            end_ns: times_ns.1,
+            outcome,
+            revision,
+        }
     }
 
     fn valid_history() -> Vec<HistoryEntry> {
@@ -269,7 +324,10 @@ mod tests {
     fn a_valid_history_passes() {
         let report = verify(valid_history());
         assert!(report.passed(), "{report:?}");
-        assert_eq!((report.writes, report.reads, report.unknown_outcomes, report.searched_keys), (2, 3, 1, 1));
+        assert_eq!(
+            (report.writes, report.reads, report.unknown_outcomes, report.searched_keys),
+            (2, 3, 1, 1)
+        );
     }
 
     /// Each corruption of a valid history is reported as a violation with the expected message.
@@ -277,14 +335,20 @@ mod tests {
     fn every_kind_of_fault_is_found_and_named() {
         type Corruption = fn(&mut Vec<HistoryEntry>);
         let corruptions: [(&str, Corruption); 8] = [
-            ("lost or stale", |entries| entries[5] = HistoryEntry { value: 22, revision: 4, ..entries[5] }),
-            ("lost or stale", |entries| entries[3] = HistoryEntry { value: 0, revision: 0, ..entries[3] }),
+            ("lost or stale", |entries| {
+                entries[5] = HistoryEntry { value: 22, revision: 4, ..entries[5] }
+            }),
+            ("lost or stale", |entries| {
+                entries[3] = HistoryEntry { value: 0, revision: 0, ..entries[3] }
+            }),
             ("never written", |entries| entries[3].value = 99),
             ("rejected write", |entries| entries[4].outcome = Outcome::Fail),
             ("real-time order", |entries| entries[0].revision = 9),
             ("two writes", |entries| entries[1].revision = 5),
             ("revisions differ", |entries| entries[2].revision = 4),
-            ("went backwards", |entries| entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))),
+            ("went backwards", |entries| {
+                entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))
+            }),
         ];
         for (expected_message, corrupt) in corruptions {
             let mut entries = valid_history();
@@ -310,8 +374,22 @@ mod tests {
     fn a_truncated_history_is_still_valid() {
         let mut entries = Vec::new();
         for index in 0..(SEARCHED_OPS_MAX as u64 + 500) {
-            entries.push(entry(1, HistoryOp::Write, index + 1, (index * 10, index * 10 + 25), Outcome::Ok, 0));
-            entries.push(entry(2, HistoryOp::Read, index + 1, (index * 10 + 25, index * 10 + 29), Outcome::Ok, 0));
+            entries.push(entry(
+                1,
+                HistoryOp::Write,
+                index + 1,
+                (index * 10, index * 10 + 25),
+                Outcome::Ok,
+                0,
+            ));
+            entries.push(entry(
+                2,
+                HistoryOp::Read,
+                index + 1,
+                (index * 10 + 25, index * 10 + 29),
+                Outcome::Ok,
+                0,
+            ));
         }
         let report = verify(entries);
         assert!(report.passed(), "{report:?}");

@@ -18,7 +18,8 @@ use crate::hosts::{Process, Script, in_parallel, quote};
 use crate::types::Protocol;
 use crate::wire::security::Credentials;
 
-/// `members FORMAT` prints a line for each node, in which `$id`, `$address` and `$port` are replaced.
+/// `members FORMAT` prints a line for each node, in which `$id`, `$address` and `$port` are
+/// replaced.
 const PRELUDE: &str = r#"set -e; ulimit -n "$(ulimit -Hn)" || true; mkdir -p "$DATA"; cd "$DATA"
 members() { echo "$MEMBERS" | while read -r id address port; do eval "echo \"$1\""; done; }"#;
 
@@ -46,36 +47,53 @@ fn issue_certificates(addresses: &[IpAddr]) -> Result<TempDir> {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
     fs::write(dir.path().join("ca.pem"), authority.pem())?;
-    let nodes =
-        (1..).zip(addresses).map(|(id, ip)| (format!("node-{id}"), vec![format!("node-{id}.quorate"), ip.to_string()]));
+    let nodes = (1..)
+        .zip(addresses)
+        .map(|(id, ip)| (format!("node-{id}"), vec![format!("node-{id}.quorate"), ip.to_string()]));
     for (name, alternative_names) in nodes.chain([("client".into(), vec!["client".into()])]) {
         let mut params = CertificateParams::new(alternative_names)?;
         let key = KeyPair::generate()?;
         params.distinguished_name.push(DnType::CommonName, &name);
-        fs::write(dir.path().join(format!("{name}.pem")), params.signed_by(&key, &authority)?.pem())?;
+        fs::write(
+            dir.path().join(format!("{name}.pem")),
+            params.signed_by(&key, &authority)?.pem(),
+        )?;
         fs::write(dir.path().join(format!("{name}.key")), key.serialize_pem())?;
     }
     Ok(dir)
 }
 
 impl Deployment {
-    /// Returns before the nodes serve. If there are fewer hosts than nodes, several nodes share a host.
+    /// Returns before the nodes serve. If there are fewer hosts than nodes, several nodes share a
+    /// host.
     pub fn start(system: &System, inventory: &Inventory) -> Result<Deployment> {
-        let places =
-            Vec::from_iter((1..=system.nodes).zip(inventory.servers.iter().cycle()).map(|(id, (host, ip))| {
+        let places = Vec::from_iter((1..=system.nodes).zip(inventory.servers.iter().cycle()).map(
+            |(id, (host, ip))| {
                 (id, host, SocketAddr::new(*ip, inventory.first_port + (id - 1) * PORTS_PER_NODE))
-            }));
+            },
+        ));
         let addresses = Vec::from_iter(places.iter().map(|(.., address)| address.ip()));
         let certificates = system.tls.then(|| issue_certificates(&addresses)).transpose()?;
-        let members =
-            Vec::from_iter(places.iter().map(|(id, _, address)| format!("{id} {} {}", address.ip(), address.port())));
+        let members = Vec::from_iter(
+            places
+                .iter()
+                .map(|(id, _, address)| format!("{id} {} {}", address.ip(), address.port())),
+        );
         let cluster_id = random_hex()?;
         let secret = random_hex()?;
         let scripts = in_parallel(&places, |(id, host, address)| {
-            let machine_nodes = places.iter().filter(|(_, other, _)| other.facts.boot_id == host.facts.boot_id).count();
+            let machine_nodes = places
+                .iter()
+                .filter(|(_, other, _)| other.facts.boot_id == host.facts.boot_id)
+                .count();
             let mut env = BTreeMap::from([
                 ("PROGRAM", host.upload(&system.program)?),
-                ("TLS", certificates.as_ref().map_or(Ok(String::new()), |dir| host.upload(dir.path()))?),
+                (
+                    "TLS",
+                    certificates
+                        .as_ref()
+                        .map_or(Ok(String::new()), |dir| host.upload(dir.path()))?,
+                ),
                 ("DATA", format!("{}/{}-{id}", host.facts.dir, &cluster_id[..8])),
                 ("NODE", id.to_string()),
                 ("NODES", system.nodes.to_string()),
@@ -86,19 +104,25 @@ impl Deployment {
                 ("CLUSTER_ID", cluster_id.clone()),
                 ("SECRET", secret.clone()),
             ]);
-            let shared_cores = (machine_nodes > 1).then(|| (host.facts.cores / machine_nodes).max(1).to_string());
+            let shared_cores =
+                (machine_nodes > 1).then(|| (host.facts.cores / machine_nodes).max(1).to_string());
             env.insert("SHARED_CORES", shared_cores.unwrap_or_default());
             env.extend(system.env.iter().map(|(name, value)| (name.as_str(), value.clone())));
-            let exports =
-                String::from_iter(env.iter().map(|(name, value)| format!("export {name}={}\n", quote(value))));
+            let exports = String::from_iter(
+                env.iter().map(|(name, value)| format!("export {name}={}\n", quote(value))),
+            );
             anyhow::Ok(Script {
                 prelude: format!("{exports}{PRELUDE}\n{}", system.functions),
                 start: system.start.clone(),
                 is_leader: system.is_leader.clone(),
             })
         });
-        let mut deployment =
-            Deployment { system: system.clone(), nodes: Vec::new(), certificates, startup_time: Duration::ZERO };
+        let mut deployment = Deployment {
+            system: system.clone(),
+            nodes: Vec::new(),
+            certificates,
+            startup_time: Duration::ZERO,
+        };
         for ((_, host, address), script) in places.into_iter().zip(scripts) {
             deployment.nodes.push((Process::start(host.clone(), script?)?, address));
         }
@@ -108,7 +132,9 @@ impl Deployment {
     /// The nodes, with their addresses for this protocol.
     pub fn nodes(&self, protocol: Protocol) -> Result<Vec<Node>> {
         let to_node = |(id, (process, first)): (u64, &(Process, SocketAddr))| {
-            let address = |key: &str| Some(SocketAddr::new(first.ip(), first.port() + self.system.ports.get(key)?));
+            let address = |key: &str| {
+                Some(SocketAddr::new(first.ip(), first.port() + self.system.ports.get(key)?))
+            };
             let admin = address("admin");
             let agent = address("consul");
             let process = Some(process.clone());
@@ -159,6 +185,8 @@ impl Drop for Deployment {
     fn drop(&mut self) {
         in_parallel(&self.nodes, |(process, _)| process.stop());
         // Wait for the disk, so that the removal does not disturb the next measurement.
-        in_parallel(&self.nodes, |(process, _)| process.run(r#"cd ..; rm -rf "$DATA"; sync -f ."#).ok());
+        in_parallel(&self.nodes, |(process, _)| {
+            process.run(r#"cd ..; rm -rf "$DATA"; sync -f ."#).ok()
+        });
     }
 }

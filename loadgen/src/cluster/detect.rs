@@ -1,4 +1,5 @@
-//! Detects which protocol a server speaks, so that the error message for a failed handshake can suggest a fix.
+//! Detects which protocol a server speaks, so that the error message for a failed handshake can
+//! suggest a fix.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,16 +23,26 @@ enum DetectedService {
     Http,
 }
 
-/// Detects which protocol `server` speaks. If that explains the connection error `error`, appends a hint to it.
+/// Detects which protocol `server` speaks. If that explains the connection error `error`, appends a
+/// hint to it.
 pub fn explain(error: String, server: SocketAddr, expected: Protocol, uses_tls: bool) -> String {
     match detect_service(server) {
         Some(DetectedService::Protocol(detected)) if uses_tls => {
-            format!("{error}; it speaks {} without TLS: leave --tls-ca out", protocol_name(detected))
+            format!(
+                "{error}; it speaks {} without TLS: leave --tls-ca out",
+                protocol_name(detected)
+            )
         }
         Some(DetectedService::Protocol(detected)) if detected != expected => {
-            format!("{error}; {} answers there: pass --target {}", protocol_name(detected), detected.name())
+            format!(
+                "{error}; {} answers there: pass --target {}",
+                protocol_name(detected),
+                detected.name()
+            )
         }
-        Some(DetectedService::Tls) if !uses_tls => format!("{error}; the port speaks TLS: pass --tls-ca FILE"),
+        Some(DetectedService::Tls) if !uses_tls => {
+            format!("{error}; the port speaks TLS: pass --tls-ca FILE")
+        }
         Some(DetectedService::Http) if !uses_tls => {
             format!("{error}; the port serves HTTP, but is neither etcd nor Consul")
         }
@@ -52,7 +63,8 @@ fn protocol_name(protocol: Protocol) -> &'static str {
 
 fn detect_service(server: SocketAddr) -> Option<DetectedService> {
     let get = |path: &str| {
-        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         send_probe(server, request.as_bytes(), |response| response.len() >= RESPONSE_MAX)
     };
     let response = get("/version")?;
@@ -65,21 +77,31 @@ fn detect_service(server: SocketAddr) -> Option<DetectedService> {
             return Some(DetectedService::Protocol(Protocol::Etcd));
         }
         let is_consul = get("/v1/status/leader")?.starts_with(b"HTTP/1.1 200");
-        return Some(if is_consul { DetectedService::Protocol(Protocol::Consul) } else { DetectedService::Http });
+        return Some(if is_consul {
+            DetectedService::Protocol(Protocol::Consul)
+        } else {
+            DetectedService::Http
+        });
     }
     let zk_response = send_probe(server, b"srvr", |_| false)?;
-    if zk_response.starts_with(b"Zookeeper version") || zk_response.starts_with(b"srvr is not executed") {
+    if zk_response.starts_with(b"Zookeeper version")
+        || zk_response.starts_with(b"srvr is not executed")
+    {
         return Some(DetectedService::Protocol(Protocol::Zk));
     }
     let mut hello = Vec::new();
     wire::put_frame(&mut hello, RequestKind::Hello as u8, 0, &Hello::default().encode());
-    let native_response = send_probe(server, &hello, |response| response.len() >= wire::HEADER_BYTES)?;
-    if native_response.len() >= wire::HEADER_BYTES && native_response[5] == ResponseKind::Welcome as u8 {
+    let native_response =
+        send_probe(server, &hello, |response| response.len() >= wire::HEADER_BYTES)?;
+    if native_response.len() >= wire::HEADER_BYTES
+        && native_response[5] == ResponseKind::Welcome as u8
+    {
         return Some(DetectedService::Protocol(Protocol::Native));
     }
     let mut hello = PREFACE.to_vec();
     put_settings(&mut hello, &[]);
-    let etcd_response = send_probe(server, &hello, |response| response.len() >= frame::HEADER_BYTES)?;
+    let etcd_response =
+        send_probe(server, &hello, |response| response.len() >= frame::HEADER_BYTES)?;
     if etcd_response.len() >= frame::HEADER_BYTES
         && etcd_response[3] == frame::SETTINGS
         && etcd_response[5..9] == [0; 4]
@@ -90,10 +112,12 @@ fn detect_service(server: SocketAddr) -> Option<DetectedService> {
     matches!(tls_response[..], [0x15 | 0x16, 3, ..]).then_some(DetectedService::Tls)
 }
 
-/// Builds a TLS ClientHello. The message does not depend on the trusted roots, so the root store is empty.
+/// Builds a TLS ClientHello. The message does not depend on the trusted roots, so the root store is
+/// empty.
 fn client_hello() -> Option<Vec<u8>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
+    let config =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
     let config = config.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
     let name = ServerName::try_from("localhost").ok()?;
     let mut hello = Vec::new();
@@ -101,9 +125,13 @@ fn client_hello() -> Option<Vec<u8>> {
     Some(hello)
 }
 
-/// Sends a request and reads until `is_complete` returns true, the connection closes or `TIMEOUT` expires. Returns `None` if
-/// connecting fails.
-fn send_probe(server: SocketAddr, request: &[u8], is_complete: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+/// Sends a request and reads until `is_complete` returns true, the connection closes or `TIMEOUT`
+/// expires. Returns `None` if connecting fails.
+fn send_probe(
+    server: SocketAddr,
+    request: &[u8],
+    is_complete: impl Fn(&[u8]) -> bool,
+) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&server, TIMEOUT).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     let mut response = Vec::new();

@@ -12,26 +12,43 @@ use crate::hosts::{Host, Process, SshArgs, in_parallel};
 use crate::types::Protocol;
 
 pub fn resolve(name: &str) -> Result<SocketAddr> {
-    let mut addresses = name.to_socket_addrs().with_context(|| format!("{name} is not an address (host:port)"))?;
+    let mut addresses =
+        name.to_socket_addrs().with_context(|| format!("{name} is not an address (host:port)"))?;
     addresses.next().with_context(|| format!("{name} has no address"))
 }
 
-/// Reads a `cluster.json`. Returns the nodes that have an address for the protocol `target`, and the processes of all nodes.
-pub fn read_cluster(file: &Path, target: Protocol, ssh: &SshArgs) -> Result<(Vec<Node>, Vec<Process>)> {
+/// Reads a `cluster.json`. Returns the nodes that have an address for the protocol `target`, and
+/// the processes of all nodes.
+pub fn read_cluster(
+    file: &Path,
+    target: Protocol,
+    ssh: &SshArgs,
+) -> Result<(Vec<Node>, Vec<Process>)> {
     let file_name = file.display();
-    let text = fs::read_to_string(file).map_err(|error| anyhow!("{file_name}: {error}; is the cluster started?"))?;
-    let json: Value = serde_json::from_str(&text).with_context(|| format!("{file_name} is not JSON"))?;
-    let entries = json["nodes"].as_array().with_context(|| format!("{file_name} has no list \"nodes\""))?;
+    let text = fs::read_to_string(file)
+        .map_err(|error| anyhow!("{file_name}: {error}; is the cluster started?"))?;
+    let json: Value =
+        serde_json::from_str(&text).with_context(|| format!("{file_name} is not JSON"))?;
+    let entries =
+        json["nodes"].as_array().with_context(|| format!("{file_name} has no list \"nodes\""))?;
     let mut nodes = Vec::new();
     let mut processes = Vec::new();
-    let connect =
-        |node: &Value| node["host"].as_str().map_or_else(|| Ok(Host::local()), |name| Host::connect(Some(name), ssh));
+    let connect = |node: &Value| {
+        node["host"]
+            .as_str()
+            .map_or_else(|| Ok(Host::local()), |name| Host::connect(Some(name), ssh))
+    };
     for (node, host) in entries.iter().zip(in_parallel(entries, connect)) {
         // The data of a local server is assumed to be on the disk of this file.
         let host = host?;
-        let data_dir = node["data"].as_str().map(PathBuf::from).or(node["host"].is_null().then(|| file.into()));
-        let process =
-            node["pid"].as_u64().filter(|pid| *pid > 0).map(|pid| Process::existing(host, pid as u32, data_dir));
+        let data_dir = node["data"]
+            .as_str()
+            .map(PathBuf::from)
+            .or(node["host"].is_null().then(|| file.into()));
+        let process = node["pid"]
+            .as_u64()
+            .filter(|pid| *pid > 0)
+            .map(|pid| Process::existing(host, pid as u32, data_dir));
         processes.extend(process.clone());
         if let Some(address) = node[target.cluster_file_key()].as_str() {
             let address_of = |key: &str| node[key].as_str().map(resolve).transpose();
@@ -55,10 +72,23 @@ mod tests {
     fn a_cluster_file_gives_addresses_and_pids() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = dir.path().join("cluster.json");
-        fs::write(&file, r#"{"nodes":[{"id":1,"pid":11,"zk":"127.0.0.1:2181"},{"id":2,"pid":12}]}"#).expect("write");
-        let (nodes, processes) = read_cluster(&file, Protocol::Zk, &SshArgs::default()).expect("valid");
-        assert_eq!((nodes.len(), Vec::from_iter(processes.iter().map(Process::pid))), (1, vec![11, 12]));
+        fs::write(
+            &file,
+            r#"{"nodes":[{"id":1,"pid":11,"zk":"127.0.0.1:2181"},{"id":2,"pid":12}]}"#,
+        )
+        .expect("write");
+        let (nodes, processes) =
+            read_cluster(&file, Protocol::Zk, &SshArgs::default()).expect("valid");
+        assert_eq!(
+            (nodes.len(), Vec::from_iter(processes.iter().map(Process::pid))),
+            (1, vec![11, 12])
+        );
         fs::write(&file, r#"{"nodes":[{"id":1,"pid":11}]}"#).expect("write");
-        assert!(read_cluster(&file, Protocol::Zk, &SshArgs::default()).unwrap_err().to_string().contains("\"zk\""));
+        assert!(
+            read_cluster(&file, Protocol::Zk, &SshArgs::default())
+                .unwrap_err()
+                .to_string()
+                .contains("\"zk\"")
+        );
     }
 }

@@ -27,13 +27,16 @@ pub struct Node {
     pub address: SocketAddr,
     /// The admin port of a quorate node.
     pub admin: Option<SocketAddr>,
-    /// The HTTP address of the node's Consul agent, if it has one. It is needed when `address` is a DNS port.
+    /// The HTTP address of the node's Consul agent, if it has one. It is needed when `address` is a
+    /// DNS port.
     pub agent: Option<SocketAddr>,
 }
 
 impl Node {
     pub fn process(&self) -> Result<&Process> {
-        self.process.as_ref().with_context(|| format!("the cluster file has no pid for node {}", self.id))
+        self.process
+            .as_ref()
+            .with_context(|| format!("the cluster file has no pid for node {}", self.id))
     }
 }
 
@@ -62,17 +65,20 @@ pub fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bo
     }
     if let Some(admin) = node.admin {
         // Try TLS first, because a client port may use TLS while the admin port does not.
-        let configs = [security.tls.clone(), None].map(|tls| SecurityConfig { tls, ..SecurityConfig::default() });
+        let configs = [security.tls.clone(), None]
+            .map(|tls| SecurityConfig { tls, ..SecurityConfig::default() });
         let mut configs = configs.iter().skip(security.tls.is_none().into());
         return configs
             .find_map(|config| get_json(admin, "/status", config))
             .is_some_and(|status| status["leader"] == node.id);
     }
     let is_consul_leader = |agent| {
-        get_json(agent, "/v1/agent/self", security).is_some_and(|json| json["Stats"]["consul"]["leader"] == "true")
+        get_json(agent, "/v1/agent/self", security)
+            .is_some_and(|json| json["Stats"]["consul"]["leader"] == "true")
     };
     match target {
-        Protocol::Zk => exchange(node.address, b"srvr", security).is_some_and(|text| text.contains("Mode: leader")),
+        Protocol::Zk => exchange(node.address, b"srvr", security)
+            .is_some_and(|text| text.contains("Mode: leader")),
         Protocol::Etcd => http_get(node.address, "/metrics", security)
             .is_some_and(|text| text.contains("\netcd_server_is_leader 1\n")),
         Protocol::Consul => is_consul_leader(node.address),
@@ -86,8 +92,10 @@ pub fn get_json(address: SocketAddr, path: &str, security: &SecurityConfig) -> O
 }
 
 pub fn http_get(address: SocketAddr, path: &str, security: &SecurityConfig) -> Option<String> {
-    let request =
-        format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n", token_header(security));
+    let request = format!(
+        "GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n",
+        token_header(security)
+    );
     let raw_response = exchange(address, request.as_bytes(), security)?;
     let response = read_to_close(raw_response.as_bytes()).ok()?;
     (response.status == 200).then(|| String::from_utf8_lossy(&response.body).into_owned())
@@ -107,7 +115,8 @@ pub fn exchange(address: SocketAddr, request: &[u8], security: &SecurityConfig) 
     let mut response = Vec::new();
     // Some servers close a TLS connection without notice.
     let result = socket.take(RESPONSE_MAX).read_to_end(&mut response);
-    let is_complete = result.err().is_none_or(|error| error.kind() == std::io::ErrorKind::UnexpectedEof);
+    let is_complete =
+        result.err().is_none_or(|error| error.kind() == std::io::ErrorKind::UnexpectedEof);
     is_complete.then(|| String::from_utf8_lossy(&response).into_owned())
 }
 
@@ -138,18 +147,28 @@ mod tests {
     #[test]
     fn the_leader_is_detected_for_each_system() {
         const EMPTY_RESPONSE: &str = "HTTP/1.1 200 OK\r\n\r\n";
-        let etcd_response = concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
-        let consul_response = concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);
+        let etcd_response =
+            concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
+        let consul_response =
+            concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);
         for (target, follower_response, leader_response) in [
             (Protocol::Zk, "Zxid: 0x1\nMode: follower\n", "Zxid: 0x1\nMode: leader\n"),
             (Protocol::Etcd, EMPTY_RESPONSE, etcd_response),
             (Protocol::Consul, EMPTY_RESPONSE, consul_response),
         ] {
-            let nodes = [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
-            assert_eq!(find_leader(target, &nodes, &SecurityConfig::default()).expect("a leader").id, 2, "{target:?}");
+            let nodes =
+                [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
+            assert_eq!(
+                find_leader(target, &nodes, &SecurityConfig::default()).expect("a leader").id,
+                2,
+                "{target:?}"
+            );
         }
         let mut nodes = [node(1, EMPTY_RESPONSE), node(2, "HTTP/1.1 200 OK\r\n\r\n{\"leader\":2}")];
         nodes.iter_mut().for_each(|node| node.admin = Some(node.address));
-        assert_eq!(find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("a leader").id, 2);
+        assert_eq!(
+            find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("a leader").id,
+            2
+        );
     }
 }

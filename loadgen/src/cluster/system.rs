@@ -1,4 +1,5 @@
-//! How to start a system under test. `loadgen/systems.toml` has the built-in systems, and a suite can add its own.
+//! How to start a system under test. `loadgen/systems.toml` has the built-in systems, and a suite
+//! can add its own.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ fn default_node_count() -> u16 {
 /// Replaces `{bin}` by the directory of loadgen, and `{cache}` by that of the installed systems.
 pub fn expand_dirs(text: &str) -> String {
     let var = |name| std::env::var(name).ok();
-    let user_cache = var("XDG_CACHE_HOME").unwrap_or_else(|| var("HOME").unwrap_or_default() + "/.cache");
+    let user_cache =
+        var("XDG_CACHE_HOME").unwrap_or_else(|| var("HOME").unwrap_or_default() + "/.cache");
     let program = std::env::current_exe().unwrap_or_default();
     text.replace("{cache}", &var("QUORATE_PEERS").unwrap_or(user_cache + "/quorate-peers"))
         .replace("{bin}", &program.parent().unwrap_or(Path::new(".")).to_string_lossy())
@@ -59,9 +61,12 @@ pub struct Catalogue(Vec<Table>);
 
 impl Catalogue {
     pub fn built_in() -> Catalogue {
-        let file: BTreeMap<String, Vec<Table>> = toml::from_str(BUILT_IN_SYSTEMS).expect("the file is valid");
+        let file: BTreeMap<String, Vec<Table>> =
+            toml::from_str(BUILT_IN_SYSTEMS).expect("the file is valid");
         let mut catalogue = Catalogue(Vec::new());
-        file.into_values().flatten().for_each(|table| _ = catalogue.add(table).expect("the system is valid"));
+        file.into_values()
+            .flatten()
+            .for_each(|table| _ = catalogue.add(table).expect("the system is valid"));
         catalogue
     }
 
@@ -73,19 +78,24 @@ impl Catalogue {
             Some(base) => base.clone(),
             None if base_name == name && table.contains_key("start") => Table::new(),
             None => {
-                let names = Vec::from_iter(self.0.iter().filter_map(|other| other["name"].as_str()));
+                let names =
+                    Vec::from_iter(self.0.iter().filter_map(|other| other["name"].as_str()));
                 bail!("there is no system {base_name}; choose one of {}", names.join(", "));
             }
         };
         fields.extend(table);
-        let mut system: System = fields.clone().try_into().with_context(|| format!("system {name}"))?;
+        let mut system: System =
+            fields.clone().try_into().with_context(|| format!("system {name}"))?;
         system.program = expand_dirs(&system.program.to_string_lossy()).into();
         system.ports.entry(system.protocol.cluster_file_key().into()).or_insert(0);
         ensure!(
             system.ports.values().all(|port| *port < PORTS_PER_NODE),
             "system {name}: ports are offsets from 0 to 9"
         );
-        ensure!((1..=NODES_MAX).contains(&system.nodes), "system {name}: nodes must be from 1 to {NODES_MAX}");
+        ensure!(
+            (1..=NODES_MAX).contains(&system.nodes),
+            "system {name}: nodes must be from 1 to {NODES_MAX}"
+        );
         self.0.push(fields);
         Ok(system)
     }
@@ -95,13 +105,20 @@ impl System {
     /// Parses `NAME` or `NAME@PROGRAM`.
     pub fn parse(text: &str) -> Result<System> {
         let fields = ["name", "program"].into_iter().zip(text.splitn(2, '@'));
-        let system = Catalogue::built_in().add(fields.map(|(key, value)| (key.into(), value.into())).collect())?;
+        let system = Catalogue::built_in()
+            .add(fields.map(|(key, value)| (key.into(), value.into())).collect())?;
         system.check_installed().map(|()| system)
     }
 
     pub fn check_installed(&self) -> Result<()> {
-        let advice = self.install.as_ref().map_or(String::new(), |command| format!(", or run `{command}`"));
-        ensure!(self.program.exists(), "{:?} does not exist; name the program of {}{advice}", self.program, self.name);
+        let advice =
+            self.install.as_ref().map_or(String::new(), |command| format!(", or run `{command}`"));
+        ensure!(
+            self.program.exists(),
+            "{:?} does not exist; name the program of {}{advice}",
+            self.program,
+            self.name
+        );
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
-//! `loadgen abuse`: runs abusive clients and measures their impact on well-behaved clients. `attacker` runs the abusive
-//! connections, `traffic` builds their requests, `servers` monitors the servers, and `verdict` evaluates the results.
+//! `loadgen abuse`: runs abusive clients and measures their impact on well-behaved clients.
+//! `attacker` runs the abusive connections, `traffic` builds their requests, `servers` monitors the
+//! servers, and `verdict` evaluates the results.
 
 mod attacker;
 mod servers;
@@ -65,7 +66,8 @@ pub struct AttackArgs {
     /// Number of concurrent attack connections [default: 10 to 10,000, depending on --kind]
     #[arg(long, value_name = "N")]
     pub attack_conns: Option<usize>,
-    /// Attack connections opened per second, including replacements for closed ones [default: 10 to 1,000, depending on --kind]
+    /// Attack connections opened per second, including replacements for closed ones [default: 10 to
+    /// 1,000, depending on --kind]
     #[arg(long, value_name = "N")]
     pub dial_rate: Option<f64>,
     /// Seconds to run only the well-behaved clients, both before and after the attack
@@ -138,10 +140,15 @@ impl Scenario {
         let mut load = load.clone();
         if !load.phases.is_empty() || load.rate <= 0.0 {
             bail!(
-                "well-behaved clients need a single --rate, because the run has its own phases: before, during and after the abuse"
+                "well-behaved clients need a single --rate, because the run has its own phases: \
+                 before, during and after the abuse"
             );
         }
-        if load.secs == 0 || load.secs > SECS_MAX || args.baseline_secs == 0 || args.settle_secs == 0 {
+        if load.secs == 0
+            || load.secs > SECS_MAX
+            || args.baseline_secs == 0
+            || args.settle_secs == 0
+        {
             bail!("--secs must be 1 to {SECS_MAX}, --baseline-secs and --settle-secs at least 1");
         }
         let rate = std::mem::take(&mut load.rate);
@@ -155,12 +162,18 @@ impl Scenario {
         let remote_server = plan.servers.iter().find(|server| !server.ip().is_loopback());
         if let (Some(remote_server), false) = (remote_server, args.allow_remote) {
             bail!(
-                "{remote_server} is not on this machine; if it is your own server and may be disrupted, pass --allow-remote"
+                "{remote_server} is not on this machine; if it is your own server and may be \
+                 disrupted, pass --allow-remote"
             );
         }
         attacker::raise_file_limit(connections + plan.conns)?;
         let config = AttackConfig::new(args.kind, connections, dial_rate, &plan);
-        Ok(Scenario { config, plan, max_slowdown: args.max_slowdown, max_growth_mb: args.max_growth_mb })
+        Ok(Scenario {
+            config,
+            plan,
+            max_slowdown: args.max_slowdown,
+            max_growth_mb: args.max_growth_mb,
+        })
     }
 }
 
@@ -175,7 +188,9 @@ impl AttackThread {
         let stop_flag = Arc::new(AtomicBool::new(false));
         let thread_flag = stop_flag.clone();
         let thread = thread::spawn(move || {
-            let should_stop = || thread_flag.load(Ordering::Relaxed) || shared::stop_flag().load(Ordering::Relaxed);
+            let should_stop = || {
+                thread_flag.load(Ordering::Relaxed) || shared::stop_flag().load(Ordering::Relaxed)
+            };
             match config.target {
                 Protocol::Zk => Attacker::<zk::ZkClient>::run(config, should_stop),
                 Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),
@@ -229,7 +244,8 @@ impl AttackScheduler {
 }
 
 pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
-    let Outcome { json, text, exit } = measure(&args.attack, &args.target, &args.load, args.results.as_deref())?;
+    let Outcome { json, text, exit } =
+        measure(&args.attack, &args.target, &args.load, args.results.as_deref())?;
     super::print_result(args.json, &json, &text);
     Ok(exit)
 }
@@ -257,7 +273,8 @@ pub fn measure(
     let measurement = run::run(plan, None, &mut scheduler);
     scheduler.stop_attack();
     let measurement = measurement?;
-    let stats = scheduler.stats.unwrap_or_else(|| Err(anyhow!("the run ended before the abuse began")));
+    let stats =
+        scheduler.stats.unwrap_or_else(|| Err(anyhow!("the run ended before the abuse began")));
     let findings = Findings::new(&scenario, &measurement, stats, scheduler.monitor.report());
     let mut json = output::run_json(plan, &measurement, None);
     json["abuse"] = findings.to_json(&scenario);

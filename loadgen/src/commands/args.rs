@@ -19,9 +19,10 @@ pub struct Cli {
     pub command: Command,
 }
 
-const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error, 3 cannot connect, \
-4 partial run (the measurements so far are printed), 5 invalid run (late sends, or the client was the bottleneck), \
-6 a regression or a missed target, 7 the noise is too large to rule out a regression";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 a check failed, 2 usage error, 3 cannot \
+    connect, 4 partial run (the measurements so far are printed), 5 invalid run (late sends, or \
+    the client was the bottleneck), 6 a regression or a missed target, 7 the noise is too large to \
+    rule out a regression";
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
@@ -68,7 +69,8 @@ pub struct RunArgs {
     pub json: bool,
     #[command(flatten)]
     pub hosts: HostArgs,
-    /// Run nothing, but print a Kubernetes Job with this image, in which --procs pods generate the load
+    /// Run nothing, but print a Kubernetes Job with this image, in which --procs pods generate the
+    /// load
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["hosts", "inventory", "system", "cluster", "user", "token", "results"])]
     pub print_job: Option<String>,
     /// The address of the first pod of that Job
@@ -92,7 +94,15 @@ pub struct LoadLine {
 pub fn parse_flags<T: Parser>(flags: &str) -> Result<T> {
     let words = shlex::split(flags).with_context(|| format!("{flags:?} has an unclosed quote"))?;
     T::try_parse_from([String::new()].into_iter().chain(words)).map_err(|error| {
-        anyhow!("{}", error.to_string().trim_start_matches("error: ").split("\n\nUsage").next().unwrap_or_default())
+        anyhow!(
+            "{}",
+            error
+                .to_string()
+                .trim_start_matches("error: ")
+                .split("\n\nUsage")
+                .next()
+                .unwrap_or_default()
+        )
     })
 }
 
@@ -100,8 +110,11 @@ impl LoadLine {
     pub fn parse_for(protocol: Protocol, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
         let LoadLine { target, credentials, mut measure } = parse_flags(flags)?;
         let target = target.or(Some(protocol));
-        if let Some(prefix) =
-            measure.load.prefix.as_mut().filter(|prefix| target == Some(Protocol::Zk) && !prefix.starts_with('/'))
+        if let Some(prefix) = measure
+            .load
+            .prefix
+            .as_mut()
+            .filter(|prefix| target == Some(Protocol::Zk) && !prefix.starts_with('/'))
         {
             prefix.insert(0, '/');
         }
@@ -135,8 +148,8 @@ pub struct MeasureArgs {
     #[arg(long, value_name = "SECS", default_value_t = 0)]
     pub ceiling: u64,
 
-    /// Find the highest rate that meets this objective, such as p99<=5ms. Runs a closed loop first, then open loops at fractions
-    /// of its rate
+    /// Find the highest rate that meets this objective, such as p99<=5ms. Runs a closed loop first,
+    /// then open loops at fractions of its rate
     #[arg(long, value_name = "OBJECTIVE", conflicts_with_all = ["rate", "phases", "check", "fault", "fault_cmd", "ceiling"])]
     pub ladder: Option<Objective>,
 }
@@ -150,7 +163,8 @@ pub struct EnvArgs {
 
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// The history file, as JSON lines with the fields client, op, key, value, start_ns, end_ns, outcome, revision
+    /// The history file, as JSON lines with the fields client, op, key, value, start_ns, end_ns,
+    /// outcome, revision
     pub file: PathBuf,
     /// Check nothing, but print the history in this format
     #[arg(long, value_name = "FORMAT", conflicts_with = "json")]

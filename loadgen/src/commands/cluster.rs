@@ -22,12 +22,24 @@ use crate::wire::OpKind;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn check_interrupt() -> Result<(), Failure> {
-    if stop_flag().load(Ordering::Relaxed) { Err(anyhow!("interrupted")).or_exit(Exit::Partial) } else { Ok(()) }
+    if stop_flag().load(Ordering::Relaxed) {
+        Err(anyhow!("interrupted")).or_exit(Exit::Partial)
+    } else {
+        Ok(())
+    }
 }
 
 /// Makes `target` refer to the inventory's load hosts, and to the cluster if there is one.
-pub fn attach(target: &TargetArgs, inventory: &Inventory, cluster: Option<&Deployment>) -> Result<TargetArgs> {
-    let mut target = TargetArgs { load_hosts: inventory.load.clone(), ssh: inventory.ssh.clone(), ..target.clone() };
+pub fn attach(
+    target: &TargetArgs,
+    inventory: &Inventory,
+    cluster: Option<&Deployment>,
+) -> Result<TargetArgs> {
+    let mut target = TargetArgs {
+        load_hosts: inventory.load.clone(),
+        ssh: inventory.ssh.clone(),
+        ..target.clone()
+    };
     if let Some(cluster) = cluster {
         target.nodes = cluster.nodes(*target.target.get_or_insert(cluster.system.protocol))?;
         cluster.add_certificates(&mut target.credentials);
@@ -50,29 +62,37 @@ fn prepare(cluster: &Deployment, inventory: &Inventory) -> Result<Duration> {
     let System { name, protocol, flags, warmup_secs, .. } = &cluster.system;
     let depth = if *protocol == Protocol::Consul { 1 } else { 32 };
     let reads = if protocol.has_reads() { 50 } else { 0 };
-    let flags = format!("--prefix warm/k --keys 1000 --depth {depth} --reads {reads} {flags} --warmup 0");
+    let flags =
+        format!("--prefix warm/k --keys 1000 --depth {depth} --reads {reads} {flags} --warmup 0");
     let (target, args) = LoadLine::parse_for(*protocol, &flags)?;
     let plan = Plan::from_args(&attach(&target, inventory, Some(cluster))?, &args.load)?;
     let write = if *protocol == Protocol::Zk { OpKind::CreateRoot } else { OpKind::Create };
     let start = Instant::now();
     let is_ready = || match cluster.system.is_leader {
         Some(_) => plan.nodes.iter().any(|node| is_leader(*protocol, node, &plan.security)),
-        None => plan.servers.iter().all(|server| probe::is_serving(&probe::single_server_plan(&plan, *server), write)),
+        None => plan
+            .servers
+            .iter()
+            .all(|server| probe::is_serving(&probe::single_server_plan(&plan, *server), write)),
     };
     while !is_ready() {
         cluster.check_running()?;
         ensure!(
             start.elapsed() < READY_TIMEOUT && check_interrupt().is_ok(),
-            "{name} accepts no writes from this machine at {:?}; check the firewalls. Node 1 says: {}",
+            "{name} accepts no writes from this machine at {:?}; check the firewalls. Node 1 says: \
+             {}",
             plan.servers,
             last_lines(&cluster.logs()[0])
         );
-        std::thread::sleep((start.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(200)));
+        std::thread::sleep(
+            (start.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(200)),
+        );
     }
     let startup_time = start.elapsed();
     if *warmup_secs > 0 {
         let plan = run::choose_servers(Plan { secs: *warmup_secs, ..plan })?;
-        run::run(&plan, None, &mut NoopObserver).with_context(|| format!("cannot warm up {name}"))?;
+        run::run(&plan, None, &mut NoopObserver)
+            .with_context(|| format!("cannot warm up {name}"))?;
     }
     Ok(startup_time)
 }

@@ -1,5 +1,6 @@
-//! Compares two systems, A and B, in interleaved runs (A B B A) or at the same time. Each pair of runs gives a ratio A/B for each
-//! metric. A system that loadgen starts gets empty data directories for every run.
+//! Compares two systems, A and B, in interleaved runs (A B B A) or at the same time. Each pair of
+//! runs gives a ratio A/B for each metric. A system that loadgen starts gets empty data directories
+//! for every run.
 
 mod start_gate;
 mod verdict;
@@ -29,8 +30,8 @@ use crate::wire::security::Credentials;
 /// Without `--max-regression`, smaller changes count as no difference.
 const DEFAULT_TOLERANCE_PERCENT: f64 = 5.0;
 
-/// The compared metrics. Each has `Some(true)` if a higher value is better, `Some(false)` if a lower value is better, and `None`
-/// if it is reported without a verdict.
+/// The compared metrics. Each has `Some(true)` if a higher value is better, `Some(false)` if a
+/// lower value is better, and `None` if it is reported without a verdict.
 const METRICS: [(&str, Option<bool>); 16] = [
     ("ops_per_s", Some(true)),
     ("closed_ops_per_s", Some(true)),
@@ -52,9 +53,10 @@ const METRICS: [(&str, Option<bool>); 16] = [
 
 #[derive(clap::Args, Debug)]
 pub struct CompareArgs {
-    /// The system under test. NAME (quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd, consul) starts a
-    /// fresh cluster for every run. NAME@PROGRAM selects the binary, as in etcd@new/etcd (for ZooKeeper, the directory that contains
-    /// lib). TARGET=CLUSTER.json uses a running cluster, as in native=quorate-data/cluster.json
+    /// The system under test. NAME (quorate-native, quorate-zk, quorate-etcd, quorate-consul,
+    /// zookeeper, etcd, consul) starts a fresh cluster for every run. NAME@PROGRAM selects the
+    /// binary, as in etcd@new/etcd (for ZooKeeper, the directory that contains lib).
+    /// TARGET=CLUSTER.json uses a running cluster, as in native=quorate-data/cluster.json
     #[arg(long)]
     a: String,
     /// The baseline, in the same format as --a
@@ -63,14 +65,16 @@ pub struct CompareArgs {
     /// Pairs of runs, in the order A B B A
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     pairs: u16,
-    /// Run A and B at the same time, so that a noisy machine disturbs both alike. This suits two builds of one system
+    /// Run A and B at the same time, so that a noisy machine disturbs both alike. This suits two
+    /// builds of one system
     #[arg(long, conflicts_with_all = ["ladder", "history", "fault", "fault_at"])]
     together: bool,
-    /// Exit with status 6 if A is worse than B by more than this, and with 7 if the noise is too large to tell
+    /// Exit with status 6 if A is worse than B by more than this, and with 7 if the noise is too
+    /// large to tell
     #[arg(long, value_name = "PERCENT")]
     max_regression: Option<f64>,
-    /// The figures to which --max-regression applies [default: max_gap_ms with a fault, within_per_s with a ladder, p99_us in an
-    /// open loop, otherwise ops_per_s]
+    /// The figures to which --max-regression applies [default: max_gap_ms with a fault,
+    /// within_per_s with a ladder, p99_us in an open loop, otherwise ops_per_s]
     #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "max_regression")]
     figures: Vec<String>,
     /// Also write the verdicts to this file, as Markdown
@@ -105,14 +109,18 @@ struct Side {
 
 impl CompareArgs {
     fn side(&self, text: &str) -> Result<Side> {
-        let mut target = TargetArgs { credentials: self.credentials.clone(), ..TargetArgs::default() };
+        let mut target =
+            TargetArgs { credentials: self.credentials.clone(), ..TargetArgs::default() };
         let running = text.split_once('=').filter(|(name, _)| !name.contains('@'));
         if let Some((name, _)) = running {
-            target.target =
-                Some(Protocol::from_str(name, true).map_err(|_| anyhow!("{name} is not a known protocol"))?);
+            target.target = Some(
+                Protocol::from_str(name, true)
+                    .map_err(|_| anyhow!("{name} is not a known protocol"))?,
+            );
         } else {
             let system = System::parse(text)?;
-            target.system = Some(System { tls: self.tls, nodes: self.nodes.unwrap_or(system.nodes), ..system });
+            target.system =
+                Some(System { tls: self.tls, nodes: self.nodes.unwrap_or(system.nodes), ..system });
         }
         let plan = Plan::from_args(&target, &self.measure.load_args())?;
         ensure!(
@@ -128,7 +136,10 @@ impl CompareArgs {
             running.is_none() || !kills,
             "this load kills servers, so loadgen must start them; name a system instead of {text}"
         );
-        ensure!(running.is_none() || !self.tls, "--tls is for systems that loadgen starts; pass --tls-ca for {text}");
+        ensure!(
+            running.is_none() || !self.tls,
+            "--tls is for systems that loadgen starts; pass --tls-ca for {text}"
+        );
         target.cluster = running.map(|(_, file)| file.into());
         Ok(Side {
             label: target.system.as_ref().map_or(plan.target.name(), |system| &system.name).into(),
@@ -138,13 +149,17 @@ impl CompareArgs {
     }
 
     fn sides(&self) -> Result<[Side; 2]> {
-        let names = Vec::from_iter(METRICS.iter().filter_map(|(name, direction)| direction.map(|_| *name)));
+        let names =
+            Vec::from_iter(METRICS.iter().filter_map(|(name, direction)| direction.map(|_| *name)));
         ensure!(
             self.figures.iter().all(|name| names.contains(&&**name)),
             "--figures takes some of {}",
             names.join(", ")
         );
-        ensure!(self.max_regression.is_none_or(|percent| percent > 0.0), "--max-regression must be above 0");
+        ensure!(
+            self.max_regression.is_none_or(|percent| percent > 0.0),
+            "--max-regression must be above 0"
+        );
         if let Some(dir) = &self.results {
             ensure!(
                 !dir.join("series.json").exists(),
@@ -191,7 +206,8 @@ struct Comparison<'a> {
 
 pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     let sides = args.sides().or_exit(Exit::Usage)?;
-    let mut inventory = Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
+    let mut inventory =
+        Inventory::connect(&args.hosts, sides.iter().any(|side| side.target.system.is_some()))?;
     if args.together && matches!(inventory.load, LoadHosts::Local) {
         // Each load gets a process of its own, so that its CPU time can be measured.
         inventory.load = LoadHosts::Listed(vec![Host::local()]);
@@ -199,7 +215,8 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     let a = &sides[0].label;
     let b = &sides[1].label;
     let name = args.workload();
-    let description = workload::find(name).map_or("custom workload", |workload| workload.description);
+    let description =
+        workload::find(name).map_or("custom workload", |workload| workload.description);
     let series = json!({
         "title": format!("{a} against {b}: {name}"), "about": format!("A is {a}, B is {b}; runs {}.", args.order()),
         "systems": [a, b], "workloads": [{ "name": name, "of": name, "what": description }],
@@ -210,7 +227,8 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
         .map(|dir| ResultsDir::open(dir, series, &inventory))
         .transpose()
         .or_exit(Exit::Usage)?;
-    let mut comparison = Comparison { args, sides, inventory, folder, pairs: Vec::new(), exit: Exit::Success };
+    let mut comparison =
+        Comparison { args, sides, inventory, folder, pairs: Vec::new(), exit: Exit::Success };
     let abort_reason = match (0..args.pairs).try_for_each(|_| comparison.run_pair()) {
         Err(failure) if comparison.pairs.is_empty() => return Err(failure),
         result => result.err().map(|failure| format!("{:#}", failure.error)),
@@ -227,7 +245,8 @@ struct PreparedRun {
 
 impl Comparison<'_> {
     fn run_pair(&mut self) -> Result<(), Failure> {
-        // The order alternates, so that a gradual change in the machine's speed favours neither system.
+        // The order alternates, so that a gradual change in the machine's speed favours neither
+        // system.
         let first = self.pairs.len() % 2;
         let mut outcomes = match self.args.together {
             true => self.run_together(first, 1 - first)?,
@@ -243,13 +262,20 @@ impl Comparison<'_> {
     fn prepare(&mut self, index: usize, port_offset: u16) -> Result<PreparedRun, Failure> {
         cluster::check_interrupt()?;
         let Side { label, target, .. } = &self.sides[index];
-        let inventory = Inventory { first_port: self.inventory.first_port + port_offset, ..self.inventory.clone() };
-        let cluster = target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
+        let inventory = Inventory {
+            first_port: self.inventory.first_port + port_offset,
+            ..self.inventory.clone()
+        };
+        let cluster =
+            target.system.as_ref().map(|system| cluster::start(system, &inventory)).transpose()?;
         if let Some((folder, cluster)) = self.folder.as_mut().zip(cluster.as_ref()) {
             folder.add_version(label, cluster).or_exit(Exit::Partial)?;
         }
         let target = cluster::attach(target, &inventory, cluster.as_ref()).or_exit(Exit::Usage)?;
-        let dir = self.folder.as_ref().map(|folder| folder.run_dir(self.args.workload(), label, self.pairs.len() + 1));
+        let dir = self
+            .folder
+            .as_ref()
+            .map(|folder| folder.run_dir(self.args.workload(), label, self.pairs.len() + 1));
         Ok(PreparedRun { target, dir, _cluster: cluster })
     }
 
@@ -259,11 +285,16 @@ impl Comparison<'_> {
     }
 
     fn run_together(&mut self, first: usize, second: usize) -> Result<[Outcome; 2], Failure> {
-        let port_offset = self.sides[first].target.system.as_ref().map_or(0, |system| system.nodes * PORTS_PER_NODE);
+        let port_offset = self.sides[first]
+            .target
+            .system
+            .as_ref()
+            .map_or(0, |system| system.nodes * PORTS_PER_NODE);
         let runs = [self.prepare(first, 0)?, self.prepare(second, port_offset)?];
         let args = &self.args.measure;
-        let measure =
-            |run: &PreparedRun, mut gate: StartGate| measure_with(&run.target, args, run.dir.as_deref(), &mut gate);
+        let measure = |run: &PreparedRun, mut gate: StartGate| {
+            measure_with(&run.target, args, run.dir.as_deref(), &mut gate)
+        };
         let [first_gate, second_gate] = StartGate::pair();
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| measure(&runs[1], second_gate));
@@ -271,16 +302,25 @@ impl Comparison<'_> {
         })
     }
 
-    fn figure(&self, metric: &str, is_higher_better: Option<bool>) -> Option<(Value, Option<Verdict>)> {
+    fn figure(
+        &self,
+        metric: &str,
+        is_higher_better: Option<bool>,
+    ) -> Option<(Value, Option<Verdict>)> {
         let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
-        let (a, b): (Vec<f64>, Vec<f64>) = self.pairs.iter().filter_map(|[a, b]| value_of(a).zip(value_of(b))).unzip();
+        let (a, b): (Vec<f64>, Vec<f64>) =
+            self.pairs.iter().filter_map(|[a, b]| value_of(a).zip(value_of(b))).unzip();
         let ratios = Vec::from_iter(a.iter().zip(&b).map(|(a, b)| a / b));
         let ratio = Ratio::from_pairs(&ratios);
         let tolerance = self.args.max_regression.unwrap_or(DEFAULT_TOLERANCE_PERCENT);
         // The runs without a value may have been the worst ones.
         let is_complete = ratios.len() == self.pairs.len();
         let verdict = is_higher_better.map(|is_higher_better| {
-            if is_complete { ratio.verdict(is_higher_better, tolerance / 100.0) } else { Verdict::Unknown }
+            if is_complete {
+                ratio.verdict(is_higher_better, tolerance / 100.0)
+            } else {
+                Verdict::Unknown
+            }
         });
         let row = json!({
             "figure": metric, "a": Summary::from_values(&a)?.median, "b": Summary::from_values(&b)?.median, "ratio": ratio.mean,
@@ -299,28 +339,43 @@ impl Comparison<'_> {
         ];
         kinds.into_iter().filter_map(|(kind, pointer)| {
             let mut runs = self.pairs.iter().flat_map(|pair| pair.iter().zip(["A", "B"]));
-            runs.find_map(|(run, side)| Some(format!("{kind} run of {side}: {}.", run.pointer(pointer)?.as_str()?)))
+            runs.find_map(|(run, side)| {
+                Some(format!("{kind} run of {side}: {}.", run.pointer(pointer)?.as_str()?))
+            })
         })
     }
 
     fn finish(self, abort_reason: Option<String>) -> Result<Exit> {
         let args = self.args;
         let mut notes = Vec::from_iter(self.problems());
-        let figures = Vec::from_iter(METRICS.iter().filter_map(|(metric, direction)| self.figure(metric, *direction)));
+        let figures = Vec::from_iter(
+            METRICS.iter().filter_map(|(metric, direction)| self.figure(metric, *direction)),
+        );
         let mut exit = self.exit.or_worse(Exit::for_run(abort_reason.is_some(), false));
         for name in args.deciding_figures(&self.sides[0].plan) {
-            let (code, text) = match figures.iter().find(|(row, _)| row["figure"] == name).and_then(|figure| figure.1) {
+            let (code, text) = match figures
+                .iter()
+                .find(|(row, _)| row["figure"] == name)
+                .and_then(|figure| figure.1)
+            {
                 Some(Verdict::Worse) => (Exit::Regression, "**regression**"),
-                Some(Verdict::Unknown) => (Exit::CannotTell, "**cannot tell**; use more --pairs or quieter machines"),
-                None => (Exit::CannotTell, "**cannot tell**, because the runs lack this figure; pass --figures"),
+                Some(Verdict::Unknown) => {
+                    (Exit::CannotTell, "**cannot tell**; use more --pairs or quieter machines")
+                }
+                None => (
+                    Exit::CannotTell,
+                    "**cannot tell**, because the runs lack this figure; pass --figures",
+                ),
                 Some(_) => (Exit::Success, "no regression"),
             };
-            notes.push(format!("{name}, with a limit of {} %: {text}.", args.max_regression.unwrap_or_default()));
+            notes.push(format!(
+                "{name}, with a limit of {} %: {text}.",
+                args.max_regression.unwrap_or_default()
+            ));
             exit = exit.or_worse(code);
         }
         let rows = Vec::from_iter(figures.into_iter().map(|(row, _)| row));
-        let verdicts =
-            json!({ "figures": rows, "notes": notes, "invalid": self.exit == Exit::Invalid, "partial": abort_reason });
+        let verdicts = json!({ "figures": rows, "notes": notes, "invalid": self.exit == Exit::Invalid, "partial": abort_reason });
         let a = &args.a;
         let b = &args.b;
         let count = self.pairs.len();

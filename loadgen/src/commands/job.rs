@@ -1,4 +1,5 @@
-//! Runs the load as an indexed Kubernetes Job. The first pod coordinates and prints the result, and the others are its workers.
+//! Runs the load as an indexed Kubernetes Job. The first pod coordinates and prints the result, and
+//! the others are its workers.
 
 use std::net::TcpListener;
 
@@ -46,7 +47,11 @@ pub fn manifest(image: &str, worker_count: usize) -> Value {
         "template": { "metadata": { "labels": labels }, "spec": pod },
     });
     let objects = [
-        ("v1", "Service", json!({ "clusterIP": "None", "publishNotReadyAddresses": true, "selector": labels })),
+        (
+            "v1",
+            "Service",
+            json!({ "clusterIP": "None", "publishNotReadyAddresses": true, "selector": labels }),
+        ),
         (
             "networking.k8s.io/v1",
             "NetworkPolicy",
@@ -60,13 +65,18 @@ pub fn manifest(image: &str, worker_count: usize) -> Value {
     json!({ "apiVersion": "v1", "kind": "List", "items": items })
 }
 
-/// In the first pod, returns the listener for the workers. In the others, works until the first pod has exited.
+/// In the first pod, returns the listener for the workers. In the others, works until the first pod
+/// has exited.
 pub fn join(coordinator: &str, credentials: &Credentials) -> Result<Option<LoadHosts>> {
-    if std::env::var("JOB_COMPLETION_INDEX").context("--job-coordinator needs $JOB_COMPLETION_INDEX")? != "0" {
+    if std::env::var("JOB_COMPLETION_INDEX")
+        .context("--job-coordinator needs $JOB_COMPLETION_INDEX")?
+        != "0"
+    {
         return child::serve_job(coordinator, credentials).map(|()| None);
     }
     // The pod's own name may not be in the DNS yet.
     let address = coordinator.parse().unwrap_or(std::net::SocketAddr::from(([0; 4], PORT)));
-    let listener = TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    let listener =
+        TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     Ok(Some(LoadHosts::Pods(listener.into())))
 }

@@ -1,6 +1,7 @@
-//! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum throughput. A series of
-//! open-loop runs at increasing fractions of that throughput, the "ladder", then gives the latency curve. Finally, a few
-//! bisection steps narrow the interval between the highest passing rate and the failing rate above it.
+//! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum
+//! throughput. A series of open-loop runs at increasing fractions of that throughput, the "ladder",
+//! then gives the latency curve. Finally, a few bisection steps narrow the interval between the
+//! highest passing rate and the failing rate above it.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -36,12 +37,17 @@ impl FromStr for Objective {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Objective> {
-        let syntax_error = || anyhow!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
+        let syntax_error =
+            || anyhow!("{text:?} is not an objective such as p99<=5ms or max<=100ms");
         let (percentile, limit) = text.split_once("<=").ok_or_else(syntax_error)?;
         let quantile = match percentile.trim() {
             "max" => 1.0,
             percentile => {
-                percentile.strip_prefix('p').and_then(|text| text.parse::<f64>().ok()).ok_or_else(syntax_error)? / 100.0
+                percentile
+                    .strip_prefix('p')
+                    .and_then(|text| text.parse::<f64>().ok())
+                    .ok_or_else(syntax_error)?
+                    / 100.0
             }
         };
         let limit = limit.trim();
@@ -76,16 +82,20 @@ pub fn find_max_rate(
     observer: &mut dyn RunObserver,
 ) -> Result<Outcome, RunError> {
     let closed_loop_measurement = run::run(plan, None, observer)?;
-    let max_rate = closed_loop_measurement.total.successes() as f64 * plan.batch as f64 / closed_loop_measurement.secs;
+    let max_rate = closed_loop_measurement.total.successes() as f64 * plan.batch as f64
+        / closed_loop_measurement.secs;
     let mut partial_reasons = output::find_problems(plan, &closed_loop_measurement).partial_reasons;
     let closed_loop_json = output::run_json(plan, &closed_loop_measurement, None);
     let mut steps: Vec<RateStep> = Vec::new();
     let mut step_number = 0;
-    let mut save_step = |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
-        step_number += 1;
-        let dir = dir?.join("steps").join(format!("{step_number:02}-{name}"));
-        results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))
-    };
+    let mut save_step =
+        |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
+            step_number += 1;
+            let dir = dir?.join("steps").join(format!("{step_number:02}-{name}"));
+            results::write(&dir, plan, measurement, json)
+                .err()
+                .map(|error| format!("{}: {error}", dir.display()))
+        };
     partial_reasons.extend(save_step(plan, &closed_loop_measurement, &closed_loop_json, "closed"));
     let try_rate = |rate: f64| -> Option<bool> {
         if !partial_reasons.is_empty() || rate == 0.0 {
@@ -114,11 +124,18 @@ pub fn find_max_rate(
             misses.push(format!("{} errors", stats.errors));
         }
         let achieved_rate = stats.successes as f64 / measurement.secs;
-        if achieved_rate < output::min_sustained_rate(rate, measurement.secs, objective.max_latency_ns) {
+        if achieved_rate
+            < output::min_sustained_rate(rate, measurement.secs, objective.max_latency_ns)
+        {
             misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
         }
         let meets_objective = misses.is_empty();
-        steps.push(RateStep { rate, json, misses, is_invalid: !problems.invalid_reasons.is_empty() });
+        steps.push(RateStep {
+            rate,
+            json,
+            misses,
+            is_invalid: !problems.invalid_reasons.is_empty(),
+        });
         (!should_stop).then_some(meets_objective)
     };
     let passing_rate = search(max_rate, try_rate);
@@ -126,13 +143,15 @@ pub fn find_max_rate(
     Ok(report(plan, objective, max_rate, passing_rate, steps, closed_loop_json, partial_reasons))
 }
 
-/// Returns the highest rate for which `try_rate` has returned true, or 0. A result of `None` ends the search.
+/// Returns the highest rate for which `try_rate` has returned true, or 0. A result of `None` ends
+/// the search.
 fn search(max_rate: f64, mut try_rate: impl FnMut(f64) -> Option<bool>) -> f64 {
     let mut passing_rate = 0.0;
     let mut failing_rate = None;
     for rate in LADDER_FRACTIONS.map(|fraction| round_rate(max_rate * fraction)) {
         match try_rate(rate) {
-            // One stall of the machine can fail any step, so a success overrides the failure below it.
+            // One stall of the machine can fail any step, so a success overrides the failure below
+            // it.
             Some(true) => (passing_rate, failing_rate) = (rate, None),
             Some(false) if failing_rate.is_none() => failing_rate = Some(rate),
             Some(false) => break,
@@ -164,27 +183,44 @@ fn report(
     closed_loop_json: Value,
     partial_reasons: Vec<String>,
 ) -> Outcome {
-    let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
-    let _ = writeln!(text, "{:>12} {:>12} {:>10} {:>10} {:>10}", "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us");
+    let mut text =
+        format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
+    let _ = writeln!(
+        text,
+        "{:>12} {:>12} {:>10} {:>10} {:>10}",
+        "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us"
+    );
     let mut steps_json = Vec::new();
     for step in &steps {
-        let [rate, p50, p99, p999] =
-            ["ops_per_s", "p50_us", "p99_us", "p999_us"].map(|field| step.json[field].as_f64().unwrap_or(0.0));
+        let [rate, p50, p99, p999] = ["ops_per_s", "p50_us", "p99_us", "p999_us"]
+            .map(|field| step.json[field].as_f64().unwrap_or(0.0));
         let verdict = match (step.misses.is_empty(), step.is_invalid) {
-            (_, true) => format!("INVALID: {}", step.json["invalid"][0].as_str().unwrap_or_default()),
+            (_, true) => {
+                format!("INVALID: {}", step.json["invalid"][0].as_str().unwrap_or_default())
+            }
             (true, _) => "met".into(),
             (false, _) => format!("missed: {}", step.misses.join(", ")),
         };
-        let _ = writeln!(text, "{:>12.0} {rate:>12.0} {p50:>10.0} {p99:>10.0} {p999:>10.0}  {verdict}", step.rate);
-        steps_json.push(json!({ "rate": step.rate, "kept": step.misses.is_empty(), "misses": step.misses,
-            "result": step.json }));
+        let _ = writeln!(
+            text,
+            "{:>12.0} {rate:>12.0} {p50:>10.0} {p99:>10.0} {p999:>10.0}  {verdict}",
+            step.rate
+        );
+        steps_json.push(
+            json!({ "rate": step.rate, "kept": step.misses.is_empty(), "misses": step.misses,
+            "result": step.json }),
+        );
     }
-    // A run in which loadgen itself was too slow invalidates the result only if the result depends on that run.
-    let is_invalid =
-        steps.iter().any(|step| step.is_invalid && step.rate <= passing_rate.max(max_rate * LADDER_FRACTIONS[0]));
+    // A run in which loadgen itself was too slow invalidates the result only if the result depends
+    // on that run.
+    let is_invalid = steps.iter().any(|step| {
+        step.is_invalid && step.rate <= passing_rate.max(max_rate * LADDER_FRACTIONS[0])
+    });
     let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
     let _ = match passing_rate > 0.0 {
-        true => writeln!(text, "highest rate found that meets {}: {passing_rate:.0}/s", objective.text),
+        true => {
+            writeln!(text, "highest rate found that meets {}: {passing_rate:.0}/s", objective.text)
+        }
         false => writeln!(text, "no tested rate meets {}", objective.text),
     };
     if is_invalid {
@@ -231,8 +267,11 @@ mod tests {
 
     #[test]
     fn objectives_are_parsed() {
-        let parse =
-            |text: &str| text.parse::<Objective>().ok().map(|objective| (objective.quantile, objective.max_latency_ns));
+        let parse = |text: &str| {
+            text.parse::<Objective>()
+                .ok()
+                .map(|objective| (objective.quantile, objective.max_latency_ns))
+        };
         assert_eq!(parse("p99<=5ms"), Some((0.99, 5_000_000)));
         assert_eq!(parse("p99.9 <= 250us"), Some((0.9990000000000001, 250_000)));
         assert_eq!(parse("max<=1.5s"), Some((1.0, 1_500_000_000)));

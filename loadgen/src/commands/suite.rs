@@ -1,6 +1,7 @@
-//! Runs a suite file: starts each system, measures each workload, cleans up, and writes the report. One system runs at a time, and
-//! each round begins with another one. A run that has a result is not repeated, so the same command continues after an interruption.
-//! That requires the same suite, flags and programs.
+//! Runs a suite file: starts each system, measures each workload, cleans up, and writes the report.
+//! One system runs at a time, and each round begins with another one. A run that has a result is
+//! not repeated, so the same command continues after an interruption. That requires the same suite,
+//! flags and programs.
 
 mod file;
 mod programs;
@@ -31,7 +32,8 @@ use crate::types::{Exit, Failure, OrExit};
 pub struct SuiteArgs {
     /// The suite; loadgen/suites has examples and explains the format
     file: PathBuf,
-    /// The folder for the raw files and the report. An unfinished one is continued, if the programs are the same
+    /// The folder for the raw files and the report. An unfinished one is continued, if the programs
+    /// are the same
     #[arg(long, value_name = "DIR")]
     results: PathBuf,
     /// Run at most this many rounds
@@ -64,15 +66,26 @@ impl SuiteArgs {
         let flags = Vec::from_iter(self.flags.iter().map(|flag| quote(flag))).join(" ");
         let suite = Suite::read(&self.file, flags.clone())?;
         for name in &self.systems {
-            ensure!(suite.systems.iter().any(|system| system.name == *name), "--systems: the suite has no {name}");
+            ensure!(
+                suite.systems.iter().any(|system| system.name == *name),
+                "--systems: the suite has no {name}"
+            );
         }
         for word in &self.workloads {
-            ensure!(suite.rows().any(|(name, _)| name.contains(word)), "--workloads: no name contains {word:?}");
+            ensure!(
+                suite.rows().any(|(name, _)| name.contains(word)),
+                "--workloads: no name contains {word:?}"
+            );
         }
-        suite.systems.iter().filter(|system| self.selects_system(system)).try_for_each(System::check_installed)?;
+        suite
+            .systems
+            .iter()
+            .filter(|system| self.selects_system(system))
+            .try_for_each(System::check_installed)?;
         let text = format!("# Overriding flags: {flags}\n{}", fs::read_to_string(&self.file)?);
         let text = results::redact::PathRedactor::from_env().redact_text(&text);
-        let is_same = fs::read_to_string(self.results.join("suite.toml")).is_ok_and(|saved| saved == text);
+        let is_same =
+            fs::read_to_string(self.results.join("suite.toml")).is_ok_and(|saved| saved == text);
         let is_new = !self.results.join("runs").exists();
         ensure!(
             !self.results.join("runs.tar.gz").exists(),
@@ -87,19 +100,27 @@ impl SuiteArgs {
         Ok((suite, text))
     }
 
-    /// Returns the labels of the runs that already have a result. Fails if other programs have produced one of them.
+    /// Returns the labels of the runs that already have a result. Fails if other programs have
+    /// produced one of them.
     fn find_reusable_runs(&self, suite: &Suite, programs: &Programs) -> Result<Vec<String>> {
         let mut labels = Vec::new();
         for (name, workload) in suite.rows() {
             let rounds = 1..=workload.rounds.unwrap_or(suite.rounds);
-            for (round, system) in rounds.flat_map(|round| suite.systems.iter().map(move |system| (round, system))) {
-                let Some(result) = finished_result(&run_dir(&self.results, &name, &system.name, round)) else {
+            for (round, system) in
+                rounds.flat_map(|round| suite.systems.iter().map(move |system| (round, system)))
+            {
+                let Some(result) =
+                    finished_result(&run_dir(&self.results, &name, &system.name, round))
+                else {
                     continue;
                 };
 
                 let label = run_label(&name, system, round);
                 programs.check_result(system, &result).map_err(|error| {
-                    anyhow!("{} has a result for {label}, but {error}; pass another --results", self.results.display())
+                    anyhow!(
+                        "{} has a result for {label}, but {error}; pass another --results",
+                        self.results.display()
+                    )
                 })?;
                 labels.push(label);
             }
@@ -125,12 +146,16 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
     if inventory.network_command.is_none()
         && suite.variants.iter().any(|variant| variant.rtt_ms + variant.loss_percent > 0.0)
     {
-        return Err(anyhow!("the suite sets the network, so it needs an --inventory with a `network` command"))
-            .or_exit(Exit::Usage);
+        return Err(anyhow!(
+            "the suite sets the network, so it needs an --inventory with a `network` command"
+        ))
+        .or_exit(Exit::Usage);
     }
-    let folder = ResultsDir::open(&args.results, suite.series(), &inventory).or_exit(Exit::Usage)?;
+    let folder =
+        ResultsDir::open(&args.results, suite.series(), &inventory).or_exit(Exit::Usage)?;
     write_text(&args.results.join("suite.toml"), &text).or_exit(Exit::Usage)?;
-    let mut runner = Runner { args, suite: &suite, programs, inventory, folder, exit: Exit::Success };
+    let mut runner =
+        Runner { args, suite: &suite, programs, inventory, folder, exit: Exit::Success };
     let result = runner.run_rounds().and(runner.set_network(&Variant::default()));
     let summary = report::write_folder(&args.results).or_exit(Exit::Partial);
     let (targets, exit) = result.and(summary)?;
@@ -143,11 +168,9 @@ pub fn run_command(args: &SuiteArgs) -> Result<Exit, Failure> {
 /// The largest number that a script prints on any node.
 fn read_figure(name: &str, script: &str, cluster: &Deployment) -> Result<f64> {
     run_on_servers(name, script, &cluster.processes())?.iter().try_fold(f64::MIN, |max, text| {
-        Ok(max.max(
-            text.trim()
-                .parse()
-                .with_context(|| format!("the script of {name} printed {text:?}, which is no number"))?,
-        ))
+        Ok(max.max(text.trim().parse().with_context(|| {
+            format!("the script of {name} printed {text:?}, which is no number")
+        })?))
     })
 }
 
@@ -166,8 +189,17 @@ impl Runner<'_> {
     }
 
     fn run_rounds(&mut self) -> Result<(), Failure> {
-        let mut systems = Vec::from_iter(self.suite.systems.iter().filter(|system| self.args.selects_system(system)));
-        for round in 1..=self.suite.workloads.iter().map(|workload| self.rounds_of(workload)).max().unwrap_or(0) {
+        let mut systems = Vec::from_iter(
+            self.suite.systems.iter().filter(|system| self.args.selects_system(system)),
+        );
+        for round in 1..=self
+            .suite
+            .workloads
+            .iter()
+            .map(|workload| self.rounds_of(workload))
+            .max()
+            .unwrap_or(0)
+        {
             for variant in &self.suite.variants {
                 systems.iter().try_for_each(|system| self.run_system(system, variant, round))?;
             }
@@ -182,12 +214,20 @@ impl Runner<'_> {
         run_shell("the inventory's network command", &command, None).or_exit(Exit::CannotConnect)
     }
 
-    fn run_system(&mut self, system: &System, variant: &Variant, round: usize) -> Result<(), Failure> {
+    fn run_system(
+        &mut self,
+        system: &System,
+        variant: &Variant,
+        round: usize,
+    ) -> Result<(), Failure> {
         let mut reusable_cluster = None;
         for workload in self.suite.workloads.iter().filter(|workload| workload.runs_on(system)) {
             let name = variant.row_name(&workload.name);
             let dir = self.folder.run_dir(&name, &system.name, round);
-            if round > self.rounds_of(workload) || !self.args.selects_row(&name) || finished_result(&dir).is_some() {
+            if round > self.rounds_of(workload)
+                || !self.args.selects_row(&name)
+                || finished_result(&dir).is_some()
+            {
                 continue;
             }
             let is_new = reusable_cluster.is_none() || workload.new_cluster;
@@ -197,7 +237,11 @@ impl Runner<'_> {
                     self.programs.check_unchanged(system).or_exit(Exit::Partial)?;
                     self.set_network(variant)?;
                     let warmup_secs = if workload.new_cluster { 0 } else { system.warmup_secs };
-                    let system = System { nodes: variant.nodes.unwrap_or(system.nodes), warmup_secs, ..system.clone() };
+                    let system = System {
+                        nodes: variant.nodes.unwrap_or(system.nodes),
+                        warmup_secs,
+                        ..system.clone()
+                    };
                     cluster::start(&system, &self.inventory)?
                 }
             };
@@ -208,8 +252,9 @@ impl Runner<'_> {
             check_interrupt().inspect_err(|_| _ = fs::remove_dir_all(&dir))?;
             let label = run_label(&name, system, round);
             let is_healthy = self.save(&label, result, &cluster, &dir).or_exit(Exit::Partial)?;
-            reusable_cluster =
-                Some(cluster).filter(|cluster| is_healthy && !workload.new_cluster && cluster.check_running().is_ok());
+            reusable_cluster = Some(cluster).filter(|cluster| {
+                is_healthy && !workload.new_cluster && cluster.check_running().is_ok()
+            });
         }
         Ok(())
     }
@@ -223,7 +268,11 @@ impl Runner<'_> {
         dir: &Path,
     ) -> Result<Outcome> {
         let run = |flags: &str, results: Option<&Path>| {
-            let flags = format!("{} {}", variant.flags, flags.replace("{run}", &quote(&dir.to_string_lossy())));
+            let flags = format!(
+                "{} {}",
+                variant.flags,
+                flags.replace("{run}", &quote(&dir.to_string_lossy()))
+            );
             let (target, args) = self.suite.load(&cluster.system, &flags)?;
             let target = cluster::attach(&target, &self.inventory, Some(cluster))?;
             match workload.abuse.as_ref().filter(|_| results.is_some()) {
@@ -239,21 +288,28 @@ impl Runner<'_> {
                 rate.system.as_ref().unwrap_or(&cluster.system.name),
                 1,
             );
-            let throughput =
-                report::read_json(&source.join("result.json"))?["ops_per_s"].as_f64().filter(|rate| *rate > 0.0);
+            let throughput = report::read_json(&source.join("result.json"))?["ops_per_s"]
+                .as_f64()
+                .filter(|rate| *rate > 0.0);
             flags += &format!(
                 " --rate {}",
-                (rate.fraction * throughput.context("the source of the rate has no throughput")?).ceil()
+                (rate.fraction * throughput.context("the source of the rate has no throughput")?)
+                    .ceil()
             );
         }
         for step in self.suite.prepare.iter().filter(|_| is_new_cluster).chain(&workload.before) {
             match step.strip_prefix('@') {
-                Some(script) => _ = run_on_servers("a preparing script", script, &cluster.processes())?,
+                Some(script) => {
+                    _ = run_on_servers("a preparing script", script, &cluster.processes())?
+                }
                 None => _ = run(step, None)?,
             }
         }
-        let loads =
-            Vec::from_iter([(&flags, Some(dir))].into_iter().chain(workload.beside.iter().map(|flags| (flags, None))));
+        let loads = Vec::from_iter(
+            [(&flags, Some(dir))]
+                .into_iter()
+                .chain(workload.beside.iter().map(|flags| (flags, None))),
+        );
         let mut outcomes = in_parallel(&loads, |(flags, results)| run(flags, *results)).into_iter();
         let mut outcome = outcomes.next().expect("there is a main load")?;
         for (number, other) in (1..).zip(outcomes) {
@@ -268,17 +324,28 @@ impl Runner<'_> {
         Ok(outcome)
     }
 
-    /// Stores the result or the failure of a run. Returns whether the cluster is fit for another run.
-    fn save(&mut self, label: &str, result: Result<Outcome>, cluster: &Deployment, dir: &Path) -> Result<bool> {
+    /// Stores the result or the failure of a run. Returns whether the cluster is fit for another
+    /// run.
+    fn save(
+        &mut self,
+        label: &str,
+        result: Result<Outcome>,
+        cluster: &Deployment,
+        dir: &Path,
+    ) -> Result<bool> {
         let exit = match result {
             Ok(Outcome { mut json, exit, .. }) => {
-                let [rate, p50, p99] =
-                    format_cells(json.get("closed").unwrap_or(&json), ["ops_per_s", "p50_us", "p99_us"]);
-                let remark = if exit == Exit::Success { String::new() } else { format!(" ({exit:?})") };
+                let [rate, p50, p99] = format_cells(
+                    json.get("closed").unwrap_or(&json),
+                    ["ops_per_s", "p50_us", "p99_us"],
+                );
+                let remark =
+                    if exit == Exit::Success { String::new() } else { format!(" ({exit:?})") };
                 eprintln!("{label}: {rate} ops/s, p50 {p50} us, p99 {p99} us{remark}");
                 json["exit"] = json!(exit as u8);
                 json["sha256"] = self.programs.to_json(&cluster.system);
-                results::write_result(dir, &json).with_context(|| format!("cannot write to {}", dir.display()))?;
+                results::write_result(dir, &json)
+                    .with_context(|| format!("cannot write to {}", dir.display()))?;
                 exit
             }
             Err(error) => {

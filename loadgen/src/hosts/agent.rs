@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 use super::link::{Link, last_lines};
 use super::procfs::{self, MachineStats};
 
-/// Kills the script's process group when the agent's end of the pipe closes, even if the agent was killed.
+/// Kills the script's process group when the agent's end of the pipe closes, even if the agent was
+/// killed.
 const WATCHDOG: &str = "exec 3<&0 </dev/null; (read -r _ <&3; kill -KILL 0) & exec 3<&-";
 /// The limits for a script of `Request::Run`. With more output, it gets SIGPIPE.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -28,7 +29,8 @@ pub enum Request {
     Facts,
     /// The machine's properties, for `env.json`.
     Describe,
-    /// The usage of a process, and the counters of the machine and of the disk that holds a directory.
+    /// The usage of a process, and the counters of the machine and of the disk that holds a
+    /// directory.
     Sample(u32, Option<PathBuf>),
     IsRunning(u32),
     Signal(u32, i32),
@@ -57,7 +59,11 @@ pub struct Agent {
 
 impl Agent {
     /// `is_abandoned` returns whether the sender of the request has gone.
-    pub fn handle(&mut self, request: Request, is_abandoned: impl FnMut() -> bool) -> Result<Value> {
+    pub fn handle(
+        &mut self,
+        request: Request,
+        is_abandoned: impl FnMut() -> bool,
+    ) -> Result<Value> {
         Ok(match request {
             Request::Facts => json!(Facts {
                 dir: std::env::current_dir()?.display().to_string(),
@@ -73,19 +79,27 @@ impl Agent {
             Request::IsRunning(pid) => {
                 // A zombie whose threads have all ended has released its ports and files.
                 let status = procfs::read(format!("/proc/{pid}/status"));
-                let [state, threads] = ["State:", "Threads:"].map(|label| procfs::first_word_after(&status, label));
+                let [state, threads] =
+                    ["State:", "Threads:"].map(|label| procfs::first_word_after(&status, label));
                 json!(state.is_some() && (state, threads) != (Some("Z"), Some("1")))
             }
             Request::Signal(pid, signal) => {
-                let target = i32::try_from(pid).ok().and_then(Pid::from_raw).zip(Signal::from_named_raw(signal));
+                let target = i32::try_from(pid)
+                    .ok()
+                    .and_then(Pid::from_raw)
+                    .zip(Signal::from_named_raw(signal));
                 let (target, signal) = target.context("the server's pid is unknown")?;
-                kill_process(target, signal).with_context(|| format!("cannot signal process {pid}"))?;
+                kill_process(target, signal)
+                    .with_context(|| format!("cannot signal process {pid}"))?;
                 Value::Null
             }
             Request::Run(script) => json!(run(&script, is_abandoned)?),
             Request::Spawn(script) => {
                 let mut command = Command::new("sh");
-                command.args(["-c", &format!("{WATCHDOG}\n{script}")]).process_group(0).stdin(Stdio::piped());
+                command
+                    .args(["-c", &format!("{WATCHDOG}\n{script}")])
+                    .process_group(0)
+                    .stdin(Stdio::piped());
                 let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
                 json!(self.children.entry(child.id()).or_insert(child).id())
             }
@@ -99,15 +113,24 @@ impl Agent {
 
 fn run(script: &str, mut is_abandoned: impl FnMut() -> bool) -> Result<String> {
     let mut command = Command::new("sh");
-    command.args(["-c", script]).process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["-c", script])
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn()?;
     let start = Instant::now();
-    let readers = [read_output(child.stdout.take().expect("piped")), read_output(child.stderr.take().expect("piped"))];
+    let readers = [
+        read_output(child.stdout.take().expect("piped")),
+        read_output(child.stderr.take().expect("piped")),
+    ];
     while !readers.iter().all(JoinHandle::is_finished) || child.try_wait()?.is_none() {
         if is_abandoned() || start.elapsed() > SCRIPT_TIMEOUT {
             stop(child);
             bail!(
-                "the script was killed after {} s; it must end, and so must all that shares its output",
+                "the script was killed after {} s; it must end, and so must all that shares its \
+                 output",
                 start.elapsed().as_secs()
             );
         }
@@ -136,7 +159,8 @@ pub fn serve() {
     let mut link = Link::new(io::stdin(), io::stdout()).greet();
     let mut agent = Agent::default();
     while let Ok(request) = link.receive() {
-        let response = agent.handle(request, || link.is_interrupted() || link.has_ended.load(Ordering::Relaxed));
+        let response = agent
+            .handle(request, || link.is_interrupted() || link.has_ended.load(Ordering::Relaxed));
         link.send(&response.map_err(|error| format!("{error:#}")));
     }
     agent.children.into_values().for_each(stop);

@@ -1,4 +1,5 @@
-//! Collects the machine properties that affect benchmark results. Host names and paths are omitted because results are published.
+//! Collects the machine properties that affect benchmark results. Host names and paths are omitted
+//! because results are published.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,8 @@ use serde_json::{Map, Value, json};
 
 use crate::hosts::procfs::{self, read};
 
-/// The kernel boot options that affect results. Other options are omitted because they could identify the host.
+/// The kernel boot options that affect results. Other options are omitted because they could
+/// identify the host.
 const BOOT_OPTIONS: [&str; 10] = [
     "mitigations",
     "isolcpus",
@@ -36,7 +38,9 @@ const SYSCTLS: [&str; 9] = [
 pub fn describe(data_dir: &Path) -> Value {
     let cpu_info = read("/proc/cpuinfo");
     let cpu_field = |name: &str| {
-        cpu_info.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
+        cpu_info
+            .lines()
+            .find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
     };
     let flags = cpu_field("flags").unwrap_or_default();
     json!({
@@ -71,13 +75,20 @@ fn meminfo_kb(name: &str) -> Option<u64> {
 }
 
 fn boot_options(line: &str) -> Vec<&str> {
-    line.split_whitespace().filter(|word| BOOT_OPTIONS.contains(&word.split('=').next().unwrap_or(word))).collect()
+    line.split_whitespace()
+        .filter(|word| BOOT_OPTIONS.contains(&word.split('=').next().unwrap_or(word)))
+        .collect()
 }
 
 fn mitigations() -> Map<String, Value> {
-    let Ok(entries) = fs::read_dir("/sys/devices/system/cpu/vulnerabilities") else { return Map::new() };
+    let Ok(entries) = fs::read_dir("/sys/devices/system/cpu/vulnerabilities") else {
+        return Map::new();
+    };
     // The map sorts the entries by name.
-    entries.flatten().map(|file| (file.file_name().to_string_lossy().into_owned(), json!(read(file.path())))).collect()
+    entries
+        .flatten()
+        .map(|file| (file.file_name().to_string_lossy().into_owned(), json!(read(file.path()))))
+        .collect()
 }
 
 fn disk_info(data_dir: &Path) -> Value {
@@ -86,8 +97,11 @@ fn disk_info(data_dir: &Path) -> Value {
     };
     let device_path = format!("/sys/dev/block/{device_id}");
     // A partition has no `queue` directory, so use that of its disk.
-    let disk_path =
-        if Path::new(&device_path).join("queue").exists() { device_path } else { format!("{device_path}/..") };
+    let disk_path = if Path::new(&device_path).join("queue").exists() {
+        device_path
+    } else {
+        format!("{device_path}/..")
+    };
     let read_queue_setting = |name: &str| read(format!("{disk_path}/queue/{name}"));
     json!({
         "model": read(format!("{disk_path}/device/model")),
@@ -112,7 +126,8 @@ fn mount_info(data_dir: &Path) -> Value {
             path.starts_with(mount_point).then_some((mount_point.len(), kind, options))
         })
         .max_by_key(|(length, ..)| *length);
-    longest_match.map_or(Value::Null, |(_, kind, options)| json!({ "type": kind, "options": options }))
+    longest_match
+        .map_or(Value::Null, |(_, kind, options)| json!({ "type": kind, "options": options }))
 }
 
 fn limits(text: &str) -> Value {
@@ -122,10 +137,16 @@ fn limits(text: &str) -> Value {
 
 /// The percentage of CPU time since boot that the hypervisor gave to other guests.
 fn steal_percent(stat: &str) -> Option<f64> {
-    let fields: Vec<f64> =
-        stat.lines().next()?.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
+    let fields: Vec<f64> = stat
+        .lines()
+        .next()?
+        .split_whitespace()
+        .skip(1)
+        .filter_map(|word| word.parse().ok())
+        .collect();
     let total_ticks: f64 = fields.iter().take(8).sum();
-    (total_ticks > 0.0).then(|| (fields.get(7).copied().unwrap_or(0.0) / total_ticks * 10_000.0).round() / 100.0)
+    (total_ticks > 0.0)
+        .then(|| (fields.get(7).copied().unwrap_or(0.0) / total_ticks * 10_000.0).round() / 100.0)
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ use super::link::{Link, last_lines};
 use super::quote;
 
 /// ssh must never ask a question or wait forever. Earlier options override these.
-const SSH_OPTIONS: [&str; 4] = ["-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10"];
+const SSH_OPTIONS: [&str; 4] =
+    ["-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10"];
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct SshArgs {
@@ -26,8 +27,8 @@ pub struct SshArgs {
     /// A loadgen that is installed on the hosts [default: copy this one]
     #[arg(long, value_name = "FILE")]
     pub remote_loadgen: Option<String>,
-    /// Where loadgen makes its temporary directory on each host, for programs and the servers' data [default: the home directory,
-    /// or the current one on this machine]
+    /// Where loadgen makes its temporary directory on each host, for programs and the servers' data
+    /// [default: the home directory, or the current one on this machine]
     #[arg(long, value_name = "DIR")]
     pub data: Option<String>,
 }
@@ -54,8 +55,14 @@ impl Host {
     fn without_agent() -> Host {
         let name = "localhost".into();
         let shell = vec!["sh".into(), "-c".into()];
-        let mut host =
-            Host { name, shell, facts: Facts::default(), is_remote: false, agent: None, copies: Mutex::default() };
+        let mut host = Host {
+            name,
+            shell,
+            facts: Facts::default(),
+            is_remote: false,
+            agent: None,
+            copies: Mutex::default(),
+        };
         host.facts = host.call(Request::Facts).unwrap_or_default();
         host
     }
@@ -70,39 +77,50 @@ impl Host {
         let mut host = Host::without_agent();
         let mut installed_program = Some(host.facts.program.clone());
         if let Some(name) = destination {
-            let ssh = shlex::split(args.ssh.as_deref().unwrap_or("ssh")).context("--ssh has an unclosed quote")?;
-            host.shell = ssh.into_iter().chain(SSH_OPTIONS.into_iter().chain(["--", name]).map(Into::into)).collect();
+            let ssh = shlex::split(args.ssh.as_deref().unwrap_or("ssh"))
+                .context("--ssh has an unclosed quote")?;
+            host.shell = ssh
+                .into_iter()
+                .chain(SSH_OPTIONS.into_iter().chain(["--", name]).map(Into::into))
+                .collect();
             host.name = name.into();
             host.is_remote = true;
             installed_program = args.remote_loadgen.clone();
         }
         let link = host.start_agent(installed_program, args.data.as_deref().unwrap_or("."));
-        host.agent = Some(Mutex::new(link.with_context(|| format!("cannot start loadgen on {}", host.name))?));
+        host.agent = Some(Mutex::new(
+            link.with_context(|| format!("cannot start loadgen on {}", host.name))?,
+        ));
         host.facts = host.call(Request::Facts)?;
         Ok(Arc::new(host))
     }
 
     fn start_agent(&self, installed_program: Option<String>, parent_dir: &str) -> Result<Link> {
         let setup = format!(
-            "set -e; mkdir -p {0}; cd {0}; dir=$(mktemp -d \"$PWD/loadgen.XXXXXX\"); trap 'rm -rf \"$dir\"' EXIT; \
-             trap exit HUP TERM PIPE; cd \"$dir\"",
+            "set -e; mkdir -p {0}; cd {0}; dir=$(mktemp -d \"$PWD/loadgen.XXXXXX\"); trap 'rm -rf \
+             \"$dir\"' EXIT; trap exit HUP TERM PIPE; cd \"$dir\"",
             quote(parent_dir)
         );
         if let Some(program) = installed_program {
-            let script =
-                format!("{setup}; {0} help agent >/dev/null 2>&1 || {0} --version; {0} agent", quote(&program));
+            let script = format!(
+                "{setup}; {0} help agent >/dev/null 2>&1 || {0} --version; {0} agent",
+                quote(&program)
+            );
             return Link::spawn(self.command(&script), io::empty());
         }
         let program = File::open("/proc/self/exe")?;
-        let script =
-            format!("{setup}; head -c {} >loadgen; chmod +x loadgen; ./loadgen agent", program.metadata()?.len());
+        let script = format!(
+            "{setup}; head -c {} >loadgen; chmod +x loadgen; ./loadgen agent",
+            program.metadata()?.len()
+        );
         Link::spawn(self.command(&script), program)
     }
 
     fn command(&self, script: &str) -> Command {
         let mut command = Command::new(&self.shell[0]);
         // The user's login shell need not be a POSIX shell.
-        let script = if self.is_remote { format!("exec sh -c {}", quote(script)) } else { script.into() };
+        let script =
+            if self.is_remote { format!("exec sh -c {}", quote(script)) } else { script.into() };
         command.args(&self.shell[1..]).arg(script);
         command
     }
@@ -113,30 +131,41 @@ impl Host {
             Some(agent) => {
                 let mut agent = agent.lock().expect("not poisoned");
                 agent.send(&request);
-                agent.receive::<Result<Value, String>>().and_then(|response| response.map_err(|error| anyhow!(error)))
+                agent
+                    .receive::<Result<Value, String>>()
+                    .and_then(|response| response.map_err(|error| anyhow!(error)))
             }
         };
         Ok(serde_json::from_value(response.with_context(|| format!("on {}", self.name))?)?)
     }
 
     pub fn start_worker(&self) -> Result<Link> {
-        let script = format!("cd {} && exec {} worker", quote(&self.facts.dir), quote(&self.facts.program));
+        let script =
+            format!("cd {} && exec {} worker", quote(&self.facts.dir), quote(&self.facts.program));
         Link::spawn(self.command(&script), io::empty())
             .with_context(|| format!("cannot start a worker on {}", self.name))
     }
 
     /// Makes a local file or directory available on the host, and returns its path there.
     pub fn upload(&self, path: &Path) -> Result<String> {
-        let path = path.canonicalize().with_context(|| format!("cannot read {}", path.display()))?;
+        let path =
+            path.canonicalize().with_context(|| format!("cannot read {}", path.display()))?;
         let mut copies = self.copies.lock().expect("not poisoned");
         if !self.is_remote || copies.contains_key(&path) {
             return Ok(copies.get(&path).cloned().unwrap_or(path.display().to_string()));
         }
-        let (parent, name) = path.parent().zip(path.file_name()).context("cannot copy the root directory")?;
+        let (parent, name) =
+            path.parent().zip(path.file_name()).context("cannot copy the root directory")?;
         let dir = format!("{}/files-{}", self.facts.dir, copies.len());
         let mut tar = Command::new("tar");
-        let mut tar =
-            tar.arg("-chC").arg(parent).arg("--").arg(name).stdout(Stdio::piped()).spawn().context("cannot run tar")?;
+        let mut tar = tar
+            .arg("-chC")
+            .arg(parent)
+            .arg("--")
+            .arg(name)
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot run tar")?;
         let script = format!("mkdir -p {0} && tar -xmoC {0}", quote(&dir));
         let output = self.command(&script).stdin(tar.stdout.take().expect("piped")).output()?;
         let errors = last_lines(&String::from_utf8_lossy(&output.stderr));

@@ -48,9 +48,12 @@ struct ServerEntry {
 impl ServerEntry {
     fn address(&self) -> Result<IpAddr> {
         let name = self.host.rsplit('@').next().unwrap_or_default();
-        let resolve = || (name, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(IpAddr::is_ipv4);
+        let resolve =
+            || (name, 0).to_socket_addrs().ok()?.map(|address| address.ip()).find(IpAddr::is_ipv4);
         let address = self.address.map(IpAddr::V4).or_else(resolve);
-        address.with_context(|| format!("{name} has no IPv4 address; give its `address` in the inventory"))
+        address.with_context(|| {
+            format!("{name} has no IPv4 address; give its `address` in the inventory")
+        })
     }
 }
 
@@ -76,7 +79,8 @@ pub struct Inventory {
 }
 
 pub fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text =
+        std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     toml::from_str(&text).with_context(|| path.display().to_string())
 }
 
@@ -87,14 +91,19 @@ impl Inventory {
         let flags = args.ssh.clone();
         let ssh = SshArgs { ssh: flags.ssh.or(ssh), data: flags.data.or(data), ..flags };
         servers.retain(|_| starts_servers);
-        let addresses: Vec<_> = servers.iter().map(ServerEntry::address).collect::<Result<_>>().or_exit(Exit::Usage)?;
+        let addresses: Vec<_> =
+            servers.iter().map(ServerEntry::address).collect::<Result<_>>().or_exit(Exit::Usage)?;
         let load = if args.hosts.is_empty() { &load } else { &args.hosts };
         let names = Vec::from_iter(servers.iter().map(|server| &server.host).chain(load));
         let hosts = in_parallel(&names, |name| Host::connect(Some(name), &ssh));
-        let mut hosts: Vec<_> = hosts.into_iter().collect::<Result<_>>().or_exit(Exit::CannotConnect)?;
+        let mut hosts: Vec<_> =
+            hosts.into_iter().collect::<Result<_>>().or_exit(Exit::CannotConnect)?;
         let mut servers = Vec::from_iter(hosts.drain(..addresses.len()).zip(addresses));
         if starts_servers && servers.is_empty() {
-            servers.push((Host::connect(None, &ssh).or_exit(Exit::CannotConnect)?, Ipv4Addr::LOCALHOST.into()));
+            servers.push((
+                Host::connect(None, &ssh).or_exit(Exit::CannotConnect)?,
+                Ipv4Addr::LOCALHOST.into(),
+            ));
         }
         let load = if hosts.is_empty() { LoadHosts::Local } else { LoadHosts::Listed(hosts) };
         Ok(Inventory { servers, load, network_command: network, first_port: args.first_port, ssh })
@@ -103,11 +112,14 @@ impl Inventory {
     /// The contents of `env.json`: the first server's machine, and how many machines take part.
     pub fn describe(&self) -> Result<serde_json::Value> {
         let local_host = [Host::local()];
-        let load_hosts = if let LoadHosts::Listed(hosts) = &self.load { &hosts[..] } else { &local_host };
+        let load_hosts =
+            if let LoadHosts::Listed(hosts) = &self.load { &hosts[..] } else { &local_host };
         let hosts = Vec::from_iter(self.servers.iter().map(|(host, _)| host).chain(load_hosts));
         let mut env: serde_json::Value = hosts[0].call(super::agent::Request::Describe)?;
         env["machines"] =
-            std::collections::BTreeSet::from_iter(hosts.iter().map(|host| &host.facts.boot_id)).len().into();
+            std::collections::BTreeSet::from_iter(hosts.iter().map(|host| &host.facts.boot_id))
+                .len()
+                .into();
         Ok(env)
     }
 }

@@ -1,4 +1,5 @@
-//! A connection between two loadgen processes. It carries one JSON message on each line, and empty lines as heartbeats.
+//! A connection between two loadgen processes. It carries one JSON message on each line, and empty
+//! lines as heartbeats.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -29,7 +30,8 @@ pub struct Link {
     /// `None` once the link is closed.
     writer: Option<Writer>,
     lines: Receiver<String>,
-    /// The process at the other end, and the thread that returns the last lines of its standard error.
+    /// The process at the other end, and the thread that returns the last lines of its standard
+    /// error.
     child: Option<(Child, JoinHandle<String>)>,
     socket: Option<TcpStream>,
     /// Set when the input has ended.
@@ -59,7 +61,11 @@ impl Link {
                 && line.len() < LINE_BYTES_MAX as usize
             {
                 // Heartbeats must not fill the pipe of an idle link.
-                _ = if line.is_empty() { sender.try_send(line).is_ok() } else { sender.send(line).is_ok() };
+                _ = if line.is_empty() {
+                    sender.try_send(line).is_ok()
+                } else {
+                    sender.send(line).is_ok()
+                };
             }
             end_flag.store(true, Ordering::Relaxed);
         });
@@ -83,12 +89,19 @@ impl Link {
     /// Starts a command, sends `preamble` to it, and waits for its greeting.
     pub fn spawn(mut command: Command, mut preamble: impl Read) -> Result<Link> {
         // Ctrl-C must reach only this process, which then collects the results and cleans up.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))?;
+        command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("cannot run {}", command.get_program().display()))?;
         let mut input = child.stdin.take().expect("piped");
         let errors = child.stderr.take().expect("piped");
         let errors = thread::spawn(|| last_lines(&io::read_to_string(errors).unwrap_or_default()));
-        _ = io::copy(&mut preamble, &mut input); // If this fails, the command's own message is more useful.
+        // If this fails, the command's own message is more useful.
+        _ = io::copy(&mut preamble, &mut input);
         let mut link = Link::new(child.stdout.take().expect("piped"), input);
         link.child = Some((child, errors));
         link.await_greeting()
@@ -104,7 +117,10 @@ impl Link {
         loop {
             let line = self.next_line()?;
             if line.starts_with("loadgen ") {
-                ensure!(line == GREETING, "it runs {line}, but this is {GREETING}; use the same version everywhere");
+                ensure!(
+                    line == GREETING,
+                    "it runs {line}, but this is {GREETING}; use the same version everywhere"
+                );
                 return Ok(self.with_heartbeats());
             }
         }
@@ -136,14 +152,20 @@ impl Link {
 
     pub fn receive_or_heartbeat<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         let line = self.next_line()?;
-        (!line.is_empty()).then(|| serde_json::from_str(&line).context("it sent an unknown message")).transpose()
+        (!line.is_empty())
+            .then(|| serde_json::from_str(&line).context("it sent an unknown message"))
+            .transpose()
     }
 
-    /// Discards all input. Returns whether it included a message, or the other side has fallen silent.
+    /// Discards all input. Returns whether it included a message, or the other side has fallen
+    /// silent.
     pub fn is_interrupted(&mut self) -> bool {
         let last_line_at = self.last_polled_line_at.get_or_insert_with(Instant::now);
-        let has_message =
-            self.lines.try_iter().inspect(|_| *last_line_at = Instant::now()).any(|line| !line.is_empty());
+        let has_message = self
+            .lines
+            .try_iter()
+            .inspect(|_| *last_line_at = Instant::now())
+            .any(|line| !line.is_empty());
         if last_line_at.elapsed() > SILENCE_MAX {
             self.close(Duration::ZERO);
         }
@@ -159,9 +181,11 @@ impl Link {
                 self.close(Duration::ZERO);
                 bail!("it has been silent for {} s", SILENCE_MAX.as_secs())
             }
-            Err(RecvTimeoutError::Disconnected) => {
-                Err(anyhow!(self.close(SILENCE_MAX).filter(|text| !text.is_empty()).unwrap_or("it has exited".into())))
-            }
+            Err(RecvTimeoutError::Disconnected) => Err(anyhow!(
+                self.close(SILENCE_MAX)
+                    .filter(|text| !text.is_empty())
+                    .unwrap_or("it has exited".into())
+            )),
         }
     }
 

@@ -37,7 +37,8 @@ impl Process {
     }
 
     pub fn start(host: Arc<Host>, script: Script) -> Result<Process> {
-        let process = Process { script: Some(script.into()), ..Process::existing(host, 0, Some(".".into())) };
+        let process =
+            Process { script: Some(script.into()), ..Process::existing(host, 0, Some(".".into())) };
         process.restart().map(|()| process)
     }
 
@@ -100,8 +101,9 @@ impl Sample {
         let mut sample = Sample::default();
         let mut machines = BTreeMap::new();
         for (process, result) in processes.iter().zip(in_parallel(processes, Process::sample)) {
-            let (usage, machine) =
-                result.map_err(|error| sample.error = Some(format!("{error:#}"))).unwrap_or_default();
+            let (usage, machine) = result
+                .map_err(|error| sample.error = Some(format!("{error:#}")))
+                .unwrap_or_default();
             sample.servers.push(usage);
             machines.insert(&process.host.facts.boot_id, machine);
         }
@@ -110,8 +112,14 @@ impl Sample {
     }
 
     /// Returns each server's pid with its earlier and its current usage.
-    pub fn servers_since(&self, before: &Sample, processes: &[Process]) -> Vec<(u32, Usage, Usage)> {
+    pub fn servers_since(
+        &self,
+        before: &Sample,
+        processes: &[Process],
+    ) -> Vec<(u32, Usage, Usage)> {
         let servers = processes.iter().zip(&before.servers).zip(&self.servers);
-        servers.filter_map(|((process, before), after)| Some((process.pid(), (*before)?, (*after)?))).collect()
+        servers
+            .filter_map(|((process, before), after)| Some((process.pid(), (*before)?, (*after)?)))
+            .collect()
     }
 }

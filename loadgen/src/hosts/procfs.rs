@@ -19,8 +19,9 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the CPU time used since `before`, in microseconds. The subtraction saturates, because a dead process reports its
-    /// time only in clock ticks, which may be less than the precise time in `before`.
+    /// Returns the CPU time used since `before`, in microseconds. The subtraction saturates,
+    /// because a dead process reports its time only in clock ticks, which may be less than the
+    /// precise time in `before`.
     pub fn cpu_since(&self, before: &Usage) -> u64 {
         self.cpu_us.saturating_sub(before.cpu_us)
     }
@@ -35,7 +36,8 @@ impl Usage {
     }
 }
 
-/// Returns the resource usage of a process, or `None` if it does not exist or its `/proc` files are unreadable.
+/// Returns the resource usage of a process, or `None` if it does not exist or its `/proc` files are
+/// unreadable.
 pub fn usage(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut usage = Usage { cpu_us: cpu_us(&stat)?, ..Usage::default() };
@@ -46,20 +48,20 @@ pub fn usage(pid: u32) -> Option<Usage> {
         let schedstat = read(task.path().join("schedstat"));
         let status = read(task.path().join("status"));
         run_time_ns += schedstat.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0u64);
-        usage.context_switches +=
-            parse_field(&status, "voluntary_ctxt_switches:") + parse_field(&status, "nonvoluntary_ctxt_switches:");
+        usage.context_switches += parse_field(&status, "voluntary_ctxt_switches:")
+            + parse_field(&status, "nonvoluntary_ctxt_switches:");
     }
-    // Take the larger of the two CPU times. The one from `schedstat` has nanosecond precision, but only the one from `stat`
-    // includes threads that have exited.
+    // Take the larger of the two CPU times. The one from `schedstat` has nanosecond precision, but
+    // only the one from `stat` includes threads that have exited.
     usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
     let io_stats = read(format!("/proc/{pid}/io"));
-    usage.disk_write_bytes =
-        parse_field(&io_stats, "write_bytes:").saturating_sub(parse_field(&io_stats, "cancelled_write_bytes:"));
+    usage.disk_write_bytes = parse_field(&io_stats, "write_bytes:")
+        .saturating_sub(parse_field(&io_stats, "cancelled_write_bytes:"));
     Some(usage)
 }
 
-/// Returns the sum of user and system time from the text of `/proc/PID/stat`. The process name may contain spaces, so the fields
-/// are counted from the parenthesis that closes the name.
+/// Returns the sum of user and system time from the text of `/proc/PID/stat`. The process name may
+/// contain spaces, so the fields are counted from the parenthesis that closes the name.
 fn cpu_us(stat: &str) -> Option<u64> {
     let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
@@ -80,12 +82,14 @@ fn parse_field(text: &str, label: &str) -> u64 {
     first_word_after(text, label).and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// Machine-wide counters since boot: the I/O of one disk and of the loopback interface, and stolen CPU time.
+/// Machine-wide counters since boot: the I/O of one disk and of the loopback interface, and stolen
+/// CPU time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineStats {
     pub disk_writes: u64,
     pub disk_write_bytes: u64,
-    /// The number of flushes of the disk's write cache. Disks without Force Unit Access (FUA) need them to make writes durable.
+    /// The number of flushes of the disk's write cache. Disks without Force Unit Access (FUA) need
+    /// them to make writes durable.
     pub disk_flushes: u64,
     pub loopback_bytes: u64,
     /// CPU time that the hypervisor gave to other guests, summed over all cores.
@@ -98,8 +102,15 @@ pub struct MachineStats {
 impl MachineStats {
     /// Reads the current counters. `disk` is a device number from `device_id`.
     pub fn now(disk: Option<&str>) -> MachineStats {
-        let disk_stat = disk.map(|disk| read(format!("/sys/dev/block/{disk}/stat"))).unwrap_or_default();
-        let field = |index| disk_stat.split_whitespace().nth(index).and_then(|word| word.parse().ok()).unwrap_or(0u64);
+        let disk_stat =
+            disk.map(|disk| read(format!("/sys/dev/block/{disk}/stat"))).unwrap_or_default();
+        let field = |index| {
+            disk_stat
+                .split_whitespace()
+                .nth(index)
+                .and_then(|word| word.parse().ok())
+                .unwrap_or(0u64)
+        };
         let stat = read("/proc/stat");
         MachineStats {
             disk_writes: field(4),
@@ -137,12 +148,13 @@ impl MachineStats {
 
 /// Parses the steal time, which is the eighth number in the first line of `/proc/stat`.
 pub fn stolen_us(stat: &str) -> u64 {
-    let ticks = stat.lines().next().and_then(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
+    let ticks =
+        stat.lines().next().and_then(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
     ticks.unwrap_or(0) * 1_000_000 / TICKS_PER_SECOND
 }
 
-/// Returns the `major:minor` number of the disk that holds `path`, or `None` if the file system is in memory or spans several
-/// disks.
+/// Returns the `major:minor` number of the disk that holds `path`, or `None` if the file system is
+/// in memory or spans several disks.
 pub fn device_id(path: &Path) -> Option<String> {
     let device = fs::metadata(path).ok()?.dev();
     let name = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));

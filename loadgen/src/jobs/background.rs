@@ -1,4 +1,5 @@
-//! Sends 1,000 writes per second alongside a job. Their latency shows how the job affects other clients.
+//! Sends 1,000 writes per second alongside a job. Their latency shows how the job affects other
+//! clients.
 
 use hdrhistogram::Histogram;
 
@@ -64,7 +65,8 @@ impl BackgroundWriter {
         }
     }
 
-    /// Waits for the outstanding writes, so that the slowest writes are measured too. Writes that time out count as errors.
+    /// Waits for the outstanding writes, so that the slowest writes are measured too. Writes that
+    /// time out count as errors.
     pub fn drain<T: ClientProtocol>(&mut self, ctx: &mut JobContext<'_, T>) {
         let deadline = ctx.clock.now() + ctx.plan.timeout_ns();
         if self.completed_count < self.sent_count {

@@ -1,5 +1,5 @@
-//! Jobs for Consul's TTL checks. They measure the cost of thousands of checks, and detect checks or sessions that expire although
-//! their owner renews them.
+//! Jobs for Consul's TTL checks. They measure the cost of thousands of checks, and detect checks or
+//! sessions that expire although their owner renews them.
 
 use std::collections::HashSet;
 
@@ -21,7 +21,8 @@ const RENEW_INTERVAL: u64 = 10 * SECOND;
 const IN_FLIGHT_MAX: usize = 4;
 const CATALOG_TIMEOUT: u64 = 60 * SECOND;
 
-/// The instances of one Consul service. Each instance has a TTL check, registered with the agent that its client is connected to.
+/// The instances of one Consul service. Each instance has a TTL check, registered with the agent
+/// that its client is connected to.
 struct Checks {
     service: String,
     /// For each instance, the index of the client that renews its check.
@@ -40,29 +41,52 @@ impl Checks {
         let send = |pool: &mut ClientPool<_>, client, index: usize, tag| {
             clients[index] = client;
             let id = format!("{service}-{index}");
-            pool.send(client, Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }), tag);
+            pool.send(
+                client,
+                Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }),
+                tag,
+            );
         };
         let client_range = first_client..first_client + ctx.plan.conns;
-        ctx.run_batch_with_retries(client_range, count, IN_FLIGHT_MAX, send, "checks could not be registered")?;
+        ctx.run_batch_with_retries(
+            client_range,
+            count,
+            IN_FLIGHT_MAX,
+            send,
+            "checks could not be registered",
+        )?;
         Ok(Checks { service, clients })
     }
 
     fn renew<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, index: usize, tag: u32) {
         let id = format!("{}-{index}", self.service);
-        pool.send(self.clients[index], Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }), tag);
+        pool.send(
+            self.clients[index],
+            Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }),
+            tag,
+        );
     }
 
     /// Asks the server of client 0 for the number of passing checks.
-    fn count_passing<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) -> Result<i64, RunError> {
+    fn count_passing<T: ClientProtocol>(
+        &self,
+        ctx: &mut JobContext<'_, T>,
+    ) -> Result<i64, RunError> {
         ctx.query_number(0, Request::Consul(ConsulRequest::CountPassing(&self.service)))
     }
 
-    /// Waits until the catalog shows all checks as passing. Agents sync their checks to the catalog with a delay.
-    fn wait_until_passing(&self, ctx: &mut JobContext<'_, impl ClientProtocol>) -> Result<(), RunError> {
+    /// Waits until the catalog shows all checks as passing. Agents sync their checks to the catalog
+    /// with a delay.
+    fn wait_until_passing(
+        &self,
+        ctx: &mut JobContext<'_, impl ClientProtocol>,
+    ) -> Result<(), RunError> {
         let deadline = ctx.clock.now() + CATALOG_TIMEOUT;
         while self.count_passing(ctx)? < self.clients.len() as i64 {
             if ctx.clock.now() > deadline {
-                return Err(RunError::Prepare("the catalog does not show all checks in time".into()));
+                return Err(RunError::Prepare(
+                    "the catalog does not show all checks in time".into(),
+                ));
             }
             ctx.pause(100 * MILLI);
         }
@@ -108,8 +132,8 @@ const TAG_CHECK: u32 = 1;
 const TAG_SESSION: u32 = 2;
 const TAG_POLL: u32 = 3;
 
-/// Renews all checks and sessions once a second, and counts those that expire anyway. The job is meant to run while the leader
-/// fails, with its clients connected to the surviving servers.
+/// Renews all checks and sessions once a second, and counts those that expire anyway. The job is
+/// meant to run while the leader fails, with its clients connected to the surviving servers.
 pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
@@ -135,8 +159,8 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let mut min_passing_checks = count as i64;
     let mut poll_count = 0u64;
     let mut latency = histogram();
-    // Agents sync their checks to the catalog with a delay. So ignore the polls of a server until it has reported all checks as
-    // passing once.
+    // Agents sync their checks to the catalog with a delay. So ignore the polls of a server until
+    // it has reported all checks as passing once.
     let mut synced_pollers = HashSet::new();
     while clock.now() < deadline {
         let now = clock.now();
@@ -159,9 +183,11 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
                     redial_count += 1;
                     ctx.pool.redial(client_event.client, ctx.pool.server(client_event.client));
                 }
-                // Only status 404 means that the session has ended. A server without a leader responds with 500, and the session
-                // is simply renewed again later.
-                Event::Done { tag: TAG_SESSION, code: 404, .. } => drop(ended_sessions.insert(client_event.client)),
+                // Only status 404 means that the session has ended. A server without a leader
+                // responds with 500, and the session is simply renewed again later.
+                Event::Done { tag: TAG_SESSION, code: 404, .. } => {
+                    drop(ended_sessions.insert(client_event.client))
+                }
                 Event::Done { tag: TAG_CHECK, code: 404, .. } => lost_checks += 1,
                 Event::Done { tag: TAG_POLL, code: 0, value } => {
                     if value == count as i64 {
@@ -172,7 +198,10 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
                     }
                     poll_count += 1;
                     min_passing_checks = min_passing_checks.min(value);
-                    record(&mut latency, client_event.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL));
+                    record(
+                        &mut latency,
+                        client_event.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL),
+                    );
                 }
                 _ => {}
             }
@@ -187,6 +216,8 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     metrics.insert("redials".into(), redial_count.into());
     metrics.insert("errors".into(), (ended_sessions.len() as u64 + flapped_checks).into());
     let is_unsynced = synced_pollers.len() < plan.servers.len();
-    let problems = Vec::from_iter(is_unsynced.then(|| "not every server had seen all checks before the end".into()));
+    let problems = Vec::from_iter(
+        is_unsynced.then(|| "not every server had seen all checks before the end".into()),
+    );
     Ok(JobResult { metrics, latency, problems })
 }

@@ -31,7 +31,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             Event::Ready => {
                 session_counts[index] += 1;
                 let key = format!("{root}/churn-{index}-{}", session_counts[index]);
-                pool.send(client_event.client, Request::Create { key: &key, is_ephemeral: true }, TAG_CREATE);
+                pool.send(
+                    client_event.client,
+                    Request::Create { key: &key, is_ephemeral: true },
+                    TAG_CREATE,
+                );
             }
             Event::Done { tag: TAG_CREATE, code, .. } => {
                 errors += u64::from(code != 0);

@@ -25,8 +25,8 @@ pub enum WaitError {
     Failed(String),
 }
 
-/// Converts the result of `JobContext::run_until` to the problems that the job reports. A timeout is not a problem, because the
-/// deadline is the end of the measurement window.
+/// Converts the result of `JobContext::run_until` to the problems that the job reports. A timeout
+/// is not a problem, because the deadline is the end of the measurement window.
 pub fn connection_problems(result: Result<(), WaitError>) -> Vec<String> {
     match result {
         Err(WaitError::Failed(error)) => vec![format!("a client lost its connection: {error}")],
@@ -50,9 +50,16 @@ pub struct JobContext<'a, T> {
 impl<'a, T: ClientProtocol> JobContext<'a, T> {
     pub fn new(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
         let clock = Clock::start();
-        let settings =
-            ClientSettings { value: vec![b'v'; plan.value_size], session_ms, security: plan.security.clone() };
-        Ok(JobContext { plan, clock, pool: ClientPool::new(clock, settings).map_err(RunError::epoll)? })
+        let settings = ClientSettings {
+            value: vec![b'v'; plan.value_size],
+            session_ms,
+            security: plan.security.clone(),
+        };
+        Ok(JobContext {
+            plan,
+            clock,
+            pool: ClientPool::new(clock, settings).map_err(RunError::epoll)?,
+        })
     }
 
     /// Like `new`, but also connects the plan's clients. Their indexes are `0..plan.conns`.
@@ -62,14 +69,22 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(ctx)
     }
 
-    /// Connects `count` clients, spread evenly over the servers. Returns the index of the first client.
+    /// Connects `count` clients, spread evenly over the servers. Returns the index of the first
+    /// client.
     pub fn connect_clients(&mut self, count: usize) -> Result<usize, RunError> {
         let servers = &self.plan.servers;
-        let first_client = (0..count).map(|index| self.pool.add(servers[index % servers.len()])).min().unwrap_or(0);
+        let first_client = (0..count)
+            .map(|index| self.pool.add(servers[index % servers.len()]))
+            .min()
+            .unwrap_or(0);
         let mut remaining_handshakes = count;
         let result = self.run_until(self.clock.now() + CONNECT_TIMEOUT, |_, client_event| {
             remaining_handshakes -= usize::from(client_event.event == Event::Ready);
-            if client_event.event == Event::Disconnected { Err(()) } else { Ok(remaining_handshakes == 0) }
+            if client_event.event == Event::Disconnected {
+                Err(())
+            } else {
+                Ok(remaining_handshakes == 0)
+            }
         });
         result.map(|()| first_client).map_err(handshake_error)
     }
@@ -77,21 +92,28 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     /// Waits until a reconnecting client has finished its handshake.
     pub fn wait_until_ready(&mut self, client: usize) -> Result<(), RunError> {
         let result =
-            self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| match client_event.event {
-                Event::Ready if client_event.client == client => Ok(true),
-                Event::Disconnected if client_event.client == client => Err(()),
-                _ => Ok(false),
+            self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| {
+                match client_event.event {
+                    Event::Ready if client_event.client == client => Ok(true),
+                    Event::Disconnected if client_event.client == client => Err(()),
+                    _ => Ok(false),
+                }
             });
         result.map_err(handshake_error)
     }
 
     /// Opens a session or lease for each of `clients`.
     pub fn open_sessions(&mut self, clients: Range<usize>) -> Result<(), RunError> {
-        self.send_all(clients, Request::OpenSession, CONNECT_TIMEOUT, "sessions or leases could not be opened")
+        self.send_all(
+            clients,
+            Request::OpenSession,
+            CONNECT_TIMEOUT,
+            "sessions or leases could not be opened",
+        )
     }
 
-    /// Sends `request` from each of `clients`, and waits until all requests have succeeded. An error message consists of the
-    /// number of unanswered requests, followed by `description`.
+    /// Sends `request` from each of `clients`, and waits until all requests have succeeded. An
+    /// error message consists of the number of unanswered requests, followed by `description`.
     pub fn send_all(
         &mut self,
         clients: impl Iterator<Item = usize>,
@@ -106,17 +128,24 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             self.pool.send(client, request, TAG);
             remaining_responses += 1;
         }
-        let result = self.run_until(self.clock.now() + timeout, |_, client_event| match client_event.event {
-            Event::Done { tag: TAG, code, .. } => {
-                error_code = code;
-                remaining_responses -= 1;
-                if code == 0 { Ok(remaining_responses == 0) } else { Err(()) }
-            }
-            Event::Disconnected => Err(()),
-            _ => Ok(false),
-        });
+        let result =
+            self.run_until(self.clock.now() + timeout, |_, client_event| {
+                match client_event.event {
+                    Event::Done { tag: TAG, code, .. } => {
+                        error_code = code;
+                        remaining_responses -= 1;
+                        if code == 0 { Ok(remaining_responses == 0) } else { Err(()) }
+                    }
+                    Event::Disconnected => Err(()),
+                    _ => Ok(false),
+                }
+            });
         result.map_err(|error| {
-            let reason = if error_code == 0 { error.to_string() } else { code_name(self.plan.target, error_code) };
+            let reason = if error_code == 0 {
+                error.to_string()
+            } else {
+                code_name(self.plan.target, error_code)
+            };
             RunError::Prepare(format!("{remaining_responses} {description}: {reason}"))
         })
     }
@@ -128,18 +157,21 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(events)
     }
 
-    /// Passes events to `on_event` until it returns `Ok(true)` or the deadline passes. If `on_event` fails, the returned error
-    /// contains the pool's last connection error.
+    /// Passes events to `on_event` until it returns `Ok(true)` or the deadline passes. If
+    /// `on_event` fails, the returned error contains the pool's last connection error.
     pub fn run_until(
         &mut self,
         deadline: u64,
         mut on_event: impl FnMut(&mut ClientPool<T>, ClientEvent) -> Result<bool, ()>,
     ) -> Result<(), WaitError> {
         loop {
-            for client_event in self.poll(deadline).map_err(|error| WaitError::Failed(error.to_string()))? {
+            for client_event in
+                self.poll(deadline).map_err(|error| WaitError::Failed(error.to_string()))?
+            {
                 match on_event(&mut self.pool, client_event) {
                     Ok(false) => {}
-                    // Drop the other events of this poll. They belong to the step of the job that has just finished.
+                    // Drop the other events of this poll. They belong to the step of the job that
+                    // has just finished.
                     Ok(true) => return Ok(()),
                     Err(()) => return Err(WaitError::Failed(self.pool.take_error())),
                 }
@@ -160,25 +192,34 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         const TAG: u32 = 0x7fff_0001;
         self.pool.send(client, request, TAG);
         let mut response = (0, 0);
-        self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| match client_event.event {
-            Event::Done { tag: TAG, code, value } if client_event.client == client => {
-                response = (code, value);
-                Ok(true)
+        self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| {
+            match client_event.event {
+                Event::Done { tag: TAG, code, value } if client_event.client == client => {
+                    response = (code, value);
+                    Ok(true)
+                }
+                Event::Disconnected if client_event.client == client => Err(()),
+                _ => Ok(false),
             }
-            Event::Disconnected if client_event.client == client => Err(()),
-            _ => Ok(false),
         })?;
         Ok(response)
     }
 
-    /// Sends a request and waits for the response. Any error code except `NODE_EXISTS` is a failure. `description` names the
-    /// action in error messages.
-    pub fn call(&mut self, client: usize, request: Request<'_>, description: &str) -> Result<(), RunError> {
+    /// Sends a request and waits for the response. Any error code except `NODE_EXISTS` is a
+    /// failure. `description` names the action in error messages.
+    pub fn call(
+        &mut self,
+        client: usize,
+        request: Request<'_>,
+        description: &str,
+    ) -> Result<(), RunError> {
         match self.exchange(client, request) {
             Ok((0 | NODE_EXISTS, _)) => Ok(()),
             Ok((code, _)) => {
                 let code = code_name(self.plan.target, code);
-                Err(RunError::Prepare(format!("cannot {description}: the server responded with {code}")))
+                Err(RunError::Prepare(format!(
+                    "cannot {description}: the server responded with {code}"
+                )))
             }
             Err(error) => Err(RunError::Prepare(format!("{description}: {error}"))),
         }
@@ -186,11 +227,14 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
 
     /// Sends a request and returns the numeric value of its response.
     pub fn query_number(&mut self, client: usize, request: Request<'_>) -> Result<i64, RunError> {
-        self.exchange(client, request).map(|(_, value)| value).map_err(|error| RunError::Prepare(error.to_string()))
+        self.exchange(client, request)
+            .map(|(_, value)| value)
+            .map_err(|error| RunError::Prepare(error.to_string()))
     }
 
-    /// Sends `count` requests from `clients`, with at most `in_flight_max` outstanding per client. `send` is called with the
-    /// pool, a client and the index of a request. It must send that request with the index as its tag.
+    /// Sends `count` requests from `clients`, with at most `in_flight_max` outstanding per client.
+    /// `send` is called with the pool, a client and the index of a request. It must send that
+    /// request with the index as its tag.
     pub fn run_batch(
         &mut self,
         clients: Range<usize>,
@@ -201,7 +245,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         let clock = self.clock;
         let mut sent_at = Vec::with_capacity(count);
         let mut remaining_responses = count;
-        let mut result = BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
+        let mut result =
+            BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
         let mut send_next = |pool: &mut ClientPool<T>, client: usize, sent_at: &mut Vec<u64>| {
             if sent_at.len() < count {
                 sent_at.push(clock.now());
@@ -214,8 +259,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         }
         let mut deadline = clock.now() + self.plan.timeout_ns();
         while remaining_responses > 0 {
-            let to_run_error =
-                move |error: String| RunError::Prepare(format!("{remaining_responses} of {count} requests: {error}"));
+            let to_run_error = move |error: String| {
+                RunError::Prepare(format!("{remaining_responses} of {count} requests: {error}"))
+            };
             if clock.now() >= deadline {
                 return Err(to_run_error("timed out".into()));
             }
@@ -240,8 +286,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(result)
     }
 
-    /// Like `run_batch`, but tries each request up to `ATTEMPTS_MAX` times, because the server may be busy. `send` gets an
-    /// additional argument, the tag that it must use.
+    /// Like `run_batch`, but tries each request up to `ATTEMPTS_MAX` times, because the server may
+    /// be busy. `send` gets an additional argument, the tag that it must use.
     pub fn run_batch_with_retries(
         &mut self,
         clients: Range<usize>,
@@ -255,18 +301,23 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             let send_one = |pool: &mut ClientPool<T>, client, index: usize| {
                 send(pool, client, pending_indexes[index], index as u32)
             };
-            let result = self.run_batch(clients.clone(), pending_indexes.len(), in_flight_max, send_one)?;
-            pending_indexes = result.failed_indexes.into_iter().map(|index| pending_indexes[index]).collect();
+            let result =
+                self.run_batch(clients.clone(), pending_indexes.len(), in_flight_max, send_one)?;
+            pending_indexes =
+                result.failed_indexes.into_iter().map(|index| pending_indexes[index]).collect();
             if pending_indexes.is_empty() {
                 return Ok(());
             }
             self.pause(RETRY_PAUSE);
         }
-        Err(RunError::Prepare(format!("{} of {count} {description} in {ATTEMPTS_MAX} attempts", pending_indexes.len())))
+        Err(RunError::Prepare(format!(
+            "{} of {count} {description} in {ATTEMPTS_MAX} attempts",
+            pending_indexes.len()
+        )))
     }
 
-    /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight_max` outstanding requests per client.
-    /// `key_at` maps an index to the name of a key.
+    /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight_max`
+    /// outstanding requests per client. `key_at` maps an index to the name of a key.
     pub fn create_keys(
         &mut self,
         count: usize,
@@ -276,14 +327,26 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         let create = |pool: &mut ClientPool<T>, client, index, tag| {
             pool.send(client, Request::Create { key: &key_at(index), is_ephemeral: false }, tag);
         };
-        self.run_batch_with_retries(0..self.plan.conns, count, in_flight_max, create, "keys could not be created")
+        self.run_batch_with_retries(
+            0..self.plan.conns,
+            count,
+            in_flight_max,
+            create,
+            "keys could not be created",
+        )
     }
 
-    /// Returns the parent path of the job's keys. With ZooKeeper, client 0 also creates the znode at that path.
+    /// Returns the parent path of the job's keys. With ZooKeeper, client 0 also creates the znode
+    /// at that path.
     pub fn create_root(&mut self) -> Result<String, RunError> {
-        let root = self.plan.prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
+        let root =
+            self.plan.prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
         if self.plan.target == Protocol::Zk {
-            self.call(0, Request::Create { key: &root, is_ephemeral: false }, "create the parent of the keys")?;
+            self.call(
+                0,
+                Request::Create { key: &root, is_ephemeral: false },
+                "create the parent of the keys",
+            )?;
         }
         Ok(root)
     }

@@ -1,5 +1,5 @@
-//! The create benchmark that the ZooKeeper paper adopts from Chubby. Each client repeatedly creates a key, waits for the
-//! response, and then deletes the key without waiting.
+//! The create benchmark that the ZooKeeper paper adopts from Chubby. Each client repeatedly creates
+//! a key, waits for the response, and then deletes the key without waiting.
 
 use super::context::connection_problems;
 use super::{JobContext, JobResult, SESSION_MS, Window};
@@ -21,7 +21,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut pending_creates = Vec::new();
     for client in 0..plan.conns {
         pending_creates.push((0, clock.now()));
-        ctx.pool.send(client, Request::Create { key: &key(client, 0), is_ephemeral: false }, TAG_CREATE);
+        ctx.pool.send(
+            client,
+            Request::Create { key: &key(client, 0), is_ephemeral: false },
+            TAG_CREATE,
+        );
     }
     let mut latency = histogram();
     let mut create_count = 0u64;
@@ -42,9 +46,15 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 }
                 pending_creates[client] = (index + 1, clock.now());
                 pool.send(client, Request::Delete(&key(client, index)), TAG_DELETE);
-                pool.send(client, Request::Create { key: &key(client, index + 1), is_ephemeral: false }, TAG_CREATE);
+                pool.send(
+                    client,
+                    Request::Create { key: &key(client, index + 1), is_ephemeral: false },
+                    TAG_CREATE,
+                );
             }
-            Event::Done { tag: TAG_DELETE, code, .. } => errors += u64::from(window.contains(time) && code != 0),
+            Event::Done { tag: TAG_DELETE, code, .. } => {
+                errors += u64::from(window.contains(time) && code != 0)
+            }
             Event::Disconnected => return Err(()),
             _ => {}
         }

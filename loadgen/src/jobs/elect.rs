@@ -1,5 +1,6 @@
-//! Leader election among clients, using a lock. The lock's holder either resigns or crashes. After a crash, the lock is free only
-//! when the holder's session has expired. The job measures the time until all candidates know that there is a new holder.
+//! Leader election among clients, using a lock. The lock's holder either resigns or crashes. After
+//! a crash, the lock is free only when the holder's session has expired. The job measures the time
+//! until all candidates know that there is a new holder.
 
 use std::collections::HashSet;
 
@@ -7,7 +8,9 @@ use super::context::WaitError;
 use super::{JobContext, JobResult, UsageMeter, median, millis};
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
-use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
+use crate::load::pool::{
+    ClientEvent, ClientPool, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING,
+};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 use crate::types::Protocol;
@@ -30,9 +33,13 @@ struct Election {
 }
 
 impl Election {
-    /// Handles an event that a candidate has received. A watch notification says only that the key has changed, so the candidate
-    /// reacts by trying to acquire the lock again.
-    fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client_event: ClientEvent) -> Result<(), ()> {
+    /// Handles an event that a candidate has received. A watch notification says only that the key
+    /// has changed, so the candidate reacts by trying to acquire the lock again.
+    fn on_event<T: ClientProtocol>(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        client_event: ClientEvent,
+    ) -> Result<(), ()> {
         let ClientEvent { client, event, time } = client_event;
         match event {
             Event::WatchFired | Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } => {
@@ -56,8 +63,8 @@ impl Election {
         Ok(())
     }
 
-    /// Waits until one candidate holds the lock and all other candidates watch it. Returns the holder, and the time at which the
-    /// last candidate learned that the lock is held.
+    /// Waits until one candidate holds the lock and all other candidates watch it. Returns the
+    /// holder, and the time at which the last candidate learned that the lock is held.
     fn wait_for_leader<T: ClientProtocol>(
         &mut self,
         ctx: &mut JobContext<'_, T>,
@@ -65,9 +72,12 @@ impl Election {
     ) -> Result<(usize, u64), RunError> {
         let result = ctx.run_until(ctx.clock.now() + ELECTION_TIMEOUT, |pool, client_event| {
             self.on_event(pool, client_event)?;
-            let is_settled = |client: &usize| self.holder == Some(*client) || self.watching_clients.contains(client);
-            let are_all_informed =
-                candidates.iter().all(|client| self.informed_clients.contains(client) && is_settled(client));
+            let is_settled = |client: &usize| {
+                self.holder == Some(*client) || self.watching_clients.contains(client)
+            };
+            let are_all_informed = candidates
+                .iter()
+                .all(|client| self.informed_clients.contains(client) && is_settled(client));
             Ok(self.holder.is_some() && are_all_informed)
         });
         match (result, self.holder) {
@@ -77,7 +87,9 @@ impl Election {
             }
             _ => {
                 let secs = ELECTION_TIMEOUT / SECOND;
-                Err(RunError::Prepare(format!("no leader was elected and known to all candidates within {secs} s")))
+                Err(RunError::Prepare(format!(
+                    "no leader was elected and known to all candidates within {secs} s"
+                )))
             }
         }
     }
@@ -90,7 +102,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     ctx.open_sessions(0..plan.conns)?;
     let candidates: Vec<usize> = (0..plan.conns).collect();
     let mut election = Election { key, ..Election::default() };
-    candidates.iter().for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
+    candidates
+        .iter()
+        .for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
     let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
     let meter = UsageMeter::start(plan, clock);
     let mut resign_failover_times = Vec::new();
@@ -98,13 +112,18 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut expiry_delays = Vec::new();
     let mut latency = histogram();
     let deadline = clock.now() + plan.secs * SECOND;
-    // A Consul session cannot be renewed on a connection with a pending watch, so crashes are not tested with Consul.
+    // A Consul session cannot be renewed on a connection with a pending watch, so crashes are not
+    // tested with Consul.
     let can_crash = plan.target != Protocol::Consul;
-    while clock.now() < deadline || resign_failover_times.is_empty() || (can_crash && crash_failover_times.is_empty()) {
+    while clock.now() < deadline
+        || resign_failover_times.is_empty()
+        || (can_crash && crash_failover_times.is_empty())
+    {
         let should_crash = can_crash && resign_failover_times.len() > crash_failover_times.len();
         let start = clock.now();
         let expires_at = ctx.pool.last_send_at(holder) + u64::from(SESSION_MS) * MILLI;
-        let other_candidates: Vec<usize> = candidates.iter().copied().filter(|client| *client != holder).collect();
+        let other_candidates: Vec<usize> =
+            candidates.iter().copied().filter(|client| *client != holder).collect();
         election.holder = None;
         election.informed_clients.clear();
         if should_crash {
@@ -112,7 +131,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         } else {
             ctx.pool.send(holder, Request::Delete(&election.key), TAG_RESIGN);
         }
-        let (next_holder, last_informed_at) = election.wait_for_leader(&mut ctx, &other_candidates)?;
+        let (next_holder, last_informed_at) =
+            election.wait_for_leader(&mut ctx, &other_candidates)?;
         if should_crash {
             crash_failover_times.push(last_informed_at - start);
             expiry_delays.push(last_informed_at.saturating_sub(expires_at));
@@ -129,7 +149,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         holder = next_holder;
     }
     let mut metrics = meter.stop((resign_failover_times.len() + crash_failover_times.len()) as u64);
-    metrics.insert("elections".into(), (resign_failover_times.len() + crash_failover_times.len()).into());
+    metrics.insert(
+        "elections".into(),
+        (resign_failover_times.len() + crash_failover_times.len()).into(),
+    );
     metrics.insert("resigned_ms".into(), millis(median(&mut resign_failover_times)));
     if !crash_failover_times.is_empty() {
         metrics.insert("died_ms".into(), millis(median(&mut crash_failover_times)));

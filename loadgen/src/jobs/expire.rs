@@ -1,5 +1,5 @@
-//! Disconnects half of all clients without closing their sessions. Measures when their ephemeral keys are deleted, and how the
-//! deletions affect the latency of another client's writes.
+//! Disconnects half of all clients without closing their sessions. Measures when their ephemeral
+//! keys are deleted, and how the deletions affect the latency of another client's writes.
 
 use super::background::BackgroundWriter;
 use super::{JobContext, JobResult, UsageMeter, millis};
@@ -25,14 +25,17 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let first_client = ctx.connect_clients(plan.conns)?;
     create_ephemerals(&mut ctx, first_client, &root)?;
 
-    let disconnected_clients: Vec<usize> =
-        (first_client..first_client + plan.conns).filter(|client| (client - first_client) % 2 == 0).collect();
-    let surviving_key_count = ((plan.conns - disconnected_clients.len()) * EPHEMERALS_PER_SESSION) as i64;
+    let disconnected_clients: Vec<usize> = (first_client..first_client + plan.conns)
+        .filter(|client| (client - first_client) % 2 == 0)
+        .collect();
+    let surviving_key_count =
+        ((plan.conns - disconnected_clients.len()) * EPHEMERALS_PER_SESSION) as i64;
     let session_timeout = u64::from(SESSION_MS) * MILLI;
-    let (first_expiry, last_expiry) = disconnected_clients.iter().fold((u64::MAX, 0), |(earliest, latest), &client| {
-        let expiry = ctx.pool.last_send_at(client) + session_timeout;
-        (earliest.min(expiry), latest.max(expiry))
-    });
+    let (first_expiry, last_expiry) =
+        disconnected_clients.iter().fold((u64::MAX, 0), |(earliest, latest), &client| {
+            let expiry = ctx.pool.last_send_at(client) + session_timeout;
+            (earliest.min(expiry), latest.max(expiry))
+        });
     disconnected_clients.iter().for_each(|&client| ctx.pool.disconnect(client));
     let meter = UsageMeter::start(plan, clock);
     let start = clock.now();
@@ -78,7 +81,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             remaining_keys - surviving_key_count
         ));
     } else {
-        metrics.insert("gone_after_due_ms".into(), millis(all_deleted_at.saturating_sub(last_expiry)));
+        metrics
+            .insert("gone_after_due_ms".into(), millis(all_deleted_at.saturating_sub(last_expiry)));
         metrics.insert("all_gone_ms".into(), millis(all_deleted_at - start));
     }
     if first_deleted_at > 0 {
@@ -96,7 +100,8 @@ fn create_ephemerals<T: ClientProtocol>(
     root: &str,
 ) -> Result<(), RunError> {
     let count = ctx.plan.conns;
-    // Each client creates one key at a time, so that no server reaches its limit of outstanding requests.
+    // Each client creates one key at a time, so that no server reaches its limit of outstanding
+    // requests.
     let mut created_counts = vec![0; count];
     let create = |pool: &mut crate::load::pool::ClientPool<T>, client: usize, index: usize| {
         let key = format!("{root}/e-{}-{index}", client - first_client);
@@ -118,5 +123,7 @@ fn create_ephemerals<T: ClientProtocol>(
         Event::Done { tag: TAG_CREATE, .. } | Event::Disconnected => Err(()),
         _ => Ok(false),
     });
-    result.map_err(|error| RunError::Prepare(format!("{remaining_creates} ephemerals could not be created: {error}")))
+    result.map_err(|error| {
+        RunError::Prepare(format!("{remaining_creates} ephemerals could not be created: {error}"))
+    })
 }

@@ -1,6 +1,7 @@
-//! Verifies etcd's watches and leases while servers fail. One client writes numbered keys, and other clients renew leases every
-//! second. One watcher connects to each server. After a disconnect, it resumes from its last revision on the next server. The job
-//! counts missed events, duplicate events and leases that expire early.
+//! Verifies etcd's watches and leases while servers fail. One client writes numbered keys, and
+//! other clients renew leases every second. One watcher connects to each server. After a
+//! disconnect, it resumes from its last revision on the next server. The job counts missed events,
+//! duplicate events and leases that expire early.
 
 use std::collections::HashSet;
 
@@ -20,11 +21,13 @@ const RENEW_INTERVAL: u64 = SECOND;
 const WRITE_INTERVAL: u64 = 5 * MILLI;
 /// How long to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: u64 = 10 * SECOND;
-/// The number in the name of the first key that the writing client puts. Keys with lower numbers are attached to leases.
+/// The number in the name of the first key that the writing client puts. Keys with lower numbers
+/// are attached to leases.
 const FIRST_WRITE_KEY: u64 = 1 << 20;
 const TAG_WATCH: u32 = 2;
 
-/// A client that watches all keys of the job, and moves to another server when its connection is lost.
+/// A client that watches all keys of the job, and moves to another server when its connection is
+/// lost.
 #[derive(Default)]
 struct Watcher {
     revision: u64,
@@ -38,8 +41,14 @@ impl Watcher {
         acked_keys.difference(&self.seen_keys).count()
     }
 
-    fn resume_watch<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, client: usize, prefix: &str) {
-        // Resume after the newest revision seen, which is initially the revision at which the watch was created.
+    fn resume_watch<T: ClientProtocol>(
+        &self,
+        pool: &mut ClientPool<T>,
+        client: usize,
+        prefix: &str,
+    ) {
+        // Resume after the newest revision seen, which is initially the revision at which the watch
+        // was created.
         let revision = if self.revision > 0 { self.revision + 1 } else { 0 };
         pool.send(client, Request::Etcd(EtcdRequest::WatchFrom { prefix, revision }), TAG_WATCH);
     }
@@ -70,7 +79,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let lease_count = plan.client_count();
     let start = clock.now();
     let window_end = start + plan.secs * SECOND;
-    // For each lease: when its oldest unanswered renewal was sent, and until when its last acknowledged renewal keeps it alive.
+    // For each lease: when its oldest unanswered renewal was sent, and until when its last
+    // acknowledged renewal keeps it alive.
     let mut renewal_sent_at = vec![None; lease_count];
     let mut valid_until = vec![start; lease_count];
     let mut write_count = 0;
@@ -97,11 +107,15 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             renewal_count += 1;
         }
         for client_event in ctx.poll(now + MILLI)? {
-            let watcher_index = client_event.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
+            let watcher_index = client_event
+                .client
+                .checked_sub(first_watcher)
+                .filter(|index| *index < watchers.len());
             match client_event.event {
                 Event::Disconnected => {
                     let current_server = ctx.pool.server(client_event.client);
-                    let index = servers.iter().position(|server| *server == current_server).unwrap_or(0);
+                    let index =
+                        servers.iter().position(|server| *server == current_server).unwrap_or(0);
                     redial_count += 1;
                     ctx.pool.redial(client_event.client, servers[(index + 1) % servers.len()]);
                 }
@@ -121,7 +135,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                     } else if !watcher.seen_keys.insert(key_number) {
                         watcher.duplicates += 1;
                     } else if let Some(index) = key_number.checked_sub(FIRST_WRITE_KEY) {
-                        record(&mut latency, client_event.time.saturating_sub(start + index * WRITE_INTERVAL));
+                        record(
+                            &mut latency,
+                            client_event.time.saturating_sub(start + index * WRITE_INTERVAL),
+                        );
                     }
                 }
                 Event::Done { tag, code: 0, .. }
@@ -139,7 +156,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             }
         }
     }
-    let missed_count: usize = watchers.iter().map(|watcher| watcher.missed_events(&acked_keys)).sum();
+    let missed_count: usize =
+        watchers.iter().map(|watcher| watcher.missed_events(&acked_keys)).sum();
     let duplicates: u64 = watchers.iter().map(|watcher| watcher.duplicates).sum();
     let mut metrics = Map::new();
     metrics.insert("acknowledged".into(), acked_keys.len().into());
@@ -148,6 +166,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     metrics.insert("leases_ended_early".into(), early_expiries.into());
     metrics.insert("redials".into(), redial_count.into());
     metrics.insert("errors".into(), (missed_count as u64 + duplicates + early_expiries).into());
-    let problems = Vec::from_iter(acked_keys.is_empty().then(|| "no write was acknowledged".into()));
+    let problems =
+        Vec::from_iter(acked_keys.is_empty().then(|| "no write was acknowledged".into()));
     Ok(JobResult { metrics, latency, problems })
 }

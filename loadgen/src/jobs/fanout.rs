@@ -1,5 +1,5 @@
-//! Watch fan-out. Many clients watch one key that is written once a second. The job measures the time until the last watcher is
-//! notified.
+//! Watch fan-out. Many clients watch one key that is written once a second. The job measures the
+//! time until the last watcher is notified.
 
 use hdrhistogram::Histogram;
 use serde_json::Map;
@@ -14,8 +14,8 @@ use crate::plan::Plan;
 use crate::results::output::round;
 
 const WATCH_TIMEOUT: u64 = 60 * SECOND;
-/// The pause between setting the watches and writing the key. Consul does not acknowledge a blocking query, so the job allows
-/// this much time for the queries to reach the server.
+/// The pause between setting the watches and writing the key. Consul does not acknowledge a
+/// blocking query, so the job allows this much time for the queries to reach the server.
 const SETTLE_TIME: u64 = 300 * MILLI;
 const NOTIFICATION_TIMEOUT: u64 = 20 * SECOND;
 
@@ -27,8 +27,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     measure_fanout(&mut ctx, writer, Request::Watch(&key), |_| Request::Put(&key))
 }
 
-/// Measures the fan-out latency over several rounds. All clients send the request `watch`. In each round, the client `writer`
-/// sends `change(round_index)`, which must trigger all watches.
+/// Measures the fan-out latency over several rounds. All clients send the request `watch`. In each
+/// round, the client `writer` sends `change(round_index)`, which must trigger all watches.
 pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     writer: usize,
@@ -61,11 +61,17 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
         let is_measured = round_index >= plan.warmup.min(2);
         let meter = UsageMeter::start(plan, ctx.clock);
         let write_time = ctx.clock.now();
-        let notifications =
-            write_and_wait(ctx, writer, change(round_index), write_time, is_measured.then_some(&mut latency));
+        let notifications = write_and_wait(
+            ctx,
+            writer,
+            change(round_index),
+            write_time,
+            is_measured.then_some(&mut latency),
+        );
         if is_measured {
             let costs = meter.stop(notifications.count);
-            let cost_of = |name: &str| costs.get(name).and_then(|cost| cost.as_f64()).unwrap_or(0.0);
+            let cost_of =
+                |name: &str| costs.get(name).and_then(|cost| cost.as_f64()).unwrap_or(0.0);
             server_cpu_us += cost_of("server_cpu_us_per_op") * notifications.count as f64;
             client_cpu_us += cost_of("client_cpu_us_per_op") * notifications.count as f64;
             metrics.extend(costs);
@@ -102,14 +108,15 @@ pub(super) fn memory_mb(plan: &Plan) -> f64 {
     usages.map(|usage| usage.rss_kb as f64 / 1024.0).sum()
 }
 
-/// Sets `plan.client_count()` watches. They are spread evenly over `plan.conns` connections, starting with the pool's client
-/// `first_client`.
+/// Sets `plan.client_count()` watches. They are spread evenly over `plan.conns` connections,
+/// starting with the pool's client `first_client`.
 pub(super) fn set_watches<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     first_client: usize,
     watch: Request<'_>,
 ) -> Result<(), RunError> {
-    let clients = (first_client..first_client + ctx.plan.conns).cycle().take(ctx.plan.client_count());
+    let clients =
+        (first_client..first_client + ctx.plan.conns).cycle().take(ctx.plan.client_count());
     ctx.send_all(clients, watch, WATCH_TIMEOUT, "watches could not be set")
 }
 

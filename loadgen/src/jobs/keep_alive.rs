@@ -35,5 +35,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         }
         if event == Event::Disconnected { Err(()) } else { Ok(false) }
     });
-    Ok(JobResult { metrics: window.finish(renewals, errors), latency, problems: connection_problems(result) })
+    Ok(JobResult {
+        metrics: window.finish(renewals, errors),
+        latency,
+        problems: connection_problems(result),
+    })
 }

@@ -1,4 +1,5 @@
-//! Jobs that hold many etcd leases per connection and either renew them on schedule or let them all expire at once.
+//! Jobs that hold many etcd leases per connection and either renew them on schedule or let them all
+//! expire at once.
 
 use std::ops::Range;
 
@@ -11,7 +12,8 @@ use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 
-/// The request tag of lease renewals. Other requests use the lease's index as their tag, which is always lower.
+/// The request tag of lease renewals. Other requests use the lease's index as their tag, which is
+/// always lower.
 const TAG_RENEW: u32 = 1 << 25;
 /// The number of requests in flight on each connection while leases are granted.
 const IN_FLIGHT_MAX: usize = 10;
@@ -34,7 +36,8 @@ impl Leases {
         let clock = ctx.clock;
         let mut requested_at = vec![0; ctx.plan.client_count()];
         let clients = first_client..first_client + ctx.plan.conns;
-        let leases = Leases { base_id: unique_run_id(), requested_at: requested_at.clone(), clients };
+        let leases =
+            Leases { base_id: unique_run_id(), requested_at: requested_at.clone(), clients };
         leases.request_each(ctx, "leases could not be granted", |index| {
             requested_at[index] = clock.now();
             EtcdRequest::Grant { lease: leases.id(index), ttl_s }
@@ -42,8 +45,8 @@ impl Leases {
         Ok(Leases { requested_at, ..leases })
     }
 
-    /// Revokes all leases, so that they do not affect later measurements. Failures are ignored, because a lease may already have
-    /// expired.
+    /// Revokes all leases, so that they do not affect later measurements. Failures are ignored,
+    /// because a lease may already have expired.
     pub fn revoke<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) {
         let revoke = |pool: &mut ClientPool<T>, client, index: usize| {
             pool.send(client, Request::Etcd(EtcdRequest::Revoke(self.id(index))), index as u32);
@@ -51,17 +54,24 @@ impl Leases {
         let _ = ctx.run_batch(self.clients.clone(), self.requested_at.len(), IN_FLIGHT_MAX, revoke);
     }
 
-    /// Sends `make_request(index)` for each lease, on any connection that is free. `description` is the error message if requests
-    /// keep failing.
+    /// Sends `make_request(index)` for each lease, on any connection that is free. `description` is
+    /// the error message if requests keep failing.
     pub fn request_each<'b, T: ClientProtocol>(
         &self,
         ctx: &mut JobContext<'_, T>,
         description: &str,
         mut make_request: impl FnMut(usize) -> EtcdRequest<'b>,
     ) -> Result<(), RunError> {
-        let send =
-            |pool: &mut ClientPool<T>, client, index, tag| pool.send(client, Request::Etcd(make_request(index)), tag);
-        ctx.run_batch_with_retries(self.clients.clone(), self.requested_at.len(), IN_FLIGHT_MAX, send, description)
+        let send = |pool: &mut ClientPool<T>, client, index, tag| {
+            pool.send(client, Request::Etcd(make_request(index)), tag)
+        };
+        ctx.run_batch_with_retries(
+            self.clients.clone(),
+            self.requested_at.len(),
+            IN_FLIGHT_MAX,
+            send,
+            description,
+        )
     }
 
     pub fn id(&self, index: usize) -> u64 {
@@ -73,7 +83,8 @@ impl Leases {
         pool.send(client, Request::Etcd(EtcdRequest::Renew(self.id(index))), TAG_RENEW);
     }
 
-    /// If `event` is the response to a renewal, returns the lease's index and whether the lease is still alive.
+    /// If `event` is the response to a renewal, returns the lease's index and whether the lease is
+    /// still alive.
     pub fn parse_renewal(&self, event: Event) -> Option<(usize, bool)> {
         let Event::Done { tag: TAG_RENEW, code, value: id } = event else { return None };
         let index = (id as u64).checked_sub(self.base_id)? as usize;
@@ -89,7 +100,8 @@ pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let leases = Leases::grant(&mut ctx, 0, RENEWAL_TTL_S)?;
     let send = |pool: &mut ClientPool<T>, index| leases.renew(pool, index);
-    let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, |event| leases.parse_renewal(event))?;
+    let mut result =
+        renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, |event| leases.parse_renewal(event))?;
     result.metrics.insert("leases".into(), plan.client_count().into());
     if result.problems.is_empty() {
         leases.revoke(&mut ctx);
@@ -97,8 +109,9 @@ pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     Ok(result)
 }
 
-/// Renews each client's lease or health check every `interval` nanoseconds. `parse_renewal` returns, for the response to a
-/// renewal, the index of the lease or check and whether it is still alive.
+/// Renews each client's lease or health check every `interval` nanoseconds. `parse_renewal`
+/// returns, for the response to a renewal, the index of the lease or check and whether it is still
+/// alive.
 pub(super) fn renew_on_schedule<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     interval: u64,
@@ -142,10 +155,13 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
             }
         }
     }
-    // A renewal that has been pending for over a second counts as an error, with its age as its latency.
+    // A renewal that has been pending for over a second counts as an error, with its age as its
+    // latency.
     let now = clock.now();
-    for due_at in
-        pending_due_times.iter().flatten().filter(|due_at| **due_at >= window.start && **due_at + SECOND < now)
+    for due_at in pending_due_times
+        .iter()
+        .flatten()
+        .filter(|due_at| **due_at >= window.start && **due_at + SECOND < now)
     {
         record(&mut latency, now - due_at);
         errors += 1;
@@ -156,13 +172,17 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
     Ok(JobResult { metrics: window.finish(renewal_count, errors), latency, problems })
 }
 
-/// The number of keys that one transaction attaches to a lease. By default, etcd accepts at most 128 operations per transaction.
+/// The number of keys that one transaction attaches to a lease. By default, etcd accepts at most
+/// 128 operations per transaction.
 const KEYS_PER_TXN: u64 = 100;
 /// This TTL leaves enough time to attach all keys before the first lease expires.
 const EXPIRY_TTL_S: u64 = 15;
 const DELETION_TIMEOUT: u64 = 60 * SECOND;
 
-pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result<JobResult, RunError> {
+pub fn run_expiry<T: ClientProtocol>(
+    plan: &Plan,
+    keys_per_lease: u64,
+) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
     let writer = ctx.connect_clients(2)?;
@@ -185,7 +205,11 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
         };
         leases.request_each(&mut ctx, "leases could not be bound to keys", attach)?;
     }
-    ctx.call(watcher, Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }), "watch the keys")?;
+    ctx.call(
+        watcher,
+        Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }),
+        "watch the keys",
+    )?;
 
     let count = plan.client_count();
     let due_time = |index: u64| leases.requested_at[index as usize] + EXPIRY_TTL_S * SECOND;
@@ -193,7 +217,9 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let first_expiry = expiries().min().unwrap_or(0);
     let last_expiry = expiries().max().unwrap_or(0);
     if clock.now() > first_expiry {
-        return Err(RunError::Prepare("leases expired before all keys were attached: lower --clients".into()));
+        return Err(RunError::Prepare(
+            "leases expired before all keys were attached: lower --clients".into(),
+        ));
     }
     ctx.pause(first_expiry.saturating_sub(clock.now() + SECOND));
     let mut background_writer = BackgroundWriter::new(writer, &key, clock.now());

@@ -1,11 +1,14 @@
-//! Lock contention jobs. In the chain variant, each contender watches its predecessor's key, so a release wakes one contender. In
-//! the herd variant, all contenders watch the same key, so a release wakes all of them.
+//! Lock contention jobs. In the chain variant, each contender watches its predecessor's key, so a
+//! release wakes one contender. In the herd variant, all contenders watch the same key, so a
+//! release wakes all of them.
 
 use super::context::{WaitError, connection_problems};
 use super::{JobContext, JobResult, SESSION_MS, Window};
 use crate::clock::unique_run_id;
 use crate::load::error::RunError;
-use crate::load::pool::{ClientEvent, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
+use crate::load::pool::{
+    ClientEvent, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING,
+};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 use crate::results::output::round;
@@ -27,7 +30,13 @@ struct HandoverStats<'a> {
 
 impl HandoverStats<'_> {
     fn new(window: Window<'_>) -> HandoverStats<'_> {
-        HandoverStats { window, request_count: 0, errors: 0, wait_times: Vec::new(), latency: histogram() }
+        HandoverStats {
+            window,
+            request_count: 0,
+            errors: 0,
+            wait_times: Vec::new(),
+            latency: histogram(),
+        }
     }
 
     /// Advances the window to `now`. When the warm-up ends, the request count restarts from zero.
@@ -47,10 +56,16 @@ impl HandoverStats<'_> {
     fn into_result(self, result: Result<(), WaitError>) -> JobResult {
         let handover_count = self.wait_times.len() as u64;
         let mut metrics = self.window.finish(handover_count, self.errors);
-        metrics.insert("asked_per_handover".into(), round(self.request_count as f64 / handover_count.max(1) as f64));
+        metrics.insert(
+            "asked_per_handover".into(),
+            round(self.request_count as f64 / handover_count.max(1) as f64),
+        );
         let mean_wait = self.wait_times.iter().sum::<u64>() as f64 / handover_count.max(1) as f64;
         let max_wait = self.wait_times.iter().max().copied().unwrap_or(0) as f64;
-        metrics.insert("max_wait_over_mean".into(), round(if mean_wait > 0.0 { max_wait / mean_wait } else { 0.0 }));
+        metrics.insert(
+            "max_wait_over_mean".into(),
+            round(if mean_wait > 0.0 { max_wait / mean_wait } else { 0.0 }),
+        );
         let mut problems = connection_problems(result);
         if handover_count == 0 {
             problems.push("the lock was never handed over".into());
@@ -59,8 +74,8 @@ impl HandoverStats<'_> {
     }
 }
 
-/// The queue of contenders in the `LockChain` job. It derives the lock's holder from the servers' responses. A holder releases
-/// the lock immediately and rejoins the end of the queue.
+/// The queue of contenders in the `LockChain` job. It derives the lock's holder from the servers'
+/// responses. A holder releases the lock immediately and rejoins the end of the queue.
 struct LockQueue {
     contenders: Vec<Contender>,
     next_sequence: u64,
@@ -70,8 +85,8 @@ struct LockQueue {
     released_at: u64,
     /// Whether the deletion of the last holder's key has been acknowledged.
     is_key_deleted: bool,
-    /// The contender that is next in line, if its watch request completed after the release. Such a watch may never fire, so this
-    /// contender gets the lock when the deletion is acknowledged.
+    /// The contender that is next in line, if its watch request completed after the release. Such a
+    /// watch may never fire, so this contender gets the lock when the deletion is acknowledged.
     late_watcher: Option<usize>,
 }
 
@@ -95,7 +110,10 @@ impl LockQueue {
     /// Creates a queue of `count` contenders whose sequence numbers begin at `next_sequence`.
     fn new(count: usize, next_sequence: u64, now: u64) -> LockQueue {
         LockQueue {
-            contenders: vec![Contender { sequence: 0, waiting_since: now, is_watching: false }; count],
+            contenders: vec![
+                Contender { sequence: 0, waiting_since: now, is_watching: false };
+                count
+            ],
             next_sequence,
             released_sequence: next_sequence - 1,
             last_releaser: usize::MAX,
@@ -106,7 +124,8 @@ impl LockQueue {
     }
 
     fn enqueue(&mut self, index: usize, now: u64) -> u64 {
-        self.contenders[index] = Contender { sequence: self.next_sequence, waiting_since: now, is_watching: false };
+        self.contenders[index] =
+            Contender { sequence: self.next_sequence, waiting_since: now, is_watching: false };
         self.next_sequence += 1;
         self.contenders[index].sequence
     }
@@ -129,7 +148,9 @@ impl LockQueue {
             }
             Event::Done { tag: TAG_ENQUEUE, .. } => LockAction::Watch,
             // The predecessor's key does not exist yet.
-            Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } if !is_next => LockAction::Watch,
+            Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } if !is_next => {
+                LockAction::Watch
+            }
             Event::Done { tag: TAG_WATCH, code, .. } => {
                 contender.is_watching = code != WATCH_KEY_MISSING;
                 if is_next {
@@ -144,7 +165,8 @@ impl LockQueue {
             // Ignore a stale watch from the contender's previous place in the queue.
             Event::WatchFired if !contender.is_watching => LockAction::Wait,
             Event::WatchFired if is_next && now >= self.released_at => LockAction::Acquire(index),
-            // A lagging server has reported the creation of the predecessor's key, not its deletion.
+            // A lagging server has reported the creation of the predecessor's key, not its
+            // deletion.
             Event::WatchFired => {
                 contender.is_watching = false;
                 LockAction::Watch
@@ -154,8 +176,11 @@ impl LockQueue {
     }
 }
 
-/// Connects the contenders and opens their sessions or leases. Returns the context and the parent path of the lock's keys.
-fn connect_contenders<T: ClientProtocol>(plan: &Plan) -> Result<(JobContext<'_, T>, String), RunError> {
+/// Connects the contenders and opens their sessions or leases. Returns the context and the parent
+/// path of the lock's keys.
+fn connect_contenders<T: ClientProtocol>(
+    plan: &Plan,
+) -> Result<(JobContext<'_, T>, String), RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let root = ctx.create_root()?;
     ctx.open_sessions(0..plan.conns)?;
@@ -169,7 +194,11 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
     let mut queue = LockQueue::new(plan.conns, unique_run_id(), clock.now());
     for index in 0..plan.conns {
         let sequence = queue.enqueue(index, clock.now());
-        ctx.pool.send(index, Request::Create { key: &key(sequence), is_ephemeral: true }, TAG_ENQUEUE);
+        ctx.pool.send(
+            index,
+            Request::Create { key: &key(sequence), is_ephemeral: true },
+            TAG_ENQUEUE,
+        );
     }
     let mut stats = HandoverStats::new(Window::new(plan, clock));
     let result = ctx.run_until(stats.window.end, |pool, ClientEvent { client, event, time }| {
@@ -187,15 +216,24 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
         match queue.on_event(client, event, time) {
             LockAction::Acquire(index) => {
                 stats.on_handover(time, queue.released_at, queue.contenders[index].waiting_since);
-                pool.send(index, Request::Delete(&key(queue.release(index, clock.now()))), TAG_RELEASE);
+                pool.send(
+                    index,
+                    Request::Delete(&key(queue.release(index, clock.now()))),
+                    TAG_RELEASE,
+                );
                 let next_key = key(queue.enqueue(index, clock.now()));
-                pool.send(index, Request::Create { key: &next_key, is_ephemeral: true }, TAG_ENQUEUE);
+                pool.send(
+                    index,
+                    Request::Create { key: &next_key, is_ephemeral: true },
+                    TAG_ENQUEUE,
+                );
                 stats.request_count += 3;
             }
             LockAction::Watch => {
                 let predecessor = queue.contenders[client].sequence - 1;
                 pool.send(client, Request::WatchOnce(&key(predecessor)), TAG_WATCH);
-                stats.request_count += u64::from(!matches!(event, Event::Done { tag: TAG_ENQUEUE, .. }));
+                stats.request_count +=
+                    u64::from(!matches!(event, Event::Done { tag: TAG_ENQUEUE, .. }));
             }
             LockAction::Wait => {}
         }
@@ -229,7 +267,8 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 pool.send(client, Request::WatchOnce(&key), TAG_WATCH);
             }
             Event::Done { tag: TAG_WATCH, code: 0, .. } => is_watching[client] = true,
-            // The watch has failed, because the holder released the lock after this client's attempt to acquire it.
+            // The watch has failed, because the holder released the lock after this client's
+            // attempt to acquire it.
             Event::Done { tag: TAG_WATCH, .. } => {
                 stats.request_count += 1;
                 pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
@@ -243,7 +282,8 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             Event::Disconnected => return Err(()),
             _ => {}
         }
-        // Release the lock only when all other contenders are watching, so that every release wakes the same number of them.
+        // Release the lock only when all other contenders are watching, so that every release wakes
+        // the same number of them.
         if let Some(client) = holder
             && is_watching.iter().filter(|is_watching| **is_watching).count() + 1 == plan.conns
         {
@@ -267,8 +307,9 @@ mod tests {
         Event::Done { tag, code: 0, value: 0 }
     }
 
-    /// Returns a queue of three contenders with sequence numbers 5, 6 and 7. The first contender has acquired the lock at time
-    /// 10, released it at time 11, and rejoined the queue with number 8.
+    /// Returns a queue of three contenders with sequence numbers 5, 6 and 7. The first contender
+    /// has acquired the lock at time 10, released it at time 11, and rejoined the queue with
+    /// number 8.
     fn queue_of_three() -> LockQueue {
         let mut queue = LockQueue::new(3, 5, 0);
         (0..3).for_each(|index| assert_eq!(queue.enqueue(index, 0), 5 + index as u64));
@@ -288,19 +329,32 @@ mod tests {
         assert_eq!(queue.on_event(1, Event::WatchFired, 20), LockAction::Acquire(1));
         queue.release(1, 21);
         queue.enqueue(1, 21);
-        assert_eq!(queue.on_event(0, done(TAG_RELEASE), 22), LockAction::Wait, "contender 1 was already notified");
+        assert_eq!(
+            queue.on_event(0, done(TAG_RELEASE), 22),
+            LockAction::Wait,
+            "contender 1 was already notified"
+        );
         assert_eq!(queue.on_event(0, done(TAG_ENQUEUE), 22), LockAction::Watch);
         assert_eq!(queue.on_event(2, Event::WatchFired, 30), LockAction::Acquire(2));
     }
 
-    /// A notification that arrived before the release must not count as the handover, whose duration would then be negative.
+    /// A notification that arrived before the release must not count as the handover, whose
+    /// duration would then be negative.
     #[test]
     fn an_event_from_before_the_release_does_not_grant_the_lock() {
         let mut queue = queue_of_three();
         assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 9), LockAction::Watch);
         assert_eq!(queue.on_event(1, done(TAG_WATCH), 9), LockAction::Wait);
-        assert_eq!(queue.on_event(1, Event::WatchFired, 10), LockAction::Watch, "the event reports the key's creation");
-        assert_eq!(queue.on_event(1, Event::WatchFired, 12), LockAction::Wait, "no watch is active");
+        assert_eq!(
+            queue.on_event(1, Event::WatchFired, 10),
+            LockAction::Watch,
+            "the event reports the key's creation"
+        );
+        assert_eq!(
+            queue.on_event(1, Event::WatchFired, 12),
+            LockAction::Wait,
+            "no watch is active"
+        );
         assert_eq!(queue.on_event(1, done(TAG_WATCH), 12), LockAction::Wait);
         assert_eq!(queue.on_event(1, Event::WatchFired, 13), LockAction::Acquire(1));
     }
@@ -312,7 +366,11 @@ mod tests {
         assert_eq!(queue.on_event(2, done(TAG_ENQUEUE), 12), LockAction::Watch);
         assert_eq!(queue.on_event(2, key_missing, 13), LockAction::Watch);
         assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 14), LockAction::Watch);
-        assert_eq!(queue.on_event(1, key_missing, 15), LockAction::Wait, "the preceding key is gone");
+        assert_eq!(
+            queue.on_event(1, key_missing, 15),
+            LockAction::Wait,
+            "the preceding key is gone"
+        );
         assert_eq!(queue.on_event(0, done(TAG_RELEASE), 16), LockAction::Acquire(1));
     }
 
@@ -325,6 +383,10 @@ mod tests {
         queue.release(1, 15);
         queue.enqueue(1, 15);
         assert_eq!(queue.on_event(1, done(TAG_RELEASE), 16), LockAction::Wait);
-        assert_eq!(queue.on_event(2, done(TAG_ENQUEUE), 17), LockAction::Acquire(2), "the preceding key is deleted");
+        assert_eq!(
+            queue.on_event(2, done(TAG_ENQUEUE), 17),
+            LockAction::Acquire(2),
+            "the preceding key is deleted"
+        );
     }
 }

@@ -7,7 +7,8 @@ use crate::hosts::{Sample, procfs};
 use crate::plan::Plan;
 use crate::results::output::{add_machine_metrics, per_op, round, server_json};
 
-/// Measures the resource usage of the servers, the client and the machine between two points in time.
+/// Measures the resource usage of the servers, the client and the machine between two points in
+/// time.
 pub struct UsageMeter<'a> {
     plan: &'a Plan,
     clock: Clock,
@@ -27,7 +28,8 @@ impl UsageMeter<'_> {
         }
     }
 
-    /// Returns the usage since the meter was started as metrics. `ops` is the number of operations, for the costs per operation.
+    /// Returns the usage since the meter was started as metrics. `ops` is the number of operations,
+    /// for the costs per operation.
     pub fn stop(self, ops: u64) -> Map<String, Value> {
         let secs = (self.clock.now() - self.start) as f64 / 1e9;
         let mut metrics = Map::new();
@@ -38,10 +40,16 @@ impl UsageMeter<'_> {
             metrics.insert("server_cpu_us_per_op".into(), per_op(cpu_us, ops));
             metrics.insert("server_cpu_percent".into(), round(cpu_us as f64 / 1e4 / secs));
         }
-        metrics
-            .insert("client_cpu_us_per_op".into(), per_op(procfs::process_cpu_us() - self.client_cpu_before_us, ops));
+        metrics.insert(
+            "client_cpu_us_per_op".into(),
+            per_op(procfs::process_cpu_us() - self.client_cpu_before_us, ops),
+        );
         metrics.insert("servers".into(), usages.iter().map(server_json).collect());
-        add_machine_metrics(&sample.machines.since(&self.first_sample.machines), secs, &mut metrics);
+        add_machine_metrics(
+            &sample.machines.since(&self.first_sample.machines),
+            secs,
+            &mut metrics,
+        );
         metrics
     }
 }
@@ -68,8 +76,8 @@ impl Window<'_> {
         (self.start..self.end).contains(&time)
     }
 
-    /// Starts to measure the resource usage once the warm-up is over. Returns true only from the call that starts the
-    /// measurement.
+    /// Starts to measure the resource usage once the warm-up is over. Returns true only from the
+    /// call that starts the measurement.
     pub fn advance(&mut self, now: u64) -> bool {
         let should_start = self.meter.is_none() && now >= self.start;
         if should_start {
@@ -78,7 +86,8 @@ impl Window<'_> {
         should_start
     }
 
-    /// Returns the metrics that all jobs with a window report: the resource usage, the throughput and the error count.
+    /// Returns the metrics that all jobs with a window report: the resource usage, the throughput
+    /// and the error count.
     pub fn finish(self, ops: u64, errors: u64) -> Map<String, Value> {
         let mut metrics = self.meter.map(|meter| meter.stop(ops)).unwrap_or_default();
         metrics.insert("ops_per_s".into(), round(ops as f64 / self.plan.secs as f64));

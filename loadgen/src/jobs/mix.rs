@@ -1,5 +1,5 @@
-//! Closed-loop workloads that mix several kinds of requests. Each client has one request in flight, and the workload chooses the
-//! next request.
+//! Closed-loop workloads that mix several kinds of requests. Each client has one request in flight,
+//! and the workload chooses the next request.
 
 mod catalog;
 mod events;
@@ -32,17 +32,25 @@ const TAG_WATCH: u32 = 2;
 pub trait MixedWorkload<T: ClientProtocol>: Sized {
     /// The names under which the operation kinds are reported.
     const OP_NAMES: &'static [&'static str];
-    /// The number of leading entries in `OP_NAMES` that are writes. The result also shows their combined statistics.
+    /// The number of leading entries in `OP_NAMES` that are writes. The result also shows their
+    /// combined statistics.
     const WRITE_KIND_COUNT: usize = 0;
 
     /// Creates the keys and leases that the workload needs.
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<Self, RunError>;
 
-    /// Sends the client's next request with the tag `TAG_REQUEST`. Returns the request's kind as an index into `OP_NAMES`.
+    /// Sends the client's next request with the tag `TAG_REQUEST`. Returns the request's kind as an
+    /// index into `OP_NAMES`.
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize;
 
     /// Handles the response to the client's request.
-    fn on_done(&mut self, _pool: &mut ClientPool<T>, _client: usize, code: i32, _value: i64) -> Outcome {
+    fn on_done(
+        &mut self,
+        _pool: &mut ClientPool<T>,
+        _client: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
         Outcome::from_code(code)
     }
 
@@ -63,7 +71,8 @@ impl Outcome {
     }
 }
 
-/// Returns a random index into `weights`. The probability of each index is proportional to its weight.
+/// Returns a random index into `weights`. The probability of each index is proportional to its
+/// weight.
 fn pick_weighted(rng: &mut Rng, weights: &[u64]) -> usize {
     let sample = rng.below(weights.iter().sum());
     let mut cumulative_weight = 0;
@@ -80,8 +89,9 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     let clock = ctx.clock;
     let mut window = Window::new(plan, clock);
     // The send time and the kind of each client's outstanding operation.
-    let mut pending_ops: Vec<(u64, usize)> =
-        (0..plan.conns).map(|client| (clock.now(), workload.send_next(&mut ctx.pool, client))).collect();
+    let mut pending_ops: Vec<(u64, usize)> = (0..plan.conns)
+        .map(|client| (clock.now(), workload.send_next(&mut ctx.pool, client)))
+        .collect();
     let mut op_stats = vec![OpStats::default(); M::OP_NAMES.len()];
     let mut retries = 0u64;
     let mut notifications = 0u64;
@@ -119,7 +129,9 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     let total_stats = OpStats::sum(&op_stats);
     let mut metrics = window.finish(total_stats.successes, total_stats.errors);
     let to_json = |stats: &OpStats| Value::Object(summary_json(stats, plan.secs));
-    metrics.extend(M::OP_NAMES.iter().zip(&op_stats).map(|(name, stats)| (name.to_string(), to_json(stats))));
+    metrics.extend(
+        M::OP_NAMES.iter().zip(&op_stats).map(|(name, stats)| (name.to_string(), to_json(stats))),
+    );
     if M::WRITE_KIND_COUNT > 0 {
         metrics.insert("writes".into(), to_json(&OpStats::sum(&op_stats[..M::WRITE_KIND_COUNT])));
     }

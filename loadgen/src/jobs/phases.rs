@@ -1,5 +1,6 @@
-//! Runs the phases of the zk-latencies benchmark in sequence: create, set, get and delete znodes, then create, watch and delete
-//! ephemeral znodes. At the end, the job waits until every watch has fired.
+//! Runs the phases of the zk-latencies benchmark in sequence: create, set, get and delete znodes,
+//! then create, watch and delete ephemeral znodes. At the end, the job waits until every watch has
+//! fired.
 
 use serde_json::{Map, Value};
 
@@ -16,8 +17,8 @@ use crate::types::Protocol;
 const SMALL_SCALE_NODES: u64 = 1000;
 const NOTIFICATION_TIMEOUT: u64 = 60 * SECOND;
 
-/// Returns the limit on outstanding requests per connection. With `is_async`, the limit is as high as the protocol and this
-/// client allow.
+/// Returns the limit on outstanding requests per connection. With `is_async`, the limit is as high
+/// as the protocol and this client allow.
 fn max_in_flight(target: Protocol, is_async: bool) -> usize {
     match (is_async, target) {
         (false, _) => 1,
@@ -49,7 +50,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, 
     ];
     // Skip watches on Consul, where a blocking query occupies its connection.
     let has_watches = plan.target != Protocol::Consul;
-    let phases: Vec<_> = phases.into_iter().filter(|(name, ..)| has_watches || *name != "watch").collect();
+    let phases: Vec<_> =
+        phases.into_iter().filter(|(name, ..)| has_watches || *name != "watch").collect();
 
     let mut metrics = Map::new();
     let meter = UsageMeter::start(plan, clock);
@@ -60,9 +62,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, 
     let mut phase_start = 0;
     for (name, prefix, make_request) in &phases {
         phase_start = clock.now();
-        let result = ctx.run_batch(0..plan.conns, node_count, in_flight_max, |pool, client, index| {
-            pool.send(client, make_request(&format!("{prefix}-{index:06}")), index as u32)
-        })?;
+        let result =
+            ctx.run_batch(0..plan.conns, node_count, in_flight_max, |pool, client, index| {
+                pool.send(client, make_request(&format!("{prefix}-{index:06}")), index as u32)
+            })?;
         let secs = (clock.now() - phase_start) as f64 / 1e9;
         let failure_count = result.failed_indexes.len() as u64;
         errors += failure_count;
@@ -76,14 +79,18 @@ pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, 
     }
     let mut problems = Vec::new();
     if has_watches {
-        let deadline = if notifications < node_count as u64 { clock.now() + NOTIFICATION_TIMEOUT } else { 0 };
+        let deadline =
+            if notifications < node_count as u64 { clock.now() + NOTIFICATION_TIMEOUT } else { 0 };
         let _ = ctx.run_until(deadline, |_, client_event| {
             notifications += u64::from(client_event.event == Event::WatchFired);
             Ok(notifications >= node_count as u64)
         });
         metrics.insert("all_told_ms".into(), super::millis(clock.now() - phase_start));
         if notifications < node_count as u64 {
-            problems.push(format!("{} notifications did not arrive", node_count as u64 - notifications));
+            problems.push(format!(
+                "{} notifications did not arrive",
+                node_count as u64 - notifications
+            ));
         }
     }
     let ops = (node_count * phases.len()) as u64 - errors;

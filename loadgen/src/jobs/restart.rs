@@ -1,5 +1,6 @@
-//! Measures a cold start from a log or a snapshot. The job writes data, kills all servers, drops the page cache if permitted, and
-//! runs the user's restart command. It reports the time until the first successful read and write.
+//! Measures a cold start from a log or a snapshot. The job writes data, kills all servers, drops
+//! the page cache if permitted, and runs the user's restart command. It reports the time until the
+//! first successful read and write.
 
 use std::time::Duration;
 
@@ -22,17 +23,30 @@ const FILL_DEPTH: usize = 32;
 const FILL_KEYS: u64 = 10_000;
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
-    let fill_plan = Plan { job: None, depth: FILL_DEPTH, keys: FILL_KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
+    let fill_plan = Plan {
+        job: None,
+        depth: FILL_DEPTH,
+        keys: FILL_KEYS,
+        reads: 0.0,
+        warmup: 0,
+        ..plan.clone()
+    };
     let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
-    let log_bytes: u64 =
-        fill_result.servers.iter().map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes).sum();
+    let log_bytes: u64 = fill_result
+        .servers
+        .iter()
+        .map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes)
+        .sum();
     if let Some(command) = &plan.snapshot_cmd {
         fault::run_command("--snapshot-cmd", command, &plan.processes).map_err(RunError::local)?;
     }
     // A failure means that the process has already exited.
     plan.processes.iter().for_each(|process| _ = process.signal(Signal::KILL));
     std::thread::sleep(Duration::from_millis(500));
-    let is_cache_cold = plan.processes.iter().all(|process| process.run("echo 3 >/proc/sys/vm/drop_caches").is_ok());
+    let is_cache_cold = plan
+        .processes
+        .iter()
+        .all(|process| process.run("echo 3 >/proc/sys/vm/drop_caches").is_ok());
 
     let clock = Clock::start();
     let command = plan.restart_cmd.clone();

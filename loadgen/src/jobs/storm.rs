@@ -1,5 +1,5 @@
-//! Reconnection storm. Kills a follower that serves many sessions, measures how long the sessions take to resume on other
-//! servers, and counts the lost sessions.
+//! Reconnection storm. Kills a follower that serves many sessions, measures how long the sessions
+//! take to resume on other servers, and counts the lost sessions.
 
 use rustix::process::Signal;
 
@@ -18,15 +18,21 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let leader = find_leader(plan.target, &plan.nodes, &plan.security)
         .map_err(|error| RunError::Prepare(format!("{error:#}")))?;
     let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.process.is_some());
-    let victim = follower.ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))?.clone();
+    let victim = follower
+        .ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))?
+        .clone();
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let clock = ctx.clock;
     ctx.open_sessions(0..plan.conns)?;
     ctx.pause(plan.warmup * SECOND);
-    let affected_count = (0..plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
-    let other_servers: Vec<_> = plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
+    let affected_count =
+        (0..plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
+    let other_servers: Vec<_> =
+        plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
     if affected_count == 0 || other_servers.is_empty() {
-        return Err(RunError::Prepare("the follower has no clients, or it is the only server".into()));
+        return Err(RunError::Prepare(
+            "the follower has no clients, or it is the only server".into(),
+        ));
     }
     let meter = UsageMeter::start(plan, clock);
     victim.process().and_then(|process| process.signal(Signal::KILL)).map_err(RunError::local)?;
@@ -42,7 +48,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 redial_count += 1;
                 pool.redial(
                     client_event.client,
-                    other_servers[(client_event.client + redial_count as usize) % other_servers.len()],
+                    other_servers
+                        [(client_event.client + redial_count as usize) % other_servers.len()],
                 );
             }
             Event::Ready => pool.send(client_event.client, Request::KeepAlive, TAG_KEEP_ALIVE),

@@ -1,4 +1,5 @@
-//! Measures the time from a write to its notification, with many watchers of one key and one writer at a constant rate.
+//! Measures the time from a write to its notification, with many watchers of one key and one writer
+//! at a constant rate.
 
 use super::fanout::set_watches;
 use super::{JobContext, JobResult, SESSION_MS, Window};
@@ -43,7 +44,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             ctx.pool.send(writer, Request::Put(&key), TAG_WRITE);
             next_write_at = start + write_times.len() as u64 * SECOND / WRITES_PER_S;
         }
-        for client_event in ctx.poll(if next_write_at < window.end { next_write_at } else { window.end + SECOND })? {
+        for client_event in
+            ctx.poll(if next_write_at < window.end { next_write_at } else { window.end + SECOND })?
+        {
             match client_event.event {
                 Event::WatchFired => {
                     let seen_writes = &mut seen_writes[client_event.client - first_client];
@@ -65,7 +68,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 }
                 Event::Done { code, .. } => errors += u64::from(code != 0),
                 Event::Disconnected => {
-                    problems.push(format!("a client lost its connection: {}", ctx.pool.take_error()));
+                    problems
+                        .push(format!("a client lost its connection: {}", ctx.pool.take_error()));
                     break 'window;
                 }
                 _ => {}
@@ -73,7 +77,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         }
     }
     let mut metrics = window.finish(notifications, errors);
-    let undelivered_count: usize = seen_writes.iter().map(|seen_writes| write_times.len() - seen_writes).sum();
+    let undelivered_count: usize =
+        seen_writes.iter().map(|seen_writes| write_times.len() - seen_writes).sum();
     if undelivered_count > 0 && problems.is_empty() && T::REPORTS_EVERY_CHANGE {
         problems.push(format!("{undelivered_count} notifications did not arrive"));
     }

@@ -1,4 +1,5 @@
-//! Merges the per-second statistics of all threads into totals for the measurement window, a time series, and totals per phase.
+//! Merges the per-second statistics of all threads into totals for the measurement window, a time
+//! series, and totals per phase.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
@@ -26,14 +27,15 @@ pub struct Aggregator<'a> {
     plan: &'a Plan,
     warmup_start: u64,
     window_start: u64,
-    /// The seconds that some threads have not reported yet. Maps a second's start time to the number of reports so far and their
-    /// merged statistics.
+    /// The seconds that some threads have not reported yet. Maps a second's start time to the
+    /// number of reports so far and their merged statistics.
     pending_seconds: BTreeMap<u64, (usize, Stats)>,
     pub total: Stats,
     /// The statistics of each phase of the plan.
     pub phases: Vec<Stats>,
     pub series: Vec<SecondStats>,
-    /// The index and the histograms of each second. The last entry holds the operations that ended after the window.
+    /// The index and the histograms of each second. The last entry holds the operations that ended
+    /// after the window.
     pub histograms: Vec<(u64, PackedHistograms)>,
 }
 
@@ -78,7 +80,11 @@ impl<'a> Aggregator<'a> {
 
     fn close_second(&mut self, second_start: u64, stats: Stats, observer: &mut dyn RunObserver) {
         let window_end = self.window_start + self.plan.secs * SECOND;
-        observer.on_second(self.plan, second_start.saturating_sub(self.warmup_start) / SECOND + 1, &stats);
+        observer.on_second(
+            self.plan,
+            second_start.saturating_sub(self.warmup_start) / SECOND + 1,
+            &stats,
+        );
         if second_start + SECOND / 2 < self.window_start {
             return; // Warm-up seconds are not recorded.
         }
@@ -86,7 +92,9 @@ impl<'a> Aggregator<'a> {
         self.histograms.push((index, PackedHistograms::from_stats(&stats)));
         if second_start + SECOND / 2 < window_end {
             self.total.merge(&stats);
-            if let Some(phase) = self.plan.phase_at(index).and_then(|phase| self.phases.get_mut(phase)) {
+            if let Some(phase) =
+                self.plan.phase_at(index).and_then(|phase| self.phases.get_mut(phase))
+            {
                 phase.merge(&stats);
             }
             let combined_stats = stats.combined();
@@ -99,7 +107,8 @@ impl<'a> Aggregator<'a> {
                 max_ns: combined_stats.latency.max(),
             });
         } else {
-            // Operations that ended after the window count in latencies and errors, not in throughput.
+            // Operations that ended after the window count in latencies and errors, not in
+            // throughput.
             let mut late_stats = stats;
             late_stats.read.successes = 0;
             late_stats.write.successes = 0;

@@ -1,5 +1,6 @@
-//! Measures loadgen's own maximum rate (its ceiling) before the real run, by running the same load against a null server, which
-//! returns constant responses. A result above half of the ceiling may be limited by loadgen instead of the server.
+//! Measures loadgen's own maximum rate (its ceiling) before the real run, by running the same load
+//! against a null server, which returns constant responses. A result above half of the ceiling may
+//! be limited by loadgen instead of the server.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -40,16 +41,17 @@ impl Drop for NullServer {
     }
 }
 
-/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, or if the plan has a job other than `Job::Create`,
-/// because the client's speed does not limit those jobs.
+/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, or if the plan has a job
+/// other than `Job::Create`, because the client's speed does not limit those jobs.
 pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     // The null server is local, and has neither TLS nor the rivals' protocols.
-    let is_supported = matches!(plan.load_hosts, LoadHosts::Local) && plan.target.has_reads() && !plan.tls;
+    let is_supported =
+        matches!(plan.load_hosts, LoadHosts::Local) && plan.target.has_reads() && !plan.tls;
     if secs == 0 || !is_supported || plan.job.is_some_and(|job| job != Job::Create) {
         return Ok(None);
     }
-    let (server, address) =
-        NullServer::start(plan).map_err(|error| RunError::local(error.context("the null server")))?;
+    let (server, address) = NullServer::start(plan)
+        .map_err(|error| RunError::local(error.context("the null server")))?;
     let probe_plan = Plan {
         job: None,
         servers: vec![address],
@@ -70,7 +72,8 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     let measurement = run::run(&probe_plan, None, &mut NoopObserver)?;
     let ops = measurement.total.successes() * plan.batch as u64;
     let per_op = |cpu: u64| cpu as f64 / ops.max(1) as f64;
-    let null_cpu_us: u64 = measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
+    let null_cpu_us: u64 =
+        measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
     Ok(Some(Ceiling {
         ops_per_s: ops as f64 / measurement.secs,
         p99_us: measurement.total.combined().latency.value_at_quantile(0.99) as f64 / 1e3,

@@ -1,5 +1,6 @@
-//! The event loop of one load thread, which manages connections, request slots and timeouts. It takes operations from a `Source`
-//! and reports their outcomes to the `Recorder`. It does not allocate per operation.
+//! The event loop of one load thread, which manages connections, request slots and timeouts. It
+//! takes operations from a `Source` and reports their outcomes to the `Recorder`. It does not
+//! allocate per operation.
 
 mod link;
 
@@ -20,12 +21,15 @@ use crate::wire::security::TlsConfig;
 use crate::wire::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 use crate::wire::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 
-/// The minimum number of slots per connection, so that even a single client can pipeline the creation of its keys.
+/// The minimum number of slots per connection, so that even a single client can pipeline the
+/// creation of its keys.
 const SLOTS_MIN: usize = 64;
-/// A send counts as late if loadgen delays it by more than this time. Late sends mean that the client is too slow.
+/// A send counts as late if loadgen delays it by more than this time. Late sends mean that the
+/// client is too slow.
 const LATE_THRESHOLD: u64 = MILLI;
-/// The maximum number of connections over which an open loop spreads the operations that are due at once. Each connection costs a
-/// system call, so using more connections would delay later sends. The next iteration uses the next group of connections.
+/// The maximum number of connections over which an open loop spreads the operations that are due at
+/// once. Each connection costs a system call, so using more connections would delay later sends.
+/// The next iteration uses the next group of connections.
 const CONNS_PER_TURN: usize = 64;
 const HEARTBEAT_INTERVAL: u64 = 8 * SECOND;
 const BACKOFF_MAX: u64 = 100 * MILLI;
@@ -39,7 +43,8 @@ pub struct EngineSettings {
     pub tls: Option<TlsConfig>,
     /// The number of connections that this thread opens.
     pub conns: usize,
-    /// The index of this thread's first connection among those of all threads. A connection's index selects its initial server.
+    /// The index of this thread's first connection among those of all threads. A connection's index
+    /// selects its initial server.
     pub first_conn: usize,
     /// The maximum number of outstanding operations per connection.
     pub depth: usize,
@@ -61,7 +66,8 @@ pub struct Engine<D> {
     poll: Poll,
     settings: EngineSettings,
     links: Vec<Link<D>>,
-    /// The current limit on outstanding operations per connection. It is raised while the keys are created before the run.
+    /// The current limit on outstanding operations per connection. It is raised while the keys are
+    /// created before the run.
     depth: usize,
     /// The indexes of the links that have a free slot, in the order in which they are used.
     idle_links: VecDeque<usize>,
@@ -70,7 +76,8 @@ pub struct Engine<D> {
     outstanding_op_count: usize,
     /// The last time at which a slot became free after all slots had been busy.
     unblocked_at: u64,
-    /// The rejected operations that wait for a retry, as (retry time, link index, link generation, slot index).
+    /// The rejected operations that wait for a retry, as (retry time, link index, link generation,
+    /// slot index).
     retry_queue: VecDeque<(u64, usize, u32, u32)>,
     next_timeout_check_at: u64,
     next_reconnect_at: u64,
@@ -93,9 +100,11 @@ impl<D: Driver> Engine<D> {
         recorder: Recorder,
     ) -> io::Result<Self> {
         let slot_count = settings.depth.max(SLOTS_MIN);
-        let new_link =
-            |id: usize| Link::new(id as u32, D::new(spec, slot_count), id % settings.servers.len(), slot_count);
-        let links = (settings.first_conn..settings.first_conn + settings.conns).map(new_link).collect();
+        let new_link = |id: usize| {
+            Link::new(id as u32, D::new(spec, slot_count), id % settings.servers.len(), slot_count)
+        };
+        let links =
+            (settings.first_conn..settings.first_conn + settings.conns).map(new_link).collect();
         Ok(Engine {
             clock,
             poll: Poll::open()?,
@@ -128,22 +137,30 @@ impl<D: Driver> Engine<D> {
             if self.links.iter().all(|link| link.state == State::Ready) {
                 return Ok(());
             }
-            if self.has_protocol_mismatch || now >= deadline || self.settings.stop_flag.load(Ordering::Relaxed) {
+            if self.has_protocol_mismatch
+                || now >= deadline
+                || self.settings.stop_flag.load(Ordering::Relaxed)
+            {
                 return Err(self.last_error.take().unwrap_or_else(|| self.unresponsive_error()));
             }
             if let Err(error) = self.turn(deadline) {
-                return Err(ServerError { server: self.settings.servers[0], reason: format!("epoll: {error}") });
+                return Err(ServerError {
+                    server: self.settings.servers[0],
+                    reason: format!("epoll: {error}"),
+                });
             }
         }
     }
 
     fn unresponsive_error(&self) -> ServerError {
-        let link = self.links.iter().find(|link| link.state != State::Ready).expect("a link is not ready");
+        let link =
+            self.links.iter().find(|link| link.state != State::Ready).expect("a link is not ready");
         let reason = "the server accepts connections but does not respond".into();
         ServerError { server: self.settings.servers[link.server_index], reason }
     }
 
-    /// Sets how many operations each connection may have outstanding. `None` lets a connection use all its slots.
+    /// Sets how many operations each connection may have outstanding. `None` lets a connection use
+    /// all its slots.
     pub fn set_depth(&mut self, depth: Option<usize>) {
         self.depth = depth.unwrap_or(SLOTS_MIN.max(self.settings.depth));
         for index in 0..self.links.len() {
@@ -151,8 +168,14 @@ impl<D: Driver> Engine<D> {
         }
     }
 
-    /// Sends operations from `source` until the time `issue_until`, then waits for responses until the time `give_up_at`.
-    pub fn run<S: Source>(&mut self, source: &mut S, issue_until: u64, give_up_at: u64) -> io::Result<()> {
+    /// Sends operations from `source` until the time `issue_until`, then waits for responses until
+    /// the time `give_up_at`.
+    pub fn run<S: Source>(
+        &mut self,
+        source: &mut S,
+        issue_until: u64,
+        give_up_at: u64,
+    ) -> io::Result<()> {
         let mut is_exhausted = false;
         let mut give_up_at = give_up_at;
         loop {
@@ -189,7 +212,8 @@ impl<D: Driver> Engine<D> {
         }
     }
 
-    /// Ends all outstanding operations with an unknown outcome, and records their age as their latency.
+    /// Ends all outstanding operations with an unknown outcome, and records their age as their
+    /// latency.
     pub fn abandon(&mut self) {
         let now = self.clock.now();
         for index in 0..self.links.len() {
@@ -226,30 +250,42 @@ impl<D: Driver> Engine<D> {
         self.poll.wait(Some(deadline.saturating_sub(now)), &mut self.ready_events)
     }
 
-    /// Sends operations while slots are free. Returns a placeholder `NextOp::Op` if all slots are busy. Otherwise returns the
-    /// last result of `source`.
+    /// Sends operations while slots are free. Returns a placeholder `NextOp::Op` if all slots are
+    /// busy. Otherwise returns the last result of `source`.
     fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> NextOp {
         let mut last_result = NextOp::Op(FREE_SLOT.op, 0);
         let mut queue_position = 0;
         let mut used_link_count = 0;
-        // A closed loop fills the first link of the queue before it uses the next. An open loop goes round-robin over the first
-        // `CONNS_PER_TURN` links, and afterwards moves the links that it used to the end of the queue.
+        // A closed loop fills the first link of the queue before it uses the next. An open loop
+        // goes round-robin over the first `CONNS_PER_TURN` links, and afterwards moves the links
+        // that it used to the end of the queue.
         while let Some(&index) = self.idle_links.get(queue_position) {
             let link = &mut self.links[index];
             if link.state != State::Ready || link.in_flight >= self.depth {
                 link.is_in_idle_queue = false;
                 self.idle_links.remove(queue_position);
-                queue_position = if queue_position < self.idle_links.len() { queue_position } else { 0 };
+                queue_position =
+                    if queue_position < self.idle_links.len() { queue_position } else { 0 };
                 continue;
             }
             match source.next(now) {
                 NextOp::Op(op, intended_at) => {
-                    self.send(index, op, intended_at, now, S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)));
+                    self.send(
+                        index,
+                        op,
+                        intended_at,
+                        now,
+                        S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)),
+                    );
                     if S::IS_OPEN_LOOP {
                         queue_position += 1;
                         used_link_count = used_link_count.max(queue_position);
                         queue_position =
-                            if queue_position < self.idle_links.len().min(CONNS_PER_TURN) { queue_position } else { 0 };
+                            if queue_position < self.idle_links.len().min(CONNS_PER_TURN) {
+                                queue_position
+                            } else {
+                                0
+                            };
                     }
                 }
                 other => {
@@ -266,13 +302,15 @@ impl<D: Driver> Engine<D> {
         last_result
     }
 
-    /// Encodes an operation into the output buffer of the link at `index`. `intended_at` is the time from which its latency is
-    /// measured. In an open loop, `due_at` is the time at which it should have been sent.
+    /// Encodes an operation into the output buffer of the link at `index`. `intended_at` is the
+    /// time from which its latency is measured. In an open loop, `due_at` is the time at which it
+    /// should have been sent.
     fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
         let link = &mut self.links[index];
         let socket = link.socket.as_mut().expect("a ready link has a socket");
         let tag = link.free_slots.pop().expect("the link has a free slot");
-        link.slots[tag as usize] = Slot { op, intended_at, sent_at: now, last_sent_at: now, is_busy: true };
+        link.slots[tag as usize] =
+            Slot { op, intended_at, sent_at: now, last_sent_at: now, is_busy: true };
         if link.in_flight == 0 {
             link.oldest_sent_at = now;
         }
@@ -284,9 +322,12 @@ impl<D: Driver> Engine<D> {
             link.is_dirty = true;
             self.dirty_links.push(index);
         }
-        // If all slots were busy when the operation became due, the delay is the server's fault. Otherwise it is loadgen's.
+        // If all slots were busy when the operation became due, the delay is the server's fault.
+        // Otherwise it is loadgen's.
         let was_queued = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
-        let is_late = due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
+        let is_late = due_at.is_some_and(|due_at| {
+            now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD
+        });
         self.recorder.on_send(intended_at, was_queued, is_late);
     }
 
@@ -295,7 +336,9 @@ impl<D: Driver> Engine<D> {
         let Some(socket) = link.socket.as_mut() else { return };
         let is_flushed = match socket.flush() {
             Ok(is_flushed) => is_flushed,
-            Err(error) => return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
+            Err(error) => {
+                return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
+            }
         };
         if is_flushed == link.wants_write {
             link.wants_write = !is_flushed;
@@ -306,10 +349,13 @@ impl<D: Driver> Engine<D> {
         }
     }
 
-    /// Handles a poll event. If it reads from the socket, which may finish operations, it returns the time of that read.
+    /// Handles a poll event. If it reads from the socket, which may finish operations, it returns
+    /// the time of that read.
     fn on_ready(&mut self, event: ReadyEvent) -> Option<u64> {
         let index = event.token & 0xffff_ffff;
-        if self.links[index].generation as usize != event.token >> 32 || self.links[index].socket.is_none() {
+        if self.links[index].generation as usize != event.token >> 32
+            || self.links[index].socket.is_none()
+        {
             return None;
         }
         if matches!(self.links[index].state, State::Connecting { .. }) {
@@ -332,12 +378,14 @@ impl<D: Driver> Engine<D> {
         }
         link.driver.handshake(&mut socket.out);
         link.state = State::Handshaking { since: now };
-        link.wants_write = true; // `reconnect` registered the socket for writability. `flush` updates the registration.
+        // `reconnect` registered the socket for writability. `flush` updates the registration.
+        link.wants_write = true;
         self.flush(index, now);
         self.check_ready(index);
     }
 
-    /// Marks the link as ready once its driver is ready. Some protocols are ready without a handshake response.
+    /// Marks the link as ready once its driver is ready. Some protocols are ready without a
+    /// handshake response.
     fn check_ready(&mut self, index: usize) {
         let link = &mut self.links[index];
         if matches!(link.state, State::Handshaking { .. }) && link.driver.is_ready() {
@@ -357,12 +405,17 @@ impl<D: Driver> Engine<D> {
             Ok(FillResult::Data) => {}
             Ok(FillResult::WouldBlock) => return None,
             Ok(FillResult::Closed) => {
-                self.fail_link(index, now, CODE_CONNECTION_LOST, "the server closed the connection".into());
+                self.fail_link(
+                    index,
+                    now,
+                    CODE_CONNECTION_LOST,
+                    "the server closed the connection".into(),
+                );
                 return Some(now);
             }
             Err(error) => {
-                // A TLS error in the first handshake is fatal, because an untrusted certificate would still be untrusted at the
-                // next attempt.
+                // A TLS error in the first handshake is fatal, because an untrusted certificate
+                // would still be untrusted at the next attempt.
                 let is_tls_error = error.kind() == io::ErrorKind::Other;
                 self.has_protocol_mismatch |= is_tls_error && link.is_first_handshake();
                 self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
@@ -439,11 +492,15 @@ impl<D: Driver> Engine<D> {
     }
 
     fn fail_link(&mut self, index: usize, now: u64, code: i32, reason: String) {
-        self.last_error = Some(ServerError { server: self.settings.servers[self.links[index].server_index], reason });
+        self.last_error = Some(ServerError {
+            server: self.settings.servers[self.links[index].server_index],
+            reason,
+        });
         self.on_disconnect(index, now, code);
     }
 
-    /// Finishes the link's outstanding operations with an unknown outcome, and schedules a reconnect to the next server.
+    /// Finishes the link's outstanding operations with an unknown outcome, and schedules a
+    /// reconnect to the next server.
     fn on_disconnect(&mut self, index: usize, now: u64, code: i32) {
         for tag in 0..self.links[index].slots.len() {
             if self.links[index].slots[tag].is_busy {
@@ -465,7 +522,10 @@ impl<D: Driver> Engine<D> {
         if now >= self.recorder.next_tick() {
             for link in &mut self.links {
                 if let Some(socket) = &mut link.socket {
-                    self.recorder.on_bytes(std::mem::take(&mut socket.bytes_in), std::mem::take(&mut socket.bytes_out));
+                    self.recorder.on_bytes(
+                        std::mem::take(&mut socket.bytes_in),
+                        std::mem::take(&mut socket.bytes_out),
+                    );
                 }
             }
             self.recorder.tick(now);
@@ -475,12 +535,14 @@ impl<D: Driver> Engine<D> {
         }
         self.resend_rejected(now);
         if now >= self.next_timeout_check_at {
-            self.next_timeout_check_at = now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
+            self.next_timeout_check_at =
+                now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
             self.check_timeouts(now);
         }
     }
 
-    /// Resends the rejected operations that are due, each on its original connection if that connection is still open.
+    /// Resends the rejected operations that are due, each on its original connection if that
+    /// connection is still open.
     fn resend_rejected(&mut self, now: u64) {
         while let Some(&(due_at, index, generation, tag)) = self.retry_queue.front()
             && due_at <= now
@@ -516,7 +578,9 @@ impl<D: Driver> Engine<D> {
             } else {
                 BufferedSocket::connect(server, tls, DEFAULT_BUFFER_BYTES)
             };
-            match socket.and_then(|socket| socket.register(&self.poll, poll_token(index, link.generation))) {
+            match socket
+                .and_then(|socket| socket.register(&self.poll, poll_token(index, link.generation)))
+            {
                 Ok(socket) => {
                     link.socket = Some(socket);
                     link.state = State::Connecting { since: now };
@@ -536,8 +600,15 @@ impl<D: Driver> Engine<D> {
                 State::Ready => link.is_overdue(now, timeout),
             };
             if is_overdue {
-                self.fail_link(index, now, CODE_TIMEOUT, format!("no response within {} ms", timeout / MILLI));
-            } else if link.state == State::Ready && link.in_flight == 0 && now - link.last_send_at > HEARTBEAT_INTERVAL
+                self.fail_link(
+                    index,
+                    now,
+                    CODE_TIMEOUT,
+                    format!("no response within {} ms", timeout / MILLI),
+                );
+            } else if link.state == State::Ready
+                && link.in_flight == 0
+                && now - link.last_send_at > HEARTBEAT_INTERVAL
             {
                 link.last_send_at = now;
                 if let Some(socket) = link.socket.as_mut() {
@@ -558,8 +629,8 @@ impl<D: Driver> Engine<D> {
     }
 }
 
-/// Builds the poll token of a link. The upper 32 bits hold the link's generation, so that events from an earlier socket can be
-/// recognized.
+/// Builds the poll token of a link. The upper 32 bits hold the link's generation, so that events
+/// from an earlier socket can be recognized.
 fn poll_token(index: usize, generation: u32) -> usize {
     index | (generation as usize) << 32
 }

@@ -34,7 +34,8 @@ impl RunError {
 
 impl From<RunError> for Failure {
     fn from(error: RunError) -> Failure {
-        let exit = if matches!(error, RunError::Local(_)) { Exit::Partial } else { Exit::CannotConnect };
+        let exit =
+            if matches!(error, RunError::Local(_)) { Exit::Partial } else { Exit::CannotConnect };
         Failure { exit, error: error.into() }
     }
 }

@@ -1,5 +1,5 @@
-//! Injects faults. At a given time in the measurement window, loadgen kills, pauses or restarts servers, or runs a user-supplied
-//! command.
+//! Injects faults. At a given time in the measurement window, loadgen kills, pauses or restarts
+//! servers, or runs a user-supplied command.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
@@ -20,7 +20,8 @@ use crate::plan::{Fault, Plan};
 use crate::types::FaultKind;
 use crate::wire::{Op, OpKind};
 
-/// How long to wait for a restarted server to serve requests. Loading some gigabytes can take minutes.
+/// How long to wait for a restarted server to serve requests. Loading some gigabytes can take
+/// minutes.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The injected fault and its timing.
@@ -33,10 +34,12 @@ pub struct FaultReport {
     pub count: Option<usize>,
     /// The time of the injection, in seconds since the start of the window.
     pub at_s: f64,
-    /// The duration of the injection, such as the run time of the command or the length of the pause.
+    /// The duration of the injection, such as the run time of the command or the length of the
+    /// pause.
     #[serde(rename = "took_ms")]
     pub duration_ms: f64,
-    /// The time from the first fault until all servers were serving again, or `None` if no server was restarted.
+    /// The time from the first fault until all servers were serving again, or `None` if no server
+    /// was restarted.
     #[serde(rename = "whole_after_ms")]
     pub recovery_ms: Option<f64>,
     /// The time from the restart of a killed follower until it had caught up.
@@ -44,8 +47,9 @@ pub struct FaultReport {
     pub catch_up_ms: Option<f64>,
 }
 
-/// Injects the fault and returns a report. `at_s` is the current time, in seconds since the start of the measurement window.
-/// Blocks until a paused server has resumed and all restarted servers are serving.
+/// Injects the fault and returns a report. `at_s` is the current time, in seconds since the start
+/// of the measurement window. Blocks until a paused server has resumed and all restarted servers
+/// are serving.
 pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport> {
     let start = Instant::now();
     let report = apply_fault(fault, plan)?;
@@ -74,7 +78,10 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
         FaultKind::Mixed => report.count = Some(inject_in_turn(fault, plan)?),
         FaultKind::RollingRestart | FaultKind::RollingKill => {
             for node in followers.chain([&leader]) {
-                send_signal(node, if fault_kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM })?;
+                send_signal(
+                    node,
+                    if fault_kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM },
+                )?;
                 restart_node(plan, node)?;
             }
         }
@@ -94,7 +101,8 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     Ok(report)
 }
 
-/// Runs a shell command, with `$LOADGEN_NODE` set if `node` is given. `flag` names the command in error messages.
+/// Runs a shell command, with `$LOADGEN_NODE` set if `node` is given. `flag` names the command in
+/// error messages.
 pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdout(Stdio::null());
@@ -106,7 +114,8 @@ pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-/// Runs `command` on this machine. If it begins with `@`, runs the rest in the directory of each of these servers instead.
+/// Runs `command` on this machine. If it begins with `@`, runs the rest in the directory of each of
+/// these servers instead.
 pub fn run_command(flag: &str, command: &str, servers: &[Process]) -> Result<()> {
     match command.strip_prefix('@') {
         Some(script) => run_on_servers(flag, script, servers).map(drop),
@@ -117,16 +126,22 @@ pub fn run_command(flag: &str, command: &str, servers: &[Process]) -> Result<()>
 /// Returns the script's output on each server.
 pub fn run_on_servers(what: &str, script: &str, servers: &[Process]) -> Result<Vec<String>> {
     let are_started = !servers.is_empty() && servers.iter().all(|server| server.script.is_some());
-    ensure!(are_started, "{what}: `@` needs servers that loadgen has started; use --system or a suite");
+    ensure!(
+        are_started,
+        "{what}: `@` needs servers that loadgen has started; use --system or a suite"
+    );
     in_parallel(servers, |server| server.run(script).with_context(|| format!("{what} has failed")))
         .into_iter()
         .collect()
 }
 
-/// Starts killed servers again. A command with `@` only prepares that, and any other command must start them itself.
+/// Starts killed servers again. A command with `@` only prepares that, and any other command must
+/// start them itself.
 pub fn restart(command: Option<&str>, servers: &[Process], node: Option<u64>) -> Result<()> {
     match command {
-        Some(command) if !command.starts_with('@') => return run_shell("--restart-cmd", command, node),
+        Some(command) if !command.starts_with('@') => {
+            return run_shell("--restart-cmd", command, node);
+        }
         Some(command) => run_command("--restart-cmd", command, servers)?,
         None => {}
     }
@@ -146,11 +161,14 @@ fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
     let start = Instant::now();
     let pause = Duration::from_secs_f64(fault.pause_secs);
     let mut count = 0;
-    let has_time = || (start.elapsed() + 3 * pause).as_secs_f64() < plan.secs as f64 - fault.at_secs;
+    let has_time =
+        || (start.elapsed() + 3 * pause).as_secs_f64() < plan.secs as f64 - fault.at_secs;
     while has_time() && !stop_flag().load(Ordering::Relaxed) {
         let kind = [FaultKind::Kill, FaultKind::Pause, FaultKind::Partition][count % 3];
         let victim = apply_fault(&Fault { kind: Some(kind), ..fault.clone() }, plan)?.node;
-        if let Some(node) = plan.nodes.iter().find(|node| kind == FaultKind::Kill && Some(node.id) == victim) {
+        if let Some(node) =
+            plan.nodes.iter().find(|node| kind == FaultKind::Kill && Some(node.id) == victim)
+        {
             thread::sleep(pause);
             restart_node(plan, node)?;
         }
@@ -160,18 +178,32 @@ fn inject_in_turn(fault: &Fault, plan: &Plan) -> Result<usize> {
     Ok(count)
 }
 
-/// Drops all packets between a node and the others. The kernel removes the rules when `nft` exits, so they cannot stay behind.
+/// Drops all packets between a node and the others. The kernel removes the rules when `nft` exits,
+/// so they cannot stay behind.
 fn partition(node: &Node, nodes: &[Node], secs: f64) -> Result<()> {
-    let others =
-        Vec::from_iter(nodes.iter().filter(|other| other.id != node.id).map(|other| other.address.ip().to_string()));
-    let is_alone = !others.contains(&node.address.ip().to_string()) && !node.address.ip().is_loopback();
+    let others = Vec::from_iter(
+        nodes
+            .iter()
+            .filter(|other| other.id != node.id)
+            .map(|other| other.address.ip().to_string()),
+    );
+    let is_alone =
+        !others.contains(&node.address.ip().to_string()) && !node.address.ip().is_loopback();
     ensure!(is_alone, "a partition needs a host for each server; see scripts/lab");
     let chain = |hook, field| {
-        format!("chain {hook} {{ type filter hook {hook} priority 0; ip {field} {{ {} }} drop; }};", others.join(", "))
+        format!(
+            "chain {hook} {{ type filter hook {hook} priority 0; ip {field} {{ {} }} drop; }};",
+            others.join(", ")
+        )
     };
-    let rules = format!("table ip loadgen {{ flags owner; {} {} }}", chain("input", "saddr"), chain("output", "daddr"));
+    let rules = format!(
+        "table ip loadgen {{ flags owner; {} {} }}",
+        chain("input", "saddr"),
+        chain("output", "daddr")
+    );
     let host = &node.process()?.host;
-    let pid = host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i")))?;
+    let pid =
+        host.call(Request::Spawn(format!("{{ echo '{rules}'; sleep infinity; }} | nft -i")))?;
     thread::sleep(Duration::from_secs_f64(secs));
     let result = host.call::<String>(Request::Run("nft list table ip loadgen".into()));
     result.context("a partition needs root and nft").and(host.call(Request::Stop(pid)))
@@ -198,11 +230,14 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
     Err(anyhow!("node {} did not respond within {} s", node.id, RESTART_TIMEOUT.as_secs()))
 }
 
-/// Writes a marker key through another node, restarts `node`, and waits until `node` has the key. Returns the elapsed
-/// milliseconds.
+/// Writes a marker key through another node, restarts `node`, and waits until `node` has the key.
+/// Returns the elapsed milliseconds.
 fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
-    let other_node =
-        plan.nodes.iter().find(|other_node| other_node.id != node.id).context("the cluster has only one server")?;
+    let other_node = plan
+        .nodes
+        .iter()
+        .find(|other_node| other_node.id != node.id)
+        .context("the cluster has only one server")?;
     let start = Instant::now();
     // Use the current time as the value's stamp, because no earlier run can have written it.
     let stamp = crate::clock::wall_time();
@@ -218,7 +253,9 @@ fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
     let read_marker = Op { kind: OpKind::Read, ..marker };
     while start.elapsed() < RESTART_TIMEOUT {
         if probe::run_op(&node_plan, read_marker) == Some(marker.stamp) {
-            restart_thread.join().map_err(|_| anyhow!("the thread of --restart-cmd panicked"))??;
+            restart_thread
+                .join()
+                .map_err(|_| anyhow!("the thread of --restart-cmd panicked"))??;
             return Ok(start.elapsed().as_secs_f64() * 1e3);
         }
         thread::sleep(Duration::from_millis(5));

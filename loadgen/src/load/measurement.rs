@@ -20,9 +20,11 @@ pub struct Measurement {
     /// The statistics of each phase of the plan.
     pub phases: Vec<Stats>,
     pub series: Vec<SecondStats>,
-    /// The index and the histograms of each second. The last entry holds the operations that ended after the window.
+    /// The index and the histograms of each second. The last entry holds the operations that ended
+    /// after the window.
     pub histograms: Vec<(u64, PackedHistograms)>,
-    /// The longest time without an acknowledged write, in nanoseconds, or `None` for a read-only workload.
+    /// The longest time without an acknowledged write, in nanoseconds, or `None` for a read-only
+    /// workload.
     pub max_gap: Option<u64>,
     /// The start of the longest gap, relative to the start of the window.
     pub max_gap_start: u64,
@@ -35,7 +37,8 @@ pub struct Measurement {
     pub client_cpu_us: u64,
     /// Empty if this process has generated the whole load.
     pub workers: Vec<super::subprocess::WorkerReport>,
-    /// The activity of the servers' disk and of the loopback interface. It includes all other processes of the machine.
+    /// The activity of the servers' disk and of the loopback interface. It includes all other
+    /// processes of the machine.
     pub machine: MachineStats,
     /// The per-second breakdown of `machine`.
     pub machine_series: Vec<MachineStats>,
@@ -46,7 +49,8 @@ pub struct Measurement {
     /// The causes of the writes above the p99, the most frequent first.
     pub tail: Vec<super::tail::Cause>,
     pub ceiling: Option<Ceiling>,
-    /// The files in which the operations were recorded for `loadgen verify`, one per thread or worker.
+    /// The files in which the operations were recorded for `loadgen verify`, one per thread or
+    /// worker.
     pub history_files: Vec<PathBuf>,
     /// The most recent connection error.
     pub last_error: Option<String>,

@@ -1,4 +1,5 @@
-//! The histograms of one second, serialized to save memory because a long run has thousands of seconds.
+//! The histograms of one second, serialized to save memory because a long run has thousands of
+//! seconds.
 
 use crate::load::record::{Stats, pack};
 

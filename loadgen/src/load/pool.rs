@@ -1,5 +1,6 @@
-//! `ClientPool` runs thousands of clients with sessions, watches and keys on one thread. It handles sockets, handshakes and
-//! heartbeats. A job chooses the requests, and a `ClientProtocol` encodes and decodes them for each connection.
+//! `ClientPool` runs thousands of clients with sessions, watches and keys on one thread. It handles
+//! sockets, handshakes and heartbeats. A job chooses the requests, and a `ClientProtocol` encodes
+//! and decodes them for each connection.
 
 pub mod consul;
 pub mod etcd;
@@ -16,15 +17,16 @@ use crate::wire::poll::{Poll, ReadyEvent};
 use crate::wire::security::SecurityConfig;
 use crate::wire::socket::{BufferedSocket, FillResult};
 
-/// The maximum number of concurrent handshakes. The limit keeps a server's short accept backlog from overflowing.
+/// The maximum number of concurrent handshakes. The limit keeps a server's short accept backlog
+/// from overflowing.
 const HANDSHAKES_MAX: usize = 48;
 const BUFFER_BYTES: usize = 2 << 10;
 const HEARTBEAT_SCAN_INTERVAL: u64 = 100 * MILLI;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Request<'a> {
-    /// Opens the lease or session that owns ephemeral keys. A ZooKeeper connection already has a session, so its client sends a
-    /// ping instead.
+    /// Opens the lease or session that owns ephemeral keys. A ZooKeeper connection already has a
+    /// session, so its client sends a ping instead.
     OpenSession,
     /// Renews the lease or session.
     KeepAlive,
@@ -37,23 +39,26 @@ pub enum Request<'a> {
     Delete(&'a str),
     /// Creates an ephemeral key. Fails with `LOCK_HELD` if the key exists.
     Acquire(&'a str),
-    /// Reports every change of this key, or only the next change if `ClientProtocol::HAS_ONE_SHOT_WATCHES` is true.
+    /// Reports every change of this key, or only the next change if
+    /// `ClientProtocol::HAS_ONE_SHOT_WATCHES` is true.
     Watch(&'a str),
     /// Reports the next change of this key, once.
     WatchOnce(&'a str),
-    /// Reports changes of the keys that begin with `key/`, or only the next change if `is_one_shot` is set.
+    /// Reports changes of the keys that begin with `key/`, or only the next change if `is_one_shot`
+    /// is set.
     WatchPrefix {
         key: &'a str,
         is_one_shot: bool,
     },
-    /// Reads a key at `revision`, where 0 means the latest. With `is_stale`, the contacted server reads its local state.
+    /// Reads a key at `revision`, where 0 means the latest. With `is_stale`, the contacted server
+    /// reads its local state.
     Get {
         key: &'a str,
         revision: u64,
         is_stale: bool,
     },
-    /// Lists the keys that begin with `prefix/`. ZooKeeper and Consul return all names. The other protocols return at most
-    /// `limit` records.
+    /// Lists the keys that begin with `prefix/`. ZooKeeper and Consul return all names. The other
+    /// protocols return at most `limit` records.
     List {
         prefix: &'a str,
         limit: u32,
@@ -61,8 +66,9 @@ pub enum Request<'a> {
     },
     /// Several operations in one request.
     Multi(&'a [MultiOp<'a>]),
-    /// Puts or deletes a key if it is still at `revision`, where 0 means that the key must not exist. Otherwise fails with
-    /// `REVISION_MISMATCH` and reports the key's current revision. Only etcd and the native protocol support this request.
+    /// Puts or deletes a key if it is still at `revision`, where 0 means that the key must not
+    /// exist. Otherwise fails with `REVISION_MISMATCH` and reports the key's current revision. Only
+    /// etcd and the native protocol support this request.
     CompareAndSwap {
         key: &'a str,
         revision: u64,
@@ -84,7 +90,8 @@ pub enum MultiOp<'a> {
     Get(&'a str),
     Create(&'a str),
     Put(&'a str),
-    /// Reads at most the given number of records, starting at the given key. ZooKeeper and Consul read only that key.
+    /// Reads at most the given number of records, starting at the given key. ZooKeeper and Consul
+    /// read only that key.
     Page(&'a str, u32),
 }
 
@@ -93,12 +100,14 @@ fn prefix_range(key: &str) -> (Vec<u8>, Vec<u8>) {
     (format!("{key}/").into_bytes(), format!("{key}0").into_bytes())
 }
 
-/// The tag of requests whose response is ignored. A tag is a number that the caller chooses, and that `Event::Done` returns.
+/// The tag of requests whose response is ignored. A tag is a number that the caller chooses, and
+/// that `Event::Done` returns.
 pub const NO_TAG: u32 = u32::MAX;
 
 /// The error code of an `Acquire` if another client holds the lock.
 pub const LOCK_HELD: i32 = -110;
-/// The error code of a `WatchOnce` if the key does not exist. The watch will not report the key's creation.
+/// The error code of a `WatchOnce` if the key does not exist. The watch will not report the key's
+/// creation.
 pub const WATCH_KEY_MISSING: i32 = 404;
 /// The error code of a `CompareAndSwap` if the key does not have the expected revision.
 pub const REVISION_MISMATCH: i32 = -103;
@@ -107,11 +116,13 @@ pub const REVISION_MISMATCH: i32 = -103;
 pub enum Event {
     /// The handshake is complete, and the client can send requests.
     Ready,
-    /// The request that was sent with `tag` has completed. `code` is 0 on success, and `value` is the numeric result, if any.
+    /// The request that was sent with `tag` has completed. `code` is 0 on success, and `value` is
+    /// the numeric result, if any.
     Done { tag: u32, code: i32, value: i64 },
     /// A watched key has changed.
     WatchFired,
-    /// An event of an `EtcdRequest::WatchFrom` watch. `key_number` is the numeric suffix of the key.
+    /// An event of an `EtcdRequest::WatchFrom` watch. `key_number` is the numeric suffix of the
+    /// key.
     KeyChanged { key_number: u64, revision: u64, is_deleted: bool },
     /// The connection was lost. The pool does not reconnect automatically.
     Disconnected,
@@ -127,16 +138,21 @@ pub struct ClientSettings {
 #[cfg(test)]
 impl ClientSettings {
     fn for_test() -> ClientSettings {
-        ClientSettings { value: b"v".to_vec(), session_ms: 9000, security: SecurityConfig::default() }
+        ClientSettings {
+            value: b"v".to_vec(),
+            session_ms: 9000,
+            security: SecurityConfig::default(),
+        }
     }
 }
 
-/// The client side of a protocol for one connection. Unlike `wire::Driver`, which is built for throughput, it supports sessions,
-/// watches and locks.
+/// The client side of a protocol for one connection. Unlike `wire::Driver`, which is built for
+/// throughput, it supports sessions, watches and locks.
 pub trait ClientProtocol {
     /// Whether a watch must be set again after it has fired.
     const HAS_ONE_SHOT_WATCHES: bool;
-    /// Whether the server reports each change separately. If not, one notification may cover several changes.
+    /// Whether the server reports each change separately. If not, one notification may cover
+    /// several changes.
     const REPORTS_EVERY_CHANGE: bool;
 
     fn new(settings: &ClientSettings) -> Self;
@@ -146,9 +162,15 @@ pub trait ClientProtocol {
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>);
 
     /// Decodes `input` into `events` and returns the number of bytes consumed.
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError>;
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError>;
 
-    /// Writes a message that keeps the connection alive, and also the client's lease or session if it has one.
+    /// Writes a message that keeps the connection alive, and also the client's lease or session if
+    /// it has one.
     fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
@@ -207,7 +229,8 @@ impl<T: ClientProtocol> ClientPool<T> {
         })
     }
 
-    /// Adds a client and returns its index. The client connects to `server` during a later call of `turn`.
+    /// Adds a client and returns its index. The client connects to `server` during a later call of
+    /// `turn`.
     pub fn add(&mut self, server: SocketAddr) -> usize {
         let index = self.clients.len();
         self.clients.push(Client {
@@ -247,7 +270,8 @@ impl<T: ClientProtocol> ClientPool<T> {
         self.clients[index].state = State::Closed;
     }
 
-    /// Stops reading from a client's connection. The pool still reports `Disconnected` if the server closes it.
+    /// Stops reading from a client's connection. The pool still reports `Disconnected` if the
+    /// server closes it.
     pub fn stop_reading(&mut self, index: usize) {
         if let Some(socket) = &self.clients[index].socket {
             let _ = self.poll.watch_close_only(socket.stream(), index);
@@ -306,14 +330,15 @@ impl<T: ClientProtocol> ClientPool<T> {
         }
     }
 
-    /// Sends a heartbeat on each connection that has been idle for a third of the session timeout or for 8 seconds, whichever is
-    /// shorter.
+    /// Sends a heartbeat on each connection that has been idle for a third of the session timeout
+    /// or for 8 seconds, whichever is shorter.
     fn send_heartbeats(&mut self, now: u64) {
         let interval = u64::from(self.settings.session_ms) * MILLI / 3;
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
             if client.state == State::Ready
-                && now.saturating_sub(client.last_send_at) + HEARTBEAT_SCAN_INTERVAL > interval.min(8 * SECOND)
+                && now.saturating_sub(client.last_send_at) + HEARTBEAT_SCAN_INTERVAL
+                    > interval.min(8 * SECOND)
                 && let Some(socket) = &mut client.socket
             {
                 client.protocol.heartbeat(&mut socket.out);
@@ -361,7 +386,9 @@ impl<T: ClientProtocol> ClientPool<T> {
         match socket.fill() {
             Ok(FillResult::Data) => self.receive(index, events),
             Ok(FillResult::WouldBlock) => {}
-            Ok(FillResult::Closed) => self.on_disconnect(index, "the server closed the connection".into(), events),
+            Ok(FillResult::Closed) => {
+                self.on_disconnect(index, "the server closed the connection".into(), events)
+            }
             Err(error) => self.on_disconnect(index, error.to_string(), events),
         }
     }
@@ -405,6 +432,10 @@ impl<T: ClientProtocol> ClientPool<T> {
     fn on_disconnect(&mut self, index: usize, reason: String, events: &mut Vec<ClientEvent>) {
         self.last_error = Some(format!("{}: {reason}", self.clients[index].server));
         self.disconnect(index);
-        events.push(ClientEvent { client: index, event: Event::Disconnected, time: self.clock.now() });
+        events.push(ClientEvent {
+            client: index,
+            event: Event::Disconnected,
+            time: self.clock.now(),
+        });
     }
 }

@@ -1,4 +1,5 @@
-//! Unmeasured requests: probes of a single server, and the registration of the service that the DNS workload queries.
+//! Unmeasured requests: probes of a single server, and the registration of the service that the DNS
+//! workload queries.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ pub fn is_serving(plan: &Plan, kind: OpKind) -> bool {
     run_op(plan, Op { kind, key: 0, stamp: 1 }).is_some()
 }
 
-/// Runs one operation. Returns the stamp of the value that it read, or `None` if it fails. A stamp is the number that identifies
-/// a written value.
+/// Runs one operation. Returns the stamp of the value that it read, or `None` if it fails. A stamp
+/// is the number that identifies a written value.
 pub fn run_op(plan: &Plan, op: Op) -> Option<u64> {
     match plan.target {
         Protocol::Zk => run_op_with::<ZkDriver>(plan, op),
@@ -70,22 +71,32 @@ fn run_op_with<D: Driver>(plan: &Plan, op: Op) -> Option<u64> {
 
 /// Registers ten instances of the service that the DNS workload queries, each on its own node.
 pub fn register_instances(plan: &Plan) -> Result<(), RunError> {
-    let prepare_error =
-        |reason: &str| RunError::Prepare(format!("{reason}; pass --no-preload if the service {} exists", plan.prefix));
+    let prepare_error = |reason: &str| {
+        RunError::Prepare(format!(
+            "{reason}; pass --no-preload if the service {} exists",
+            plan.prefix
+        ))
+    };
     let agent = plan.nodes.iter().find_map(|node| node.agent);
-    let agent = agent.ok_or_else(|| prepare_error("the --cluster file must list the Consul agents"))?;
+    let agent =
+        agent.ok_or_else(|| prepare_error("the --cluster file must list the Consul agents"))?;
     for index in 0..10 {
         let service = json!({ "Service": plan.prefix, "Port": 8000 + index });
         let node = format!("{}-{index}", plan.prefix);
-        let body = json!({ "Node": node, "Address": format!("10.0.1.{index}"), "Service": service }).to_string();
+        let body =
+            json!({ "Node": node, "Address": format!("10.0.1.{index}"), "Service": service })
+                .to_string();
         let length = body.len();
         let request = format!(
-            "PUT /v1/catalog/register HTTP/1.1\r\nHost: loadgen\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+            "PUT /v1/catalog/register HTTP/1.1\r\nHost: loadgen\r\nConnection: close\r\n\
+             Content-Length: {length}\r\n\r\n{body}"
         );
         let response = exchange(agent, request.as_bytes(), &plan.security).unwrap_or_default();
         if response.split(' ').nth(1) != Some("200") {
             let last_line = response.lines().last().unwrap_or("no response");
-            return Err(prepare_error(&format!("{agent} did not register an instance: {last_line}")));
+            return Err(prepare_error(&format!(
+                "{agent} did not register an instance: {last_line}"
+            )));
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! Displays the progress of a run. On a terminal, one line is updated every second. Otherwise a new line is printed every ten
-//! seconds. `--json` and the result files report the same data at the end.
+//! Displays the progress of a run. On a terminal, one line is updated every second. Otherwise a new
+//! line is printed every ten seconds. `--json` and the result files report the same data at the
+//! end.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -7,7 +8,8 @@ use crate::load::observer::RunObserver;
 use crate::load::record::Stats;
 use crate::plan::Plan;
 
-/// The interval between progress lines when stderr is not a terminal. It is long, so that log files stay short.
+/// The interval between progress lines when stderr is not a terminal. It is long, so that log files
+/// stay short.
 const LOG_INTERVAL_SECS: u64 = 10;
 
 pub struct Progress {
@@ -19,7 +21,11 @@ pub struct Progress {
 
 impl Progress {
     pub fn new() -> Progress {
-        Progress { is_terminal: io::stderr().is_terminal(), errors: 0, interval_stats: Stats::default() }
+        Progress {
+            is_terminal: io::stderr().is_terminal(),
+            errors: 0,
+            interval_stats: Stats::default(),
+        }
     }
 }
 
@@ -47,7 +53,16 @@ impl RunObserver for Progress {
         }
         self.interval_stats.merge(stats);
         if elapsed_secs.is_multiple_of(LOG_INTERVAL_SECS) {
-            eprintln!("{}", format_line(plan, elapsed_secs, &self.interval_stats, LOG_INTERVAL_SECS, self.errors));
+            eprintln!(
+                "{}",
+                format_line(
+                    plan,
+                    elapsed_secs,
+                    &self.interval_stats,
+                    LOG_INTERVAL_SECS,
+                    self.errors
+                )
+            );
             self.interval_stats = Stats::default();
         }
     }
@@ -60,7 +75,8 @@ fn format_line(plan: &Plan, elapsed_secs: u64, stats: &Stats, secs: u64, errors:
         None => (elapsed_secs, plan.warmup, " warm-up"),
     };
     format!(
-        "{second:>4} s of {total_secs}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  {errors} errors",
+        "{second:>4} s of {total_secs}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  \
+         {errors} errors",
         combined_stats.successes / secs,
         combined_stats.latency.value_at_quantile(0.5) as f64 / 1e3,
         combined_stats.latency.value_at_quantile(0.99) as f64 / 1e3,
@@ -76,8 +92,13 @@ mod tests {
         let plan = crate::plan::tests::plan("--warmup 3 --secs 20").expect("valid");
         let mut stats = Stats::default();
         stats.read.successes = 70;
-        assert!(format_line(&plan, 3, &stats, 1, 0).starts_with("   3 s of 3 warm-up          70 ops/s"));
-        assert!(format_line(&plan, 14, &stats, 10, 2).starts_with("  11 s of 20           7 ops/s"));
+        assert!(
+            format_line(&plan, 3, &stats, 1, 0)
+                .starts_with("   3 s of 3 warm-up          70 ops/s")
+        );
+        assert!(
+            format_line(&plan, 14, &stats, 10, 2).starts_with("  11 s of 20           7 ops/s")
+        );
         assert!(format_line(&plan, 14, &stats, 10, 2).ends_with("2 errors"));
     }
 }

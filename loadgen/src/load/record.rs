@@ -1,4 +1,5 @@
-//! Latency histograms and counters. Each thread fills one `Stats` per second, and the main thread merges those of all threads.
+//! Latency histograms and counters. Each thread fills one `Stats` per second, and the main thread
+//! merges those of all threads.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -24,7 +25,9 @@ pub fn record(histogram: &mut Histogram<u64>, nanos: u64) {
 pub fn pack(histogram: &Histogram<u64>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if !histogram.is_empty() {
-        V2Serializer::new().serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
+        V2Serializer::new()
+            .serialize(histogram, &mut bytes)
+            .expect("writing to a vector cannot fail");
     }
     bytes
 }
@@ -39,15 +42,18 @@ pub fn unpack_into(mut bytes: &[u8], histogram: &mut Histogram<u64>) {
 /// The statistics of either reads or writes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OpStats {
-    /// The time from the scheduled start to completion. A closed loop has no schedule, so it measures from the actual send.
+    /// The time from the scheduled start to completion. A closed loop has no schedule, so it
+    /// measures from the actual send.
     #[serde(with = "hex_histogram")]
     pub latency: Histogram<u64>,
-    /// The time from the actual send to completion. Empty in a closed loop, where it would equal `latency`.
+    /// The time from the actual send to completion. Empty in a closed loop, where it would equal
+    /// `latency`.
     #[serde(with = "hex_histogram")]
     pub service_time: Histogram<u64>,
     /// The number of operations that succeeded within the measurement window.
     pub successes: u64,
-    /// The number of operations that began within the measurement window and failed, timed out or got no response.
+    /// The number of operations that began within the measurement window and failed, timed out or
+    /// got no response.
     pub errors: u64,
 }
 
@@ -76,23 +82,27 @@ impl OpStats {
 pub struct Stats {
     pub read: OpStats,
     pub write: OpStats,
-    /// The number of open-loop operations that were sent more than 1 ms late although a request slot was free. They indicate a
-    /// slow client.
+    /// The number of open-loop operations that were sent more than 1 ms late although a request
+    /// slot was free. They indicate a slow client.
     pub late_sends: u64,
-    /// The number of open-loop operations that had to wait for a free request slot. They indicate a slow server.
+    /// The number of open-loop operations that had to wait for a free request slot. They indicate a
+    /// slow server.
     pub queued_sends: u64,
     /// Operations that were due within the measurement window and were sent.
     pub sends: u64,
-    /// Operations that were due within the measurement window but were never sent, because no connection had a free request slot.
+    /// Operations that were due within the measurement window but were never sent, because no
+    /// connection had a free request slot.
     pub unsent_ops: u64,
     pub reconnects: u64,
     /// Retries of conditional writes that conflicted with another client's write.
     pub retries: u64,
-    /// Rejections by a server that had no leader. The operations are retried and do not count as errors.
+    /// Rejections by a server that had no leader. The operations are retried and do not count as
+    /// errors.
     pub rejections: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// The number of errors per code. A code is either a protocol error code or one of the `CODE_*` constants below.
+    /// The number of errors per code. A code is either a protocol error code or one of the `CODE_*`
+    /// constants below.
     pub error_codes: BTreeMap<i32, u64>,
     /// Only with `--explain`.
     pub slow_writes: Vec<super::tail::SlowWrite>,
@@ -157,11 +167,16 @@ mod hex_histogram {
 
     use super::{pack, unpack_into};
 
-    pub fn serialize<S: Serializer>(histogram: &Histogram<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(
+        histogram: &Histogram<u64>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&hex::encode(pack(histogram)))
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Histogram<u64>, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Histogram<u64>, D::Error> {
         let bytes = hex::decode(String::deserialize(deserializer)?).map_err(de::Error::custom)?;
         let mut histogram = super::histogram();
         unpack_into(&bytes, &mut histogram);
@@ -176,7 +191,8 @@ pub struct GapTracker {
     longest_gap: AtomicU64,
     /// The start time of the longest gap.
     longest_gap_start: AtomicU64,
-    /// The start and end times of all gaps longer than `RECORDED_GAP_MIN`, or `None` if only the longest gap is tracked.
+    /// The start and end times of all gaps longer than `RECORDED_GAP_MIN`, or `None` if only the
+    /// longest gap is tracked.
     gaps: Option<Mutex<Vec<(u64, u64)>>>,
 }
 
@@ -189,15 +205,19 @@ impl GapTracker {
     }
 
     pub fn recorded_gaps(&self) -> Vec<(u64, u64)> {
-        let mut gaps = self.gaps.as_ref().map_or(Vec::new(), |gaps| gaps.lock().expect("not poisoned").clone());
+        let mut gaps = self
+            .gaps
+            .as_ref()
+            .map_or(Vec::new(), |gaps| gaps.lock().expect("not poisoned").clone());
         gaps.sort_unstable();
         gaps
     }
 
-    /// Ends the current gap and starts the next. Called when a write is acknowledged, and when the measurement window begins and
-    /// ends.
+    /// Ends the current gap and starts the next. Called when a write is acknowledged, and when the
+    /// measurement window begins and ends.
     pub fn on_write(&self, now: u64) {
-        // Threads may report out of order. `fetch_max` keeps `last_write_at` monotonic, so exactly one thread sees each gap.
+        // Threads may report out of order. `fetch_max` keeps `last_write_at` monotonic, so exactly
+        // one thread sees each gap.
         let previous_write_at = self.last_write_at.fetch_max(now, Ordering::Relaxed);
         if previous_write_at == 0 || now <= previous_write_at {
             return;
@@ -207,7 +227,9 @@ impl GapTracker {
         {
             gaps.lock().expect("not poisoned").push((previous_write_at, now));
         }
-        if self.longest_gap.fetch_max(now - previous_write_at, Ordering::Relaxed) < now - previous_write_at {
+        if self.longest_gap.fetch_max(now - previous_write_at, Ordering::Relaxed)
+            < now - previous_write_at
+        {
             self.longest_gap_start.store(previous_write_at, Ordering::Relaxed);
         }
     }
@@ -242,12 +264,16 @@ mod tests {
         stats.write.successes = 4999;
         stats.read.errors = 1;
         stats.error_codes.insert(-4, 1);
-        let decoded_stats: Stats = serde_json::from_str(&serde_json::to_string(&stats).expect("JSON")).expect("JSON");
+        let decoded_stats: Stats =
+            serde_json::from_str(&serde_json::to_string(&stats).expect("JSON")).expect("JSON");
         assert_eq!(
             (decoded_stats.write.latency.clone(), decoded_stats.read.service_time.len()),
             (stats.write.latency.clone(), 1)
         );
-        assert_eq!((decoded_stats.successes(), decoded_stats.errors(), decoded_stats.sends), (4999, 1, 9));
+        assert_eq!(
+            (decoded_stats.successes(), decoded_stats.errors(), decoded_stats.sends),
+            (4999, 1, 9)
+        );
         assert_eq!((decoded_stats.rejections, decoded_stats.bytes_out), (5, 77));
         assert_eq!(decoded_stats.error_codes, stats.error_codes);
     }
@@ -261,7 +287,11 @@ mod tests {
         let mut doubled_stats = stats.clone();
         doubled_stats.merge(&stats);
         assert_eq!(
-            (doubled_stats.combined().latency.len(), doubled_stats.successes(), doubled_stats.error_codes[&-4]),
+            (
+                doubled_stats.combined().latency.len(),
+                doubled_stats.successes(),
+                doubled_stats.error_codes[&-4]
+            ),
             (2, 2, 4)
         );
     }

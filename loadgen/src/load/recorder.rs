@@ -1,6 +1,7 @@
-//! Records the measurements of one thread. An operation belongs to the measurement window if its intended start time lies within
-//! the window. A success counts towards the throughput of the second in which it finished. An operation that never finishes
-//! counts as a failure, with its age as its latency.
+//! Records the measurements of one thread. An operation belongs to the measurement window if its
+//! intended start time lies within the window. A success counts towards the throughput of the
+//! second in which it finished. An operation that never finishes counts as a failure, with its age
+//! as its latency.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -35,13 +36,15 @@ pub struct Recorder {
     second_start: u64,
     reports: Sender<SecondReport>,
     gap_tracker: Arc<GapTracker>,
-    /// In an open loop, the service time (from the actual send) is recorded in addition to the latency (from the intended start).
+    /// In an open loop, the service time (from the actual send) is recorded in addition to the
+    /// latency (from the intended start).
     is_open_loop: bool,
     pub history_writer: Option<HistoryWriter>,
-    /// The failed operations. They are collected only for unmeasured operations, and the field is `None` otherwise.
+    /// The failed operations. They are collected only for unmeasured operations, and the field is
+    /// `None` otherwise.
     pub failures: Option<Vec<FailedOp>>,
-    /// The stamp of the last finished operation. For a read, the stamp is the number that identifies the returned value. It is
-    /// updated only while `failures` is `Some`.
+    /// The stamp of the last finished operation. For a read, the stamp is the number that
+    /// identifies the returned value. It is updated only while `failures` is `Some`.
     pub last_stamp: u64,
     pub slowest_writes: Option<SlowestWrites>,
 }
@@ -68,8 +71,9 @@ impl Recorder {
         }
     }
 
-    /// Starts recording one report per second from `warmup_start`. `window` holds the start and end times of the measurement
-    /// window, which must start a whole number of seconds after `warmup_start`.
+    /// Starts recording one report per second from `warmup_start`. `window` holds the start and end
+    /// times of the measurement window, which must start a whole number of seconds after
+    /// `warmup_start`.
     pub fn begin(&mut self, warmup_start: u64, window: (u64, u64)) {
         self.window = window;
         self.second_start = warmup_start;
@@ -108,17 +112,22 @@ impl Recorder {
         let op_stats = stats_for(&mut self.stats, finished_op.op.kind);
         if began_in_window {
             self.slowest_writes.iter_mut().for_each(|writes| writes.add(finished_op));
-            record(&mut op_stats.latency, finished_op.finished_at.saturating_sub(finished_op.intended_at));
+            record(
+                &mut op_stats.latency,
+                finished_op.finished_at.saturating_sub(finished_op.intended_at),
+            );
             if self.is_open_loop {
                 record(&mut op_stats.service_time, finished_op.finished_at - finished_op.sent_at);
             }
         }
         match finished_op.verdict {
             Verdict::Ok => {
-                // Count successes during the warm-up too. The progress line shows the warm-up's rate, although its latencies are
-                // not recorded.
+                // Count successes during the warm-up too. The progress line shows the warm-up's
+                // rate, although its latencies are not recorded.
                 op_stats.successes += 1;
-                if began_in_window && matches!(finished_op.op.kind, OpKind::Rmw | OpKind::CompareAndSwap) {
+                if began_in_window
+                    && matches!(finished_op.op.kind, OpKind::Rmw | OpKind::CompareAndSwap)
+                {
                     self.stats.retries += finished_op.stamp;
                 }
                 if ended_in_window && !finished_op.op.kind.is_read() {
@@ -138,7 +147,8 @@ impl Recorder {
         self.stats.rejections += u64::from(self.in_window(intended_at));
     }
 
-    /// Records an operation that was due but was never sent, because no connection had a free request slot.
+    /// Records an operation that was due but was never sent, because no connection had a free
+    /// request slot.
     pub fn on_unsent(&mut self, op: &Op, intended_at: u64, now: u64) {
         if self.in_window(intended_at) {
             let op_stats = stats_for(&mut self.stats, op.kind);
@@ -169,12 +179,14 @@ impl Recorder {
     /// Sends the statistics collected since the previous report to the main thread.
     pub fn flush(&mut self) {
         let stats = std::mem::take(&mut self.stats);
-        // Ignore a send error, because the main thread drops the receiver only when the whole run has failed.
+        // Ignore a send error, because the main thread drops the receiver only when the whole run
+        // has failed.
         let _ = self.reports.send(SecondReport { start: self.second_start, stats });
     }
 
     pub fn end(&mut self) {
-        self.stats.slow_writes = self.slowest_writes.take().map(SlowestWrites::into_vec).unwrap_or_default();
+        self.stats.slow_writes =
+            self.slowest_writes.take().map(SlowestWrites::into_vec).unwrap_or_default();
         self.flush();
         self.next_tick = u64::MAX;
         self.window = (u64::MAX, u64::MAX);
@@ -193,7 +205,16 @@ mod tests {
 
     fn finished_op(intended_at: u64, finished_at: u64, verdict: Verdict) -> FinishedOp {
         let op = Op { kind: OpKind::Write, key: 1, stamp: 1 };
-        FinishedOp { client: 0, op, intended_at, sent_at: intended_at, finished_at, verdict, revision: 0, stamp: 0 }
+        FinishedOp {
+            client: 0,
+            op,
+            intended_at,
+            sent_at: intended_at,
+            finished_at,
+            verdict,
+            revision: 0,
+            stamp: 0,
+        }
     }
 
     #[test]
@@ -201,7 +222,8 @@ mod tests {
         let (sender, receiver) = channel();
         let mut recorder = Recorder::new(true, sender, Arc::default(), None);
         recorder.begin(0, (SECOND, 2 * SECOND));
-        recorder.on_end(&finished_op(SECOND - 1, SECOND + 5, Verdict::Ok)); // This operation starts during the warm-up.
+        // This operation starts during the warm-up.
+        recorder.on_end(&finished_op(SECOND - 1, SECOND + 5, Verdict::Ok));
         recorder.on_end(&finished_op(SECOND + 1, SECOND + 1_000_000, Verdict::Ok));
         // This operation finishes after the window, but still counts.
         recorder.on_end(&finished_op(2 * SECOND - 1, 3 * SECOND, Verdict::Unknown(-4)));

@@ -7,8 +7,8 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::load::error::RunError;
 
-/// Returns the flag that SIGINT and SIGTERM set. The run then ends early and keeps its measurements. A second signal exits
-/// immediately.
+/// Returns the flag that SIGINT and SIGTERM set. The run then ends early and keeps its
+/// measurements. A second signal exits immediately.
 pub fn stop_flag() -> Arc<AtomicBool> {
     static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
     let install_handlers = || {
@@ -49,14 +49,15 @@ impl SharedState {
         }
     }
 
-    /// Reports the calling thread's result for a step of the run, and waits until all participating threads have done so. Returns
-    /// false if any of them failed, in which case all must stop.
+    /// Reports the calling thread's result for a step of the run, and waits until all participating
+    /// threads have done so. Returns false if any of them failed, in which case all must stop.
     pub fn finish_step(&self, result: Result<(), RunError>) -> bool {
         self.finish_step_with(result, |_| Ok(()))
     }
 
-    /// Like `finish_step`, but calls `on_all_arrived` once all threads have arrived, with a flag that is true if none has failed.
-    /// The callback can still fail the step. A child process uses it to synchronize with its parent.
+    /// Like `finish_step`, but calls `on_all_arrived` once all threads have arrived, with a flag
+    /// that is true if none has failed. The callback can still fail the step. A child process uses
+    /// it to synchronize with its parent.
     pub fn finish_step_with(
         &self,
         result: Result<(), RunError>,
@@ -67,7 +68,8 @@ impl SharedState {
         self.record_error(on_all_arrived(!self.has_failed.load(Ordering::SeqCst)));
         self.barrier.wait();
         let should_continue = !self.has_failed.load(Ordering::SeqCst);
-        self.barrier.wait(); // No participant may fail the next step until all participants have read the flag.
+        // No participant may fail the next step until all participants have read the flag.
+        self.barrier.wait();
         should_continue
     }
 

@@ -1,5 +1,5 @@
-//! Sources of operations. A closed loop sends an operation when an earlier one completes, an open loop follows a schedule, and a
-//! list is sent once.
+//! Sources of operations. A closed loop sends an operation when an earlier one completes, an open
+//! loop follows a schedule, and a list is sent once.
 
 use quorate_base::Rng;
 
@@ -19,8 +19,8 @@ pub enum NextOp {
 }
 
 pub trait Source {
-    /// Whether the source is an open loop. The engine spreads an open loop's operations round-robin over the connections. For
-    /// other sources, it fills one connection at a time.
+    /// Whether the source is an open loop. The engine spreads an open loop's operations round-robin
+    /// over the connections. For other sources, it fills one connection at a time.
     const IS_OPEN_LOOP: bool;
 
     fn next(&mut self, now: u64) -> NextOp;
@@ -43,15 +43,17 @@ pub struct OpGenerator {
     write_kind: WriteKind,
     /// The number of keys that this generator has inserted.
     insert_count: u64,
-    /// The index of this generator's thread, out of `shard_count` threads. Each thread inserts different keys.
+    /// The index of this generator's thread, out of `shard_count` threads. Each thread inserts
+    /// different keys.
     shard: u64,
     shard_count: u64,
-    /// The maximum number of inserts in flight. Reads avoid that many of the newest keys, because they may not exist yet.
+    /// The maximum number of inserts in flight. Reads avoid that many of the newest keys, because
+    /// they may not exist yet.
     pending_inserts_max: u64,
 }
 
-/// Generates stamps, the numbers that identify written values. The upper bits encode the thread, so stamps are unique within a
-/// run.
+/// Generates stamps, the numbers that identify written values. The upper bits encode the thread, so
+/// stamps are unique within a run.
 pub struct StampGenerator(u64);
 
 impl StampGenerator {
@@ -64,15 +66,20 @@ impl StampGenerator {
         self.0
     }
 
-    /// Prepares a failed operation for a retry. A write gets a new stamp, because the failed attempt may have taken effect and
-    /// the history check requires unique values.
+    /// Prepares a failed operation for a retry. A write gets a new stamp, because the failed
+    /// attempt may have taken effect and the history check requires unique values.
     pub fn restamp(op: Op) -> Op {
         if op.kind == OpKind::Write { Op { stamp: op.stamp + (1 << 32), ..op } } else { op }
     }
 }
 
 impl OpGenerator {
-    pub fn new(rng: Rng, picker: KeyPicker, read_percent: f64, stamp_generator: StampGenerator) -> OpGenerator {
+    pub fn new(
+        rng: Rng,
+        picker: KeyPicker,
+        read_percent: f64,
+        stamp_generator: StampGenerator,
+    ) -> OpGenerator {
         let read_ratio = read_percent / 100.0;
         OpGenerator {
             rng,
@@ -97,12 +104,15 @@ impl OpGenerator {
         OpGenerator { write_kind, shard, shard_count, pending_inserts_max, ..self }
     }
 
-    /// Picks a key for an insert workload. An insert gets a new key, numbered after the keys that existed before the run. A read
-    /// gets a key at a random distance before this generator's newest completed insert.
+    /// Picks a key for an insert workload. An insert gets a new key, numbered after the keys that
+    /// existed before the run. A read gets a key at a random distance before this generator's
+    /// newest completed insert.
     fn pick_inserted_key(&mut self, is_read: bool) -> u64 {
         if !is_read {
             self.insert_count += 1;
-            return self.picker.key_count() + (self.insert_count - 1) * self.shard_count + self.shard;
+            return self.picker.key_count()
+                + (self.insert_count - 1) * self.shard_count
+                + self.shard;
         }
         let rank = self.picker.rank(&mut self.rng);
         match self.insert_count.saturating_sub(self.pending_inserts_max).checked_sub(rank + 1) {
@@ -112,7 +122,8 @@ impl OpGenerator {
     }
 
     fn generate(&mut self) -> Op {
-        let is_read = self.read_ratio > 0.0 && (self.read_ratio >= 1.0 || self.rng.chance(self.read_ratio));
+        let is_read =
+            self.read_ratio > 0.0 && (self.read_ratio >= 1.0 || self.rng.chance(self.read_ratio));
         let key = match self.write_kind {
             WriteKind::Insert => self.pick_inserted_key(is_read),
             WriteKind::ScanInsert if !is_read => self.pick_inserted_key(false),
@@ -120,7 +131,9 @@ impl OpGenerator {
                 let key = self.picker.pick(false, &mut self.rng);
                 return Op { kind: OpKind::Scan, key, stamp: 1 + self.rng.below(SCAN_MAX) };
             }
-            WriteKind::Update | WriteKind::Rmw | WriteKind::CompareAndSwap => self.picker.pick(!is_read, &mut self.rng),
+            WriteKind::Update | WriteKind::Rmw | WriteKind::CompareAndSwap => {
+                self.picker.pick(!is_read, &mut self.rng)
+            }
         };
         if is_read {
             Op { kind: OpKind::Read, key, stamp: 0 }
@@ -136,7 +149,8 @@ impl OpGenerator {
     }
 }
 
-/// A closed-loop source. It provides a new operation whenever the engine has room for one, up to the time `until`.
+/// A closed-loop source. It provides a new operation whenever the engine has room for one, up to
+/// the time `until`.
 pub struct ClosedLoop {
     pub generator: OpGenerator,
     pub until: u64,
@@ -153,7 +167,8 @@ impl Source for ClosedLoop {
     }
 }
 
-/// An open-loop source. Operations become due on schedule even if the server is slow, and no operation is skipped.
+/// An open-loop source. Operations become due on schedule even if the server is slow, and no
+/// operation is skipped.
 pub struct OpenLoop {
     generator: OpGenerator,
     pacing_rng: Rng,
@@ -166,8 +181,8 @@ pub struct OpenLoop {
 }
 
 impl OpenLoop {
-    /// Creates a source that schedules operations from `start` until the end of the last segment. `rate_segments` contains the
-    /// rates of this thread alone.
+    /// Creates a source that schedules operations from `start` until the end of the last segment.
+    /// `rate_segments` contains the rates of this thread alone.
     pub fn new(
         generator: OpGenerator,
         pacing_rng: Rng,
@@ -176,11 +191,18 @@ impl OpenLoop {
         start: u64,
     ) -> OpenLoop {
         rate_segments.reverse();
-        OpenLoop { generator, pacing_rng, rate_segments, is_poisson, next_start: start as f64, tick: 1 }
+        OpenLoop {
+            generator,
+            pacing_rng,
+            rate_segments,
+            is_poisson,
+            next_start: start as f64,
+            tick: 1,
+        }
     }
 
-    /// Delays each operation until the next multiple of `nanos`, and includes the delay in its latency. A value of 0 disables the
-    /// delay.
+    /// Delays each operation until the next multiple of `nanos`, and includes the delay in its
+    /// latency. A value of 0 disables the delay.
     pub fn with_tick(self, nanos: u64) -> OpenLoop {
         OpenLoop { tick: nanos.max(1), ..self }
     }
@@ -196,9 +218,11 @@ impl Source for OpenLoop {
             if intended_at < segment.until {
                 break segment.interval;
             }
-            // This segment has ended. If its rate was low, the next operation may be scheduled long after its end. Schedule that
-            // operation at most one interval into the following segment.
-            let next_interval = self.rate_segments.iter().rev().nth(1).map_or(0, |next| next.interval as u64);
+            // This segment has ended. If its rate was low, the next operation may be scheduled long
+            // after its end. Schedule that operation at most one interval into the following
+            // segment.
+            let next_interval =
+                self.rate_segments.iter().rev().nth(1).map_or(0, |next| next.interval as u64);
             intended_at = intended_at.min(segment.until + next_interval);
             self.next_start = self.next_start.min(intended_at as f64);
             self.rate_segments.pop();
@@ -206,7 +230,11 @@ impl Source for OpenLoop {
         if self.due_at(intended_at) > now {
             return NextOp::WaitUntil(self.due_at(intended_at));
         }
-        self.next_start += if self.is_poisson { -(1.0 - self.pacing_rng.next_f64()).ln() * interval } else { interval };
+        self.next_start += if self.is_poisson {
+            -(1.0 - self.pacing_rng.next_f64()).ln() * interval
+        } else {
+            interval
+        };
         NextOp::Op(self.generator.generate(), intended_at)
     }
 
@@ -260,8 +288,12 @@ mod tests {
 
     #[test]
     fn each_phase_has_its_rate() {
-        let rate_segments =
-            [segment(1000.0, 1_000_000_000), segment(10.0, 2_000_000_000), segment(500.0, 3_000_000_000)].concat();
+        let rate_segments = [
+            segment(1000.0, 1_000_000_000),
+            segment(10.0, 2_000_000_000),
+            segment(500.0, 3_000_000_000),
+        ]
+        .concat();
         let mut source = OpenLoop::new(generator(0.0), Rng::new(9), rate_segments, false, 0);
         let mut counts = [0; 3];
         while let NextOp::Op(_, time) = source.next(u64::MAX) {
@@ -272,8 +304,13 @@ mod tests {
     }
 
     fn start_times(is_poisson: bool) -> Vec<u64> {
-        let mut source =
-            OpenLoop::new(generator(0.0), Rng::new(9), segment(1000.0, 15_000_000_000), is_poisson, 5_000_000_000);
+        let mut source = OpenLoop::new(
+            generator(0.0),
+            Rng::new(9),
+            segment(1000.0, 15_000_000_000),
+            is_poisson,
+            5_000_000_000,
+        );
         let mut times = Vec::new();
         while let NextOp::Op(_, time) = source.next(u64::MAX) {
             times.push(time);
@@ -292,23 +329,33 @@ mod tests {
     fn poisson_arrivals_have_the_expected_rate_and_spread() {
         let times = start_times(true);
         assert!((9_700..10_300).contains(&times.len()), "{}", times.len());
-        let gaps: Vec<f64> = times.windows(2).map(|pair| (pair[1] - pair[0]) as f64 / 1e6).collect();
+        let gaps: Vec<f64> =
+            times.windows(2).map(|pair| (pair[1] - pair[0]) as f64 / 1e6).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
-        let std_dev = (gaps.iter().map(|interval| (interval - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
+        let std_dev = (gaps.iter().map(|interval| (interval - mean).powi(2)).sum::<f64>()
+            / gaps.len() as f64)
+            .sqrt();
         assert!((0.93..1.07).contains(&(std_dev / mean)), "{std_dev} {mean}");
         assert_eq!(times, start_times(true), "seeded");
     }
 
     #[test]
     fn an_early_caller_gets_the_next_due_time() {
-        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), segment(10.0, 1_000_000_000), false, 1_000);
+        let mut source =
+            OpenLoop::new(generator(0.0), Rng::new(9), segment(10.0, 1_000_000_000), false, 1_000);
         let NextOp::WaitUntil(time) = source.next(0) else { panic!("too early for an operation") };
         assert!(matches!(source.next(time), NextOp::Op(_, intended_at) if intended_at == time));
     }
 
     #[test]
     fn ticks_delay_operations_but_not_their_intended_starts() {
-        let source = OpenLoop::new(generator(0.0), Rng::new(9), segment(1000.0, 15_000_000_000), true, 5_000_000_000);
+        let source = OpenLoop::new(
+            generator(0.0),
+            Rng::new(9),
+            segment(1000.0, 15_000_000_000),
+            true,
+            5_000_000_000,
+        );
         let mut source = source.with_tick(10_000_000);
         let mut now = 0;
         let mut times = Vec::new();
@@ -316,7 +363,10 @@ mod tests {
             match source.next(now) {
                 NextOp::WaitUntil(time) => now = time,
                 NextOp::Op(_, intended_at) => {
-                    assert!(now % 10_000_000 == 0 && now - intended_at < 10_000_000, "{intended_at} at {now}");
+                    assert!(
+                        now % 10_000_000 == 0 && now - intended_at < 10_000_000,
+                        "{intended_at} at {now}"
+                    );
                     times.push(intended_at);
                 }
                 NextOp::Exhausted => return assert_eq!(times, start_times(true)),
@@ -338,7 +388,11 @@ mod tests {
                 inserted_keys.push(op.key);
             } else {
                 let completed_inserts = &inserted_keys[..inserted_keys.len().saturating_sub(20)];
-                assert!(op.key < 1000 || completed_inserts.contains(&op.key), "{} is not there yet", op.key);
+                assert!(
+                    op.key < 1000 || completed_inserts.contains(&op.key),
+                    "{} is not there yet",
+                    op.key
+                );
                 new_key_reads += u64::from(op.key >= 1000);
             }
         }

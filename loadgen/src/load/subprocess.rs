@@ -1,5 +1,5 @@
-//! Generates load from several processes, on this machine or on others. The coordinator gives each worker the plan and a common
-//! time origin, and merges their histograms, write gaps and histories.
+//! Generates load from several processes, on this machine or on others. The coordinator gives each
+//! worker the plan and a common time origin, and merges their histograms, write gaps and histories.
 
 pub mod child;
 
@@ -115,11 +115,15 @@ type Connection = (String, Link, Option<Credentials>);
 
 fn start_worker(plan: &Plan, host: &Host) -> Result<Connection> {
     let mut credentials = plan.credentials.clone();
-    for path in [&mut credentials.tls_ca, &mut credentials.tls_cert, &mut credentials.tls_key].into_iter().flatten() {
+    for path in [&mut credentials.tls_ca, &mut credentials.tls_cert, &mut credentials.tls_key]
+        .into_iter()
+        .flatten()
+    {
         *path = host.upload(path)?.into();
     }
     // These may come from the environment, which ssh does not pass on.
-    credentials.user = plan.security.user.as_ref().map(|(name, password)| format!("{name}:{password}"));
+    credentials.user =
+        plan.security.user.as_ref().map(|(name, password)| format!("{name}:{password}"));
     credentials.token = plan.security.token.clone();
     Ok((host.name.clone(), host.start_worker()?, Some(credentials)))
 }
@@ -130,7 +134,11 @@ fn accept_pods(listener: &TcpListener, count: usize) -> Result<Vec<Connection>> 
     listener.set_nonblocking(true)?;
     while pods.len() < count {
         let can_wait = start.elapsed() < POD_TIMEOUT && !stop_flag().load(Ordering::Relaxed);
-        ensure!(can_wait, "only {} of {count} workers have connected; check the Job's other pods", pods.len());
+        ensure!(
+            can_wait,
+            "only {} of {count} workers have connected; check the Job's other pods",
+            pods.len()
+        );
         let Ok((stream, address)) = listener.accept() else {
             thread::sleep(Duration::from_millis(10));
             continue;
@@ -148,9 +156,13 @@ impl ProcessPool {
     pub fn spawn(plan: &Plan, clock: Clock) -> Result<Option<ProcessPool>> {
         let start_on = |hosts: &[std::sync::Arc<Host>]| {
             // One login at a time for each host, because sshd limits concurrent logins.
-            let start_all =
-                |host: &Host| Vec::from_iter((0..plan.procs / hosts.len()).map(|_| start_worker(plan, host)));
-            in_parallel(hosts, |host| start_all(host)).into_iter().flatten().collect::<Result<Vec<_>>>()
+            let start_all = |host: &Host| {
+                Vec::from_iter((0..plan.procs / hosts.len()).map(|_| start_worker(plan, host)))
+            };
+            in_parallel(hosts, |host| start_all(host))
+                .into_iter()
+                .flatten()
+                .collect::<Result<Vec<_>>>()
         };
         let connections = match &plan.load_hosts {
             LoadHosts::Local if plan.procs == 1 => return Ok(None),
@@ -162,21 +174,33 @@ impl ProcessPool {
         for (index, (host, link, credentials)) in connections.into_iter().enumerate() {
             let report = WorkerReport { host, ..WorkerReport::default() };
             let mut proxy = Proxy { index, link, credentials, epoch: 0, report };
-            proxy.epoch =
-                proxy.compare_clocks(clock).with_context(|| format!("the worker on {}", proxy.report.host))?;
+            proxy.epoch = proxy
+                .compare_clocks(clock)
+                .with_context(|| format!("the worker on {}", proxy.report.host))?;
             proxies.push(proxy);
         }
-        let longest_round_trip = proxies.iter().map(|proxy| 2_000 * proxy.report.clock_error_us).max().unwrap_or(0);
-        Ok(Some(ProcessPool { proxies: proxies.into(), reports: Mutex::default(), longest_round_trip }))
+        let longest_round_trip =
+            proxies.iter().map(|proxy| 2_000 * proxy.report.clock_error_us).max().unwrap_or(0);
+        Ok(Some(ProcessPool {
+            proxies: proxies.into(),
+            reports: Mutex::default(),
+            longest_round_trip,
+        }))
     }
 
     /// Starts a thread for each worker, which takes part in the steps of the run on its behalf.
-    pub fn spawn_proxies<'a>(&'a self, scope: &'a Scope<'a, '_>, run: RunContext<'a>, seconds: &Sender<SecondReport>) {
+    pub fn spawn_proxies<'a>(
+        &'a self,
+        scope: &'a Scope<'a, '_>,
+        run: RunContext<'a>,
+        seconds: &Sender<SecondReport>,
+    ) {
         for mut proxy in self.proxies.lock().expect("not poisoned").drain(..) {
             let seconds = seconds.clone();
             scope.spawn(move || {
                 if proxy.set_up(run) {
-                    proxy.report.failure = proxy.follow(run, &seconds).err().map(|error| format!("{error:#}"));
+                    proxy.report.failure =
+                        proxy.follow(run, &seconds).err().map(|error| format!("{error:#}"));
                     self.reports.lock().expect("not poisoned").push(proxy.report);
                 }
             });
@@ -189,14 +213,19 @@ impl ProcessPool {
         reports
     }
 
-    /// Returns the length and the start of the longest interval in which no worker had a write acknowledged.
+    /// Returns the length and the start of the longest interval in which no worker had a write
+    /// acknowledged.
     pub fn longest_gap(&self) -> (u64, u64) {
         let longest_gap = self.gaps().into_iter().max_by_key(|(from, to)| to - from);
         longest_gap.map_or((GapTracker::RECORDED_GAP_MIN, 0), |(from, to)| (to - from, from))
     }
 
     pub fn gaps(&self) -> Vec<(u64, u64)> {
-        let gaps = self.reports().into_iter().filter(|report| report.failure.is_none()).map(|report| report.gaps);
+        let gaps = self
+            .reports()
+            .into_iter()
+            .filter(|report| report.failure.is_none())
+            .map(|report| report.gaps);
         gaps.reduce(|common, gaps| intersect(&common, &gaps)).unwrap_or_default()
     }
 }
@@ -213,7 +242,11 @@ impl Proxy {
                 bail!("it did not send its time")
             };
             let delay = (clock.now() - sent_at) / 2;
-            probes.push((delay, monotonic.saturating_sub(sent_at + delay), wall.wrapping_sub(own_wall + delay) as i64));
+            probes.push((
+                delay,
+                monotonic.saturating_sub(sent_at + delay),
+                wall.wrapping_sub(own_wall + delay) as i64,
+            ));
         }
         let (delay, epoch, wall_offset) = probes.into_iter().min().expect("there are probes");
         self.report.clock_offset_us = wall_offset / 1_000;
@@ -234,7 +267,9 @@ impl Proxy {
         for _ in 0..SETUP_STEPS {
             let result = loop {
                 match self.link.receive_or_heartbeat() {
-                    _ if shared.stop_flag.load(Ordering::Relaxed) => break Err(RunError::Local("interrupted".into())),
+                    _ if shared.stop_flag.load(Ordering::Relaxed) => {
+                        break Err(RunError::Local("interrupted".into()));
+                    }
                     Ok(None) => {}
                     Ok(Some(ChildMessage::Failed(error))) => break Err(error),
                     result => break result.map(drop).map_err(RunError::local),
@@ -251,7 +286,9 @@ impl Proxy {
 
     fn follow(&mut self, run: RunContext<'_>, seconds: &Sender<SecondReport>) -> Result<()> {
         let shared = run.shared;
-        self.link.send(&ParentMessage::Begin { warmup_start: shared.warmup_start.load(Ordering::SeqCst) });
+        self.link.send(&ParentMessage::Begin {
+            warmup_start: shared.warmup_start.load(Ordering::SeqCst),
+        });
         loop {
             match self.link.receive_or_heartbeat()? {
                 Some(ChildMessage::SecondReport(second)) => {
@@ -259,7 +296,14 @@ impl Proxy {
                     self.report.late_sends += second.stats.late_sends;
                     _ = seconds.send(second);
                 }
-                Some(ChildMessage::Ended { gaps, last_error, realtime_error, notes, cpu_us, longest_pause }) => {
+                Some(ChildMessage::Ended {
+                    gaps,
+                    last_error,
+                    realtime_error,
+                    notes,
+                    cpu_us,
+                    longest_pause,
+                }) => {
                     self.report.gaps = gaps;
                     self.report.cpu_us = cpu_us;
                     self.report.longest_pause_ms = longest_pause / MILLI;
@@ -270,7 +314,9 @@ impl Proxy {
                         let error = format!("on {}: {error}", self.report.host);
                         *shared.realtime_error.lock().expect("not poisoned") = Some(error);
                     }
-                    notes.into_iter().for_each(|note| shared.add_note(format!("on {}: {note}", self.report.host)));
+                    notes.into_iter().for_each(|note| {
+                        shared.add_note(format!("on {}: {note}", self.report.host))
+                    });
                     break;
                 }
                 _ => {}
@@ -281,10 +327,13 @@ impl Proxy {
         }
         let drift = self.compare_clocks(run.clock)?.abs_diff(self.epoch);
         self.report.clock_error_us += drift.div_ceil(1_000);
-        run.history_path.map_or(Ok(()), |path| self.fetch_history(run.plan, &history_part_path(path, self.index)))
+        run.history_path.map_or(Ok(()), |path| {
+            self.fetch_history(run.plan, &history_part_path(path, self.index))
+        })
     }
 
-    /// Widens each operation by the error of the clock, so that no check can mistake that error for a violation.
+    /// Widens each operation by the error of the clock, so that no check can mistake that error for
+    /// a violation.
     fn fetch_history(&mut self, plan: &Plan, path: &Path) -> Result<()> {
         let context = || format!("cannot write {}", path.display());
         let mut writer = HistoryWriter::create(path, plan.read_mode).with_context(context)?;

@@ -1,6 +1,7 @@
 //! `--explain`: attributes each write above the p99 to a cause.
 //!
-//! The evidence is the stolen time of this host, the delay of the send, and each server's timeline of slow batches.
+//! The evidence is the stolen time of this host, the delay of the send, and each server's timeline
+//! of slow batches.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -35,7 +36,11 @@ pub struct SlowestWrites(BinaryHeap<Reverse<SlowWrite>>);
 
 impl SlowestWrites {
     pub fn add(&mut self, &FinishedOp { op, intended_at, sent_at, finished_at, .. }: &FinishedOp) {
-        let write = Reverse(SlowWrite { latency: finished_at.saturating_sub(intended_at), intended_at, sent_at });
+        let write = Reverse(SlowWrite {
+            latency: finished_at.saturating_sub(intended_at),
+            intended_at,
+            sent_at,
+        });
         if op.kind.is_read() {
             return;
         }
@@ -57,7 +62,8 @@ pub struct Cause {
     above_p99: u64,
     above_p999: u64,
     max_us: u64,
-    /// For a background task, the share of the run in which it was at work. It meets that share of the slow writes by chance.
+    /// For a background task, the share of the run in which it was at work. It meets that share of
+    /// the slow writes by chance.
     active_percent: Option<u64>,
 }
 
@@ -68,7 +74,9 @@ impl fmt::Display for Cause {
             "{}: {} writes, {} of them above the p99.9, up to {} us",
             self.cause, self.above_p99, self.above_p999, self.max_us
         )?;
-        self.active_percent.iter().try_for_each(|percent| write!(f, " (at work for {percent} % of the time)"))
+        self.active_percent
+            .iter()
+            .try_for_each(|percent| write!(f, " (at work for {percent} % of the time)"))
     }
 }
 
@@ -86,7 +94,8 @@ pub fn sample_stolen_time(clock: Clock, end: u64) -> Vec<(u64, u64)> {
     let mut samples = Vec::new();
     while clock.now() < end + SAMPLE_INTERVAL && !stop_flag().load(Ordering::Relaxed) {
         let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-        let cpu_count = stat.lines().skip(1).take_while(|line| line.starts_with("cpu")).count().max(1);
+        let cpu_count =
+            stat.lines().skip(1).take_while(|line| line.starts_with("cpu")).count().max(1);
         samples.push((clock.now(), 1000 * procfs::stolen_us(&stat) / cpu_count as u64));
         clock.sleep_until(clock.now() + SAMPLE_INTERVAL);
     }
@@ -102,7 +111,13 @@ fn fetch_batches(plan: &Plan, clock: Clock) -> Option<Vec<Batch>> {
             serde_json::from_value::<Vec<(u64, u64, _, _, _)>>(timeline).ok()?
         {
             let start = (start_ms * MILLI).checked_sub(wall_at_zero);
-            batches.extend(start.map(|start| Batch { start, duration: 1000 * micros, is_leader, longest_step, tasks }));
+            batches.extend(start.map(|start| Batch {
+                start,
+                duration: 1000 * micros,
+                is_leader,
+                longest_step,
+                tasks,
+            }));
         }
     }
     batches.sort_by_key(|batch| batch.start);
@@ -114,7 +129,8 @@ fn attribute<'a>(write: &SlowWrite, batches: &'a [Batch], stolen_times: &[(u64, 
     let start = write.intended_at;
     let end = write.intended_at + write.latency;
     let explains = |time| 3 * time >= write.latency;
-    let [first, last] = [start, end].map(|time| stolen_times.partition_point(|sample| sample.0 <= time));
+    let [first, last] =
+        [start, end].map(|time| stolen_times.partition_point(|sample| sample.0 <= time));
     if stolen_times
         .get(first.saturating_sub(1))
         .zip(stolen_times.get(last))
@@ -122,9 +138,12 @@ fn attribute<'a>(write: &SlowWrite, batches: &'a [Batch], stolen_times: &[(u64, 
     {
         return "host";
     }
-    let overlap = |batch: &Batch| end.min(batch.start + batch.duration).saturating_sub(start.max(batch.start));
-    let batches =
-        batches[..batches.partition_point(|batch| batch.start < end)].iter().filter(|batch| explains(overlap(batch)));
+    let overlap = |batch: &Batch| {
+        end.min(batch.start + batch.duration).saturating_sub(start.max(batch.start))
+    };
+    let batches = batches[..batches.partition_point(|batch| batch.start < end)]
+        .iter()
+        .filter(|batch| explains(overlap(batch)));
     match batches.clone().filter(|batch| batch.is_leader).max_by_key(|batch| overlap(batch)) {
         Some(leader) => batches.filter_map(|batch| batch.tasks.first()).min().map_or_else(
             || match &leader.longest_step[..] {
@@ -147,8 +166,9 @@ pub fn explain(
     stats: &Stats,
     stolen_times: &[(u64, u64)],
 ) -> Result<Vec<Cause>> {
-    let batches = fetch_batches(plan, clock)
-        .context("--explain cannot read the servers' traces; pass --cluster of a quorate cluster")?;
+    let batches = fetch_batches(plan, clock).context(
+        "--explain cannot read the servers' traces; pass --cluster of a quorate cluster",
+    )?;
     let [p99, p999] = [0.99, 0.999].map(|quantile| stats.write.latency.value_at_quantile(quantile));
     let mut causes = BTreeMap::<&str, Cause>::new();
     for write in stats.slow_writes.iter().filter(|write| write.latency > p99) {
@@ -157,12 +177,17 @@ pub fn explain(
         cause.above_p999 += u64::from(write.latency > p999);
         cause.max_us = cause.max_us.max(write.latency / 1000);
     }
-    let measured_batches = Vec::from_iter(batches.iter().filter(|batch| (start..end).contains(&batch.start)));
-    let intervals = Vec::from_iter(measured_batches.chunk_by(|a, b| a.start / (20 * MILLI) == b.start / (20 * MILLI)));
+    let measured_batches =
+        Vec::from_iter(batches.iter().filter(|batch| (start..end).contains(&batch.start)));
+    let intervals = Vec::from_iter(
+        measured_batches.chunk_by(|a, b| a.start / (20 * MILLI) == b.start / (20 * MILLI)),
+    );
     let mut causes = Vec::from_iter(causes.into_iter().map(|(name, cause)| {
         let count = intervals
             .iter()
-            .filter(|interval| interval.iter().flat_map(|batch| &batch.tasks).any(|task| task == name))
+            .filter(|interval| {
+                interval.iter().flat_map(|batch| &batch.tasks).any(|task| task == name)
+            })
             .count();
         Cause {
             cause: name.into(),
@@ -180,21 +205,27 @@ mod tests {
 
     #[test]
     fn a_write_gets_the_first_cause_that_explains_it() {
-        let batch =
-            |start, is_leader, tasks| Batch { start, duration: 20, is_leader, longest_step: "disk".into(), tasks };
+        let batch = |start, is_leader, tasks| Batch {
+            start,
+            duration: 20,
+            is_leader,
+            longest_step: "disk".into(),
+            tasks,
+        };
         let batches = [
             batch(0, true, vec![]),
             batch(100, true, vec![]),
             batch(200, true, vec![]),
             batch(201, false, vec!["checkpoint".into()]),
         ];
-        let causes = [(0, 0), (100, 20), (200, 0), (300, 20), (400, 0)].map(|(intended_at, delay)| {
-            attribute(
-                &SlowWrite { latency: 30, intended_at, sent_at: intended_at + delay },
-                &batches,
-                &[(0, 0), (40, 10), (999, 10)],
-            )
-        });
+        let causes =
+            [(0, 0), (100, 20), (200, 0), (300, 20), (400, 0)].map(|(intended_at, delay)| {
+                attribute(
+                    &SlowWrite { latency: 30, intended_at, sent_at: intended_at + delay },
+                    &batches,
+                    &[(0, 0), (40, 10), (999, 10)],
+                )
+            });
         assert_eq!(causes, ["host", "disk", "checkpoint", "client", "socket or run queue"]);
     }
 }

@@ -1,5 +1,5 @@
-//! Clients that watch all keys of the workload during a run. They reveal the cost of notifications, and whether the servers
-//! deliver them all in time.
+//! Clients that watch all keys of the workload during a run. They reveal the cost of notifications,
+//! and whether the servers deliver them all in time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -39,7 +39,8 @@ pub struct WatcherPool {
 }
 
 impl WatcherPool {
-    /// Connects the plan's watchers, if it has any, and waits until all their watches are established.
+    /// Connects the plan's watchers, if it has any, and waits until all their watches are
+    /// established.
     pub fn start(plan: &Plan, clock: Clock) -> Result<Option<WatcherPool>, RunError> {
         match plan.target {
             _ if plan.watchers == 0 => Ok(None),
@@ -78,15 +79,23 @@ impl WatcherPool {
     /// Disconnects all watchers and returns their statistics.
     pub fn stop(self) -> WatcherStats {
         self.window.is_over.store(true, Ordering::Relaxed);
-        self.thread
-            .join()
-            .unwrap_or_else(|_| WatcherStats { event_count: 0, error: Some("the thread panicked".into()) })
+        self.thread.join().unwrap_or_else(|_| WatcherStats {
+            event_count: 0,
+            error: Some("the thread panicked".into()),
+        })
     }
 }
 
 /// Connects all watchers, and sets their watches.
-fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<ClientPool<T>, RunError> {
-    let settings = ClientSettings { value: Vec::new(), session_ms: SESSION_MS, security: plan.security.clone() };
+fn connect_watchers<T: ClientProtocol>(
+    plan: &Plan,
+    clock: Clock,
+) -> Result<ClientPool<T>, RunError> {
+    let settings = ClientSettings {
+        value: Vec::new(),
+        session_ms: SESSION_MS,
+        security: plan.security.clone(),
+    };
     let mut pool = ClientPool::<T>::new(clock, settings).map_err(RunError::epoll)?;
     (0..plan.watchers).for_each(|index| _ = pool.add(plan.servers[index % plan.servers.len()]));
     let key_dir = plan.prefix.rsplit_once('/').map_or("", |(key_dir, _)| key_dir);
@@ -97,14 +106,20 @@ fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<Clie
         pool.turn(deadline, &mut events).map_err(RunError::epoll)?;
         for ClientEvent { client, event, .. } in events.drain(..) {
             match event {
-                Event::Ready => pool.send(client, Request::WatchPrefix { key: key_dir, is_one_shot: false }, 1),
+                Event::Ready => {
+                    pool.send(client, Request::WatchPrefix { key: key_dir, is_one_shot: false }, 1)
+                }
                 Event::Done { code: 0, .. } => remaining_watches -= 1,
-                Event::Done { .. } | Event::Disconnected => return Err(RunError::Prepare(pool.take_error())),
+                Event::Done { .. } | Event::Disconnected => {
+                    return Err(RunError::Prepare(pool.take_error()));
+                }
                 _ => {}
             }
         }
         if clock.now() >= deadline {
-            return Err(RunError::Prepare(format!("{remaining_watches} watches were not established in time")));
+            return Err(RunError::Prepare(format!(
+                "{remaining_watches} watches were not established in time"
+            )));
         }
     }
     Ok(pool)
@@ -121,7 +136,9 @@ fn count_events<T: ClientProtocol>(pool: &mut ClientPool<T>, window: &Window) ->
         let end = window.end.load(Ordering::Relaxed);
         for ClientEvent { event, time, .. } in events.drain(..) {
             match event {
-                Event::WatchFired if start > 0 => stats.event_count += u64::from((start..end).contains(&time)),
+                Event::WatchFired if start > 0 => {
+                    stats.event_count += u64::from((start..end).contains(&time))
+                }
                 Event::Disconnected => stats.error = Some(pool.take_error()),
                 _ => {}
             }

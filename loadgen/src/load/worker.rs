@@ -1,5 +1,5 @@
-//! A load thread. It connects, preloads its share of the keys, and runs its engine through the warm-up and the measurement
-//! window.
+//! A load thread. It connects, preloads its share of the keys, and runs its engine through the
+//! warm-up and the measurement window.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,20 +18,25 @@ use crate::load::error::RunError;
 use crate::load::record::{GapTracker, code_name};
 use crate::load::recorder::{Recorder, SecondReport};
 use crate::load::shared::SharedState;
-use crate::load::source::{ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator};
+use crate::load::source::{
+    ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator,
+};
 use crate::plan::Plan;
 use crate::plan::keys::KeyPicker;
 use crate::types::Protocol;
-use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk};
+use crate::wire::{
+    Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, rivals, zk,
+};
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
 /// How long after the end of the measurement window an overdue operation may still be sent.
 const UNSENT_GRACE_PERIOD: u64 = SECOND;
-/// The maximum number of attempts for an unmeasured operation, such as the creation of a key before the run.
+/// The maximum number of attempts for an unmeasured operation, such as the creation of a key before
+/// the run.
 const PREPARE_ATTEMPTS_MAX: usize = 5;
 
-/// The number of set-up steps: connect, create the keys' parent znodes, and create the keys. All threads finish a step before the
-/// next step begins.
+/// The number of set-up steps: connect, create the keys' parent znodes, and create the keys. All
+/// threads finish a step before the next step begins.
 pub const SETUP_STEPS: usize = 3;
 
 /// The parameters and the shared state of a run, as all threads of one process see them.
@@ -49,7 +54,8 @@ pub fn history_part_path(history_path: &Path, thread: usize) -> PathBuf {
     history_path.with_extension(format!("part{thread}"))
 }
 
-/// Starts the load threads of this process. `threads` contains their indexes among the threads of all processes.
+/// Starts the load threads of this process. `threads` contains their indexes among the threads of
+/// all processes.
 pub fn spawn_workers<'a>(
     scope: &'a Scope<'a, '_>,
     run: RunContext<'a>,
@@ -95,9 +101,14 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
 /// Gives this thread real-time priority.
 fn raise_priority() -> Result<(), String> {
     let thread_id = rustix::thread::gettid().as_raw_nonzero().to_string();
-    let output = std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
+    let output =
+        std::process::Command::new("chrt").args(["--fifo", "--pid", "1", &thread_id]).output();
     let output = output.map_err(|error| format!("cannot run chrt: {error}"))?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().into()) }
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).trim().into())
+    }
 }
 
 struct Worker<'a, D> {
@@ -110,13 +121,22 @@ struct Worker<'a, D> {
 }
 
 impl<'a, D: Driver> Worker<'a, D> {
-    fn connect(run: RunContext<'a>, thread: usize, reports: Sender<SecondReport>) -> Result<Worker<'a, D>, RunError> {
+    fn connect(
+        run: RunContext<'a>,
+        thread: usize,
+        reports: Sender<SecondReport>,
+    ) -> Result<Worker<'a, D>, RunError> {
         let RunContext { plan, history_path, clock, gap_tracker, shared } = run;
         let history_writer = history_path.map(|path| history_part_path(path, thread)).map(|path| {
             HistoryWriter::create(&path, plan.read_mode)
                 .map_err(|error| RunError::Local(format!("{}: {error}", path.display())))
         });
-        let recorder = Recorder::new(plan.is_open_loop(), reports, gap_tracker.clone(), history_writer.transpose()?);
+        let recorder = Recorder::new(
+            plan.is_open_loop(),
+            reports,
+            gap_tracker.clone(),
+            history_writer.transpose()?,
+        );
         let spec = plan.request_spec(history_path.is_some());
         let first_conn = |index: usize| plan.conns * index / plan.total_threads();
         let settings = EngineSettings {
@@ -148,8 +168,8 @@ impl<'a, D: Driver> Worker<'a, D> {
             .try_for_each(|key| self.run_ops(vec![Op { kind: OpKind::CreateRoot, key, stamp: 0 }]))
     }
 
-    /// Creates this thread's share of the keys. If a history is recorded, each key is also overwritten, so that every value read
-    /// has a write in the history.
+    /// Creates this thread's share of the keys. If a history is recorded, each key is also
+    /// overwritten, so that every value read has a write in the history.
     fn prepare_keys(&mut self) -> Result<(), RunError> {
         if !self.plan.preload || self.plan.is_insert_only() {
             return Ok(());
@@ -163,12 +183,17 @@ impl<'a, D: Driver> Worker<'a, D> {
     }
 
     /// Runs one operation of the given kind on each key that is assigned to this thread.
-    fn run_on_own_keys(&mut self, kind: OpKind, mut next_stamp: impl FnMut() -> u64) -> Result<(), RunError> {
+    fn run_on_own_keys(
+        &mut self,
+        kind: OpKind,
+        mut next_stamp: impl FnMut() -> u64,
+    ) -> Result<(), RunError> {
         let own_keys = (self.thread as u64..self.plan.keys).step_by(self.plan.total_threads());
         self.run_ops(own_keys.map(|key| Op { kind, key, stamp: next_stamp() }).collect())
     }
 
-    /// Runs unmeasured operations that must all succeed. Operations with an unknown outcome are retried.
+    /// Runs unmeasured operations that must all succeed. Operations with an unknown outcome are
+    /// retried.
     fn run_ops(&mut self, mut ops: Vec<Op>) -> Result<(), RunError> {
         let engine = &mut self.engine;
         engine.set_depth(None);
@@ -179,14 +204,19 @@ impl<'a, D: Driver> Worker<'a, D> {
             // The timeout limits the time without progress, not the total time.
             loop {
                 let finished_before = engine.finished_op_count();
-                engine.run(&mut source, u64::MAX, self.clock.now() + timeout).map_err(RunError::epoll)?;
+                engine
+                    .run(&mut source, u64::MAX, self.clock.now() + timeout)
+                    .map_err(RunError::epoll)?;
                 if source.0.peek().is_none() || engine.finished_op_count() == finished_before {
                     break;
                 }
             }
             if let Some(op) = source.0.next() {
                 let error = engine.last_error().unwrap_or("no response".into());
-                return Err(RunError::Prepare(format!("key {} could not be prepared; {error}", op.key)));
+                return Err(RunError::Prepare(format!(
+                    "key {} could not be prepared; {error}",
+                    op.key
+                )));
             }
             engine.abandon();
             let failures = engine.recorder.failures.take().expect("set above");
@@ -198,12 +228,16 @@ impl<'a, D: Driver> Worker<'a, D> {
                     _ => format!("write key {}", first_failure.op.key),
                 };
                 let code = code_name(self.plan.target, code);
-                return Err(RunError::Prepare(format!("cannot {action}: the server responded with {code}")));
+                return Err(RunError::Prepare(format!(
+                    "cannot {action}: the server responded with {code}"
+                )));
             }
             ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }
         let error = engine.last_error().unwrap_or("no response".into());
-        Err(RunError::Prepare(format!("keys could not be created in {PREPARE_ATTEMPTS_MAX} attempts; last: {error}")))
+        Err(RunError::Prepare(format!(
+            "keys could not be created in {PREPARE_ATTEMPTS_MAX} attempts; last: {error}"
+        )))
     }
 
     fn measure(&mut self, shared: &SharedState) -> Result<(), RunError> {
@@ -218,7 +252,8 @@ impl<'a, D: Driver> Worker<'a, D> {
         let shard_count = plan.total_threads() as u64;
         let picker = KeyPicker::new(plan.dist, plan.keys, shard, shard_count);
         let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread));
-        let generator = generator.with_writes(plan.writes, shard, shard_count, plan.client_count() as u64);
+        let generator =
+            generator.with_writes(plan.writes, shard, shard_count, plan.client_count() as u64);
         self.engine.set_depth(Some(plan.depth));
         self.engine.busy_poll = 1_000 * u64::from(plan.busy_poll_us);
         self.engine.recorder.slowest_writes = plan.explain.then(Default::default);
@@ -233,32 +268,50 @@ impl<'a, D: Driver> Worker<'a, D> {
         if plan.is_open_loop() {
             // The threads take turns in one common schedule.
             let segments = plan.rate_segments(warmup_start);
-            let start = warmup_start + (segments[0].interval * (shard as f64 + 0.5) / shard_count as f64) as u64;
+            let start = warmup_start
+                + (segments[0].interval * (shard as f64 + 0.5) / shard_count as f64) as u64;
             let source = OpenLoop::new(generator, pacing_rng, segments, plan.poisson, start);
             let mut source = source.with_tick(1_000 * u64::from(plan.tick_us));
-            self.run_source(&mut source, window_end + UNSENT_GRACE_PERIOD.min(plan.timeout_ns()), window_end)?;
+            self.run_source(
+                &mut source,
+                window_end + UNSENT_GRACE_PERIOD.min(plan.timeout_ns()),
+                window_end,
+            )?;
         } else {
-            self.run_source(&mut ClosedLoop { generator, until: window_end }, window_end, window_end)?;
+            self.run_source(
+                &mut ClosedLoop { generator, until: window_end },
+                window_end,
+                window_end,
+            )?;
         }
         self.engine.recorder.end();
         if let Some(error) = self.engine.last_error() {
             *shared.last_error.lock().expect("not poisoned") = Some(error);
         }
-        // Read all keys back to expose lost writes. A failure here only adds a note to the result, because the measurements
-        // remain valid even if the history is incomplete.
+        // Read all keys back to expose lost writes. A failure here only adds a note to the result,
+        // because the measurements remain valid even if the history is incomplete.
         if self.spec.records_history
             && let Err(error) = self.run_on_own_keys(OpKind::VerifyRead, || 0)
         {
             shared.add_note(format!("the keys could not be read back: {error}"));
         }
-        if let Some(Err(error)) = self.engine.recorder.history_writer.take().map(HistoryWriter::finish) {
+        if let Some(Err(error)) =
+            self.engine.recorder.history_writer.take().map(HistoryWriter::finish)
+        {
             shared.add_note(format!("the history is incomplete: {error}"));
         }
         Ok(())
     }
 
-    fn run_source<S: Source>(&mut self, source: &mut S, issue_until: u64, window_end: u64) -> Result<(), RunError> {
-        self.engine.run(source, issue_until, window_end + self.plan.timeout_ns()).map_err(RunError::epoll)?;
+    fn run_source<S: Source>(
+        &mut self,
+        source: &mut S,
+        issue_until: u64,
+        window_end: u64,
+    ) -> Result<(), RunError> {
+        self.engine
+            .run(source, issue_until, window_end + self.plan.timeout_ns())
+            .map_err(RunError::epoll)?;
         self.engine.abandon();
         while let NextOp::Op(op, intended_at) = source.next(u64::MAX) {
             self.engine.recorder.on_unsent(&op, intended_at, self.clock.now());

@@ -3,9 +3,11 @@
 use super::Responder;
 use crate::wire::consul::find_bytes;
 
-const PUT_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 4\r\n\r\ntrue";
+const PUT_RESPONSE: &[u8] =
+    b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 4\r\n\r\ntrue";
 const SESSION_RESPONSE: &[u8] =
-    b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{\"ID\":\"s\"}";
+    b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n\
+      {\"ID\":\"s\"}";
 
 pub struct ConsulResponder {
     has_seen_op: bool,
@@ -21,7 +23,8 @@ impl Responder for ConsulResponder {
             "[{{\"LockIndex\":0,\"Key\":\"k\",\"Flags\":0,\"Value\":\"{full_groups}{last_group}\",\"CreateIndex\":2,\"ModifyIndex\":3}}]"
         );
         let get_response = format!(
-            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nX-Consul-Index: 3\r\nX-Consul-Knownleader: true\r\n\
+            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nX-Consul-Index: 3\r\n\
+             X-Consul-Knownleader: true\r\n\
              X-Consul-Lastcontact: 0\r\nContent-Length: {}\r\n\r\n{json}",
             json.len()
         );
@@ -34,7 +37,8 @@ impl Responder for ConsulResponder {
             let header = &input[consumed_bytes..consumed_bytes + header_len];
             let body_len = match find_bytes(header, b"Content-Length: ") {
                 Some(offset) => {
-                    let digits = header[offset + 16..].split(|byte| !byte.is_ascii_digit()).next()?;
+                    let digits =
+                        header[offset + 16..].split(|byte| !byte.is_ascii_digit()).next()?;
                     std::str::from_utf8(digits).ok()?.parse().ok()?
                 }
                 None => 0usize,
@@ -43,7 +47,9 @@ impl Responder for ConsulResponder {
                 break;
             }
             match header {
-                _ if header.starts_with(b"PUT /v1/session/create") => out.extend_from_slice(SESSION_RESPONSE),
+                _ if header.starts_with(b"PUT /v1/session/create") => {
+                    out.extend_from_slice(SESSION_RESPONSE)
+                }
                 [b'P', b'U', b'T', ..] => out.extend_from_slice(PUT_RESPONSE),
                 [b'G', b'E', b'T', ..] => out.extend_from_slice(&self.get_response),
                 _ => return None,

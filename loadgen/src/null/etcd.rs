@@ -1,12 +1,15 @@
-//! A null etcd server with constant responses. It ignores the method's path, and tells range requests from puts by their fields.
+//! A null etcd server with constant responses. It ignores the method's path, and tells range
+//! requests from puts by their fields.
 
 use quorate_wire::etcd::{
-    AuthenticateResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnResponse,
+    AuthenticateResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, ResponseHeader,
+    TxnResponse,
 };
 
 use super::Responder;
 use crate::wire::http2::{
-    INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings, put_window_update, setting,
+    INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
+    put_window_update, setting,
 };
 use crate::wire::protobuf::{Message, Value, fields, put_field};
 
@@ -25,14 +28,25 @@ pub struct EtcdResponder {
 
 impl Responder for EtcdResponder {
     fn new(value_size: usize) -> EtcdResponder {
-        let header = Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 });
-        // One message serves as the response to puts, transactions and authentications. `succeeded` and `token` have the same
-        // field number, but a client ignores the field with the wrong wire type. A client that sent a put ignores both fields.
-        let mut put_response = TxnResponse { header, succeeded: true, responses: Vec::new() }.encode_to_vec();
+        let header =
+            Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 });
+        // One message serves as the response to puts, transactions and authentications. `succeeded`
+        // and `token` have the same field number, but a client ignores the field with the wrong
+        // wire type. A client that sent a put ignores both fields.
+        let mut put_response =
+            TxnResponse { header, succeeded: true, responses: Vec::new() }.encode_to_vec();
         put_field(&mut put_response, AuthenticateResponse::TOKEN, b"t");
         let value = vec![b'v'; value_size];
-        let record = KeyValue { key: "k".into(), create_revision: 2, mod_revision: 3, version: 1, value, lease: 0 };
-        let range_response = RangeResponse { header, kvs: vec![record], more: false, count: 1 }.encode_to_vec();
+        let record = KeyValue {
+            key: "k".into(),
+            create_revision: 2,
+            mod_revision: 3,
+            version: 1,
+            value,
+            lease: 0,
+        };
+        let range_response =
+            RangeResponse { header, kvs: vec![record], more: false, count: 1 }.encode_to_vec();
         EtcdResponder {
             is_handshake_done: false,
             has_seen_op: false,
@@ -53,7 +67,10 @@ impl Responder for EtcdResponder {
             }
             consumed_bytes = PREFACE.len();
             self.is_handshake_done = true;
-            put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX), (setting::HEADER_TABLE_SIZE, 4096)]);
+            put_settings(
+                out,
+                &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX), (setting::HEADER_TABLE_SIZE, 4096)],
+            );
             put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
         }
         while let Some(frame) = parse_frame(&input[consumed_bytes..]).ok()? {
@@ -90,8 +107,9 @@ impl Responder for EtcdResponder {
 impl EtcdResponder {
     fn write_response(&mut self, stream: u32, message: &[u8], out: &mut Vec<u8>) {
         self.has_seen_op = true;
-        // A range request has a key and no value. `message` is only the request's last frame. The last frame of a long put does
-        // not begin with a key, so such a put is not mistaken for a range request.
+        // A range request has a key and no value. `message` is only the request's last frame. The
+        // last frame of a long put does not begin with a key, so such a put is not mistaken for a
+        // range request.
         let mut request_fields = fields(message.get(5..).unwrap_or_default());
         let is_range = matches!(request_fields.next(), Some((RangeRequest::KEY, Value::Bytes(_))))
             && !matches!(request_fields.next(), Some((PutRequest::VALUE, _)));
@@ -102,7 +120,13 @@ impl EtcdResponder {
             put_frame_header(out, chunk.len(), frame::DATA, 0, stream);
             out.extend_from_slice(chunk);
         }
-        put_frame_header(out, TRAILERS.len(), frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream);
+        put_frame_header(
+            out,
+            TRAILERS.len(),
+            frame::HEADERS,
+            frame::END_HEADERS | frame::END_STREAM,
+            stream,
+        );
         out.extend_from_slice(TRAILERS);
     }
 }

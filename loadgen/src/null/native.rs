@@ -1,7 +1,9 @@
 //! A null server for the native protocol, with constant responses.
 
 use quorate_protocol::ops::reply_flag;
-use quorate_protocol::wire::{self, BODY_MAX, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
+use quorate_protocol::wire::{
+    self, BODY_MAX, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
+};
 
 use super::Responder;
 use crate::wire::native::{put_reply, range_body};
@@ -15,7 +17,11 @@ pub struct NativeResponder {
 
 impl Responder for NativeResponder {
     fn new(value_size: usize) -> NativeResponder {
-        NativeResponder { has_seen_op: false, revision: 1, range_body: range_body(1, &vec![b'v'; value_size]) }
+        NativeResponder {
+            has_seen_op: false,
+            revision: 1,
+            range_body: range_body(1, &vec![b'v'; value_size]),
+        }
     }
 
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
@@ -29,23 +35,37 @@ impl Responder for NativeResponder {
                 RequestKind::Hello => {
                     Hello::decode(body)?;
                     let welcome = Welcome { body_max: BODY_MAX };
-                    wire::put_frame(out, ResponseKind::Welcome as u8, header.request_id, &welcome.encode());
+                    wire::put_frame(
+                        out,
+                        ResponseKind::Welcome as u8,
+                        header.request_id,
+                        &welcome.encode(),
+                    );
                 }
                 RequestKind::Write => {
                     self.has_seen_op = true;
                     self.revision += 1;
-                    // Report success, so that every conditional write appears to have passed its comparisons.
-                    wire::put_frame_with(out, ResponseKind::Reply as u8, header.request_id, |out| {
-                        put_reply(out, reply_flag::SUCCEEDED, self.revision, &[])
-                    });
+                    // Report success, so that every conditional write appears to have passed its
+                    // comparisons.
+                    wire::put_frame_with(
+                        out,
+                        ResponseKind::Reply as u8,
+                        header.request_id,
+                        |out| put_reply(out, reply_flag::SUCCEEDED, self.revision, &[]),
+                    );
                 }
                 RequestKind::Read | RequestKind::ReadLocal => {
                     self.has_seen_op = true;
-                    wire::put_frame_with(out, ResponseKind::Reply as u8, header.request_id, |out| {
-                        put_reply(out, 0, self.revision, &self.range_body)
-                    });
+                    wire::put_frame_with(
+                        out,
+                        ResponseKind::Reply as u8,
+                        header.request_id,
+                        |out| put_reply(out, 0, self.revision, &self.range_body),
+                    );
                 }
-                RequestKind::Ping => wire::put_frame(out, ResponseKind::Pong as u8, header.request_id, &[]),
+                RequestKind::Ping => {
+                    wire::put_frame(out, ResponseKind::Pong as u8, header.request_id, &[])
+                }
                 _ => return None,
             }
         }

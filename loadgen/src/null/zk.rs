@@ -2,8 +2,8 @@
 
 use super::Responder;
 use crate::wire::zk::session::{
-    CLOSE, CREATE, CREATE2, DELETE, EXISTS, GET_CHILDREN, GET_DATA, PING, SET_DATA, SYNC, end_frame, i32_at, put_bytes,
-    put_i32, put_i64, take_frame,
+    CLOSE, CREATE, CREATE2, DELETE, EXISTS, GET_CHILDREN, GET_DATA, PING, SET_DATA, SYNC,
+    end_frame, i32_at, put_bytes, put_i32, put_i64, take_frame,
 };
 
 const STAT_LEN: usize = 68;
@@ -20,14 +20,24 @@ impl Responder for ZkResponder {
     fn new(value_size: usize) -> ZkResponder {
         let mut stat = [0; STAT_LEN];
         stat[8 + 7] = 1; // Set the last byte of `mzxid`.
-        ZkResponder { is_handshake_done: false, has_seen_op: false, zxid: 1, stat, value: vec![b'v'; value_size] }
+        ZkResponder {
+            is_handshake_done: false,
+            has_seen_op: false,
+            zxid: 1,
+            stat,
+            value: vec![b'v'; value_size],
+        }
     }
 
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let mut consumed_bytes = 0;
         while let Some(frame) = take_frame(&input[consumed_bytes..]).ok()? {
             consumed_bytes += 4 + frame.len();
-            if self.is_handshake_done { self.reply(frame, out)? } else { self.handshake(frame, out)? }
+            if self.is_handshake_done {
+                self.reply(frame, out)?
+            } else {
+                self.handshake(frame, out)?
+            }
         }
         Some(consumed_bytes)
     }

@@ -29,18 +29,23 @@ pub struct FaultArgs {
     /// How long a pause lasts, in seconds
     #[arg(long, value_name = "S", default_value_t = 3.0)]
     pub pause_secs: f64,
-    /// For the workload restart-snap: a command that makes every server take a snapshot and waits for completion
+    /// For the workload restart-snap: a command that makes every server take a snapshot and waits
+    /// for completion
     #[arg(long, value_name = "CMD")]
     pub snapshot_cmd: Option<String>,
-    /// A command that restarts killed servers and waits until they have started. If only one server is to be restarted,
-    /// $LOADGEN_NODE is its id
+    /// A command that restarts killed servers and waits until they have started. If only one server
+    /// is to be restarted, $LOADGEN_NODE is its id
     #[arg(long, value_name = "CMD")]
     pub restart_cmd: Option<String>,
 }
 
 impl TargetArgs {
     pub fn protocol(&self) -> Protocol {
-        self.system.as_ref().map(|system| system.protocol).or(self.target).expect("the command line has one of them")
+        self.system
+            .as_ref()
+            .map(|system| system.protocol)
+            .or(self.target)
+            .expect("the command line has one of them")
     }
 }
 
@@ -50,8 +55,8 @@ pub struct TargetArgs {
     /// The protocol to speak
     #[arg(long, value_enum, required_unless_present = "system")]
     pub target: Option<Protocol>,
-    /// Start this system with fresh data: quorate-native, quorate-zk, quorate-etcd, quorate-consul, zookeeper, etcd or consul.
-    /// NAME@PROGRAM selects its binary
+    /// Start this system with fresh data: quorate-native, quorate-zk, quorate-etcd, quorate-consul,
+    /// zookeeper, etcd or consul. NAME@PROGRAM selects its binary
     #[arg(long, value_name = "NAME", value_parser = System::parse, conflicts_with_all = ["target", "cluster", "servers"])]
     pub system: Option<System>,
 
@@ -114,23 +119,26 @@ pub struct LoadArgs {
     /// Total operations per second of an open loop, or 0 for a closed loop
     #[arg(long, default_value_t = 0.0)]
     pub rate: f64,
-    /// A sequence of open-loop rates. For example, 10@5000,5@20000 runs ten seconds at 5,000/s, then five at 20,000/s
+    /// A sequence of open-loop rates. For example, 10@5000,5@20000 runs ten seconds at 5,000/s,
+    /// then five at 20,000/s
     #[arg(long, value_name = "SECS@RATE,...", value_delimiter = ',', conflicts_with_all = ["rate", "secs"])]
     pub phases: Vec<Phase>,
     /// Use Poisson arrivals instead of constant intervals (open loop only)
     #[arg(long)]
     pub poisson: bool,
-    /// Send only at multiples of this many microseconds, to save wake-ups (open loop only). Latencies include the delay
+    /// Send only at multiples of this many microseconds, to save wake-ups (open loop only).
+    /// Latencies include the delay
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub tick_us: u16,
-    /// Run an open loop with real-time priority, which needs root or `ulimit -r 1`. Use this if the servers share the client's
-    /// cores
+    /// Run an open loop with real-time priority, which needs root or `ulimit -r 1`. Use this if the
+    /// servers share the client's cores
     #[arg(long)]
     pub realtime: bool,
     /// Spin for this many microseconds before sleeping. Each thread needs an idle CPU
     #[arg(long, value_name = "US", default_value_t = 0)]
     pub busy_poll_us: u32,
-    /// Attribute each write above the p99 to a cause, with the traces of a quorate cluster on this host (see docs/tuning.md)
+    /// Attribute each write above the p99 to a cause, with the traces of a quorate cluster on this
+    /// host (see docs/tuning.md)
     #[arg(long)]
     pub explain: bool,
 
@@ -152,14 +160,15 @@ pub struct LoadArgs {
     /// Percentage of reads
     #[arg(long, default_value_t = 0.0)]
     pub reads: f64,
-    /// Read consistency. A linearizable zk read is a sync followed by a get [default: local for zk, leased for consul, otherwise
-    /// linearizable]
+    /// Read consistency. A linearizable zk read is a sync followed by a get [default: local for zk,
+    /// leased for consul, otherwise linearizable]
     #[arg(long, value_enum)]
     pub read_mode: Option<ReadMode>,
     /// Record type to query (dns only)
     #[arg(long, value_enum, default_value_t)]
     pub record: DnsRecordType,
-    /// Number of writes to consecutive keys per request (native only). Each write counts as an operation
+    /// Number of writes to consecutive keys per request (native only). Each write counts as an
+    /// operation
     #[arg(long, default_value_t = 1)]
     pub batch: usize,
     /// Skip creating the keys, which must already exist

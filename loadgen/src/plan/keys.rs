@@ -20,8 +20,8 @@ pub enum Distribution {
 /// The skew of the Zipf distribution, as in YCSB.
 const THETA: f64 = 0.99;
 
-/// Generates Zipf-distributed ranks, where rank 0 is the most frequent. Like YCSB, it follows Gray et al., "Quickly generating
-/// billion-record synthetic databases".
+/// Generates Zipf-distributed ranks, where rank 0 is the most frequent. Like YCSB, it follows Gray
+/// et al., "Quickly generating billion-record synthetic databases".
 #[derive(Clone, Debug)]
 struct Zipf {
     item_count: u64,
@@ -53,7 +53,8 @@ impl Zipf {
         if scaled_sample < self.zeta2 {
             return 1.min(self.item_count - 1);
         }
-        let rank = self.item_count as f64 * (self.eta * uniform_sample - self.eta + 1.0).powf(self.alpha);
+        let rank =
+            self.item_count as f64 * (self.eta * uniform_sample - self.eta + 1.0).powf(self.alpha);
         (rank as u64).min(self.item_count - 1)
     }
 }
@@ -69,11 +70,13 @@ pub struct KeyPicker {
 }
 
 impl KeyPicker {
-    /// Creates the picker for the thread with index `shard`, out of `shard_count` threads. With `Distribution::Sequential`, the
-    /// threads use interleaved keys, so that together they use each key once per pass.
+    /// Creates the picker for the thread with index `shard`, out of `shard_count` threads. With
+    /// `Distribution::Sequential`, the threads use interleaved keys, so that together they use each
+    /// key once per pass.
     pub fn new(dist: Distribution, key_count: u64, shard: u64, shard_count: u64) -> KeyPicker {
         assert!(key_count > 0);
-        let zipf = matches!(dist, Distribution::Zipfian | Distribution::Latest).then(|| Zipf::new(key_count));
+        let zipf = matches!(dist, Distribution::Zipfian | Distribution::Latest)
+            .then(|| Zipf::new(key_count));
         let last_key = (key_count + shard).wrapping_sub(shard_count);
         KeyPicker { dist, key_count, zipf, last_key, stride: shard_count }
     }
@@ -82,8 +85,8 @@ impl KeyPicker {
         self.key_count
     }
 
-    /// Samples a popularity rank, where 0 is the most frequent. Always returns 0 unless the distribution is `Zipfian` or
-    /// `Latest`.
+    /// Samples a popularity rank, where 0 is the most frequent. Always returns 0 unless the
+    /// distribution is `Zipfian` or `Latest`.
     pub fn rank(&self, rng: &mut Rng) -> u64 {
         self.zipf.as_ref().map_or(0, |zipf| zipf.rank(rng))
     }
@@ -103,9 +106,11 @@ impl KeyPicker {
     }
 }
 
-/// Hashes a popularity rank, so that the hot keys are scattered over the key space and do not share a page in the server.
+/// Hashes a popularity rank, so that the hot keys are scattered over the key space and do not share
+/// a page in the server.
 fn hash_rank(rank: u64) -> u64 {
-    let hash = (rank.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ (rank >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (rank.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ (rank >> 30))
+        .wrapping_mul(0xbf58_476d_1ce4_e5b9);
     (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 8
 }
 
@@ -158,7 +163,8 @@ mod tests {
         for _ in 0..501 {
             picker.pick(true, &mut rng);
         }
-        let near_count = (0..1000).filter(|_| (450..=500).contains(&picker.pick(false, &mut rng))).count();
+        let near_count =
+            (0..1000).filter(|_| (450..=500).contains(&picker.pick(false, &mut rng))).count();
         assert!(near_count > 500, "{near_count}");
     }
 }

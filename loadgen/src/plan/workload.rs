@@ -1,5 +1,6 @@
-//! Types for the predefined workloads in `catalogue`, many of which reproduce a published benchmark. The published results are
-//! not comparable with new measurements, because they come from much older hardware.
+//! Types for the predefined workloads in `catalogue`, many of which reproduce a published
+//! benchmark. The published results are not comparable with new measurements, because they come
+//! from much older hardware.
 
 use std::fmt::Write;
 
@@ -123,7 +124,8 @@ impl LoadSpec {
 
 pub fn find(name: &str) -> Result<&'static Workload> {
     let workload = WORKLOADS.iter().find(|workload| workload.name == name);
-    workload.with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))
+    workload
+        .with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))
 }
 
 pub fn list() -> String {
@@ -136,26 +138,40 @@ pub fn list() -> String {
             format!("{name}: {} connections x {}, {} keys", load.conns, load.depth, load.keys)
         };
         let _ = match workload.kind {
-            WorkloadKind::Job(_, clients) => writeln!(text, "    {clients} clients by default (--clients)"),
-            WorkloadKind::LoadSpec(load) if load.writes == WriteKind::Insert && load.reads == Some(0.0) => {
+            WorkloadKind::Job(_, clients) => {
+                writeln!(text, "    {clients} clients by default (--clients)")
+            }
+            WorkloadKind::LoadSpec(load)
+                if load.writes == WriteKind::Insert && load.reads == Some(0.0) =>
+            {
                 let small_load = load.scaled(Scale::Small);
                 let small_conns = small_load.conns;
                 let full_conns = load.conns;
                 let depth = load.depth;
                 writeln!(
                     text,
-                    "    small: {small_conns} connections x {depth}; full: {full_conns}; every write creates a new key"
+                    "    small: {small_conns} connections x {depth}; full: {full_conns}; every \
+                     write creates a new key"
                 )
             }
             WorkloadKind::LoadSpec(load) if load.ignores_scale => {
                 writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
             }
             WorkloadKind::LoadSpec(load) => {
-                writeln!(text, "    {}; {}", describe_size(Scale::Small, load), describe_size(Scale::Full, load))
+                writeln!(
+                    text,
+                    "    {}; {}",
+                    describe_size(Scale::Small, load),
+                    describe_size(Scale::Full, load)
+                )
             }
         };
-        let _ =
-            writeln!(text, "    source: {}; published: {}", workload.source, workload.published_results.unwrap_or("-"));
+        let _ = writeln!(
+            text,
+            "    source: {}; published: {}",
+            workload.source,
+            workload.published_results.unwrap_or("-")
+        );
     }
     text
 }
@@ -167,7 +183,11 @@ mod tests {
     #[test]
     fn names_are_unique_and_the_small_scale_is_a_tenth() {
         for (index, workload) in WORKLOADS.iter().enumerate() {
-            assert!(WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
+            assert!(
+                WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name),
+                "{}",
+                workload.name
+            );
         }
         let small_load = |name: &str| match find(name).expect("it is in the catalogue").kind {
             WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
@@ -178,7 +198,9 @@ mod tests {
         assert_eq!((small_load("etcd-put-1").conns, small_load("failover-kill").conns), (1, 9));
         assert!(find("nothing").is_err_and(|error| error.to_string().contains("no workload")));
         let text = list();
-        assert!(text.contains("    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"));
+        assert!(text.contains(
+            "    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"
+        ));
         assert!(text.contains("discover\n"));
     }
 }

@@ -22,7 +22,8 @@ const LATE_FRACTION_MAX: f64 = 0.001;
 const CLIENT_UTILIZATION_MAX: f64 = 0.95;
 const WORKER_PAUSE_MS_MAX: u64 = 250;
 
-/// The fraction of an open loop's request rate that the servers must complete for the rate to count as sustained.
+/// The fraction of an open loop's request rate that the servers must complete for the rate to count
+/// as sustained.
 const SUSTAINED_RATE_FRACTION: f64 = 0.99;
 /// Operations that were due within this time before the end of the window may still be outstanding.
 const TAIL_MARGIN: u64 = 50 * MILLI;
@@ -37,8 +38,8 @@ pub struct Problems {
     pub invalid_reasons: Vec<String>,
     /// Failures that limited the results to a part of the planned run.
     pub partial_reasons: Vec<String>,
-    /// Descriptions of open-loop rates that the servers did not sustain. Latencies then grow with the length of the run. Such a
-    /// shortfall is a valid result, not a failure.
+    /// Descriptions of open-loop rates that the servers did not sustain. Latencies then grow with
+    /// the length of the run. Such a shortfall is a valid result, not a failure.
     pub shortfalls: Vec<String>,
 }
 
@@ -58,30 +59,43 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
             None => "on a host shared with the servers pass --realtime",
         };
         let percent = late_fraction * 100.0;
-        problems.invalid_reasons.push(format!("{percent:.2} % of the sends were more than 1 ms late; {advice}"));
+        problems
+            .invalid_reasons
+            .push(format!("{percent:.2} % of the sends were more than 1 ms late; {advice}"));
     }
-    // This check does not apply to open loops. They wake up constantly to follow their schedule, so high CPU usage does not mean
-    // that they are late.
+    // This check does not apply to open loops. They wake up constantly to follow their schedule, so
+    // high CPU usage does not mean that they are late.
     let utilization = client_utilization(plan, measurement);
     if utilization > CLIENT_UTILIZATION_MAX && !plan.is_open_loop() {
         problems.invalid_reasons.push(format!(
             "the client was the bottleneck: it used {:.0} % of {}; add --threads",
             utilization * 100.0,
-            if plan.total_threads() == 1 { "its core".into() } else { format!("its {} cores", plan.total_threads()) }
+            if plan.total_threads() == 1 {
+                "its core".into()
+            } else {
+                format!("its {} cores", plan.total_threads())
+            }
         ));
     }
-    problems
-        .invalid_reasons
-        .extend(measurement.workers.iter().filter_map(|worker| worker_problem(plan, worker, measurement.secs)));
+    problems.invalid_reasons.extend(
+        measurement
+            .workers
+            .iter()
+            .filter_map(|worker| worker_problem(plan, worker, measurement.secs)),
+    );
     if let Some(Err(reason)) = &measurement.fault {
         problems.partial_reasons.push(format!("the fault was not injected: {reason:#}"));
     }
     if measurement.total.successes() == 0 {
         problems.partial_reasons.push("no operation succeeded".into());
-    } else if measurement.series.last().is_some_and(|second| second.ops == 0) && expects_ops_every_second(plan) {
+    } else if measurement.series.last().is_some_and(|second| second.ops == 0)
+        && expects_ops_every_second(plan)
+    {
         problems.partial_reasons.push("nothing succeeded in the last second".into());
     }
-    if let (Some(reason), Some(error)) = (problems.partial_reasons.last_mut(), &measurement.last_error) {
+    if let (Some(reason), Some(error)) =
+        (problems.partial_reasons.last_mut(), &measurement.last_error)
+    {
         reason.push_str(&format!("; last error: {error}"));
     }
     problems.partial_reasons.extend(measurement.notes.iter().cloned());
@@ -108,8 +122,9 @@ fn worker_problem(plan: &Plan, worker: &WorkerReport, secs: f64) -> Option<Strin
     Some(format!("the worker on {} {problem}", worker.host))
 }
 
-/// Returns the lowest throughput that counts as sustaining `rate` for `secs` seconds. It allows for the operations of the last
-/// `margin` nanoseconds, at most `TAIL_MARGIN`, to be still outstanding at the end.
+/// Returns the lowest throughput that counts as sustaining `rate` for `secs` seconds. It allows for
+/// the operations of the last `margin` nanoseconds, at most `TAIL_MARGIN`, to be still outstanding
+/// at the end.
 pub fn min_sustained_rate(rate: f64, secs: f64, margin: u64) -> f64 {
     rate * (SUSTAINED_RATE_FRACTION - margin.min(TAIL_MARGIN) as f64 / 1e9 / secs)
 }
@@ -121,14 +136,17 @@ fn rate_shortfalls(plan: &Plan, measurement: &Measurement) -> Vec<String> {
         let tolerance = if plan.poisson { 4.0 * (rate / secs).sqrt() } else { 0.0 };
         (achieved_rate < min_sustained_rate(rate, secs, TAIL_MARGIN) - tolerance).then(|| {
             format!(
-                "{achieved_rate:.0} of {rate:.0} operations per second completed; the rest are queued, so latencies grow with --secs"
+                "{achieved_rate:.0} of {rate:.0} operations per second completed; the rest are \
+                 queued, so latencies grow with --secs"
             )
         })
     };
     let phases = plan.phases.iter().zip(&measurement.phases);
-    let phase_shortfalls = phases.filter_map(|(phase, stats)| check_rate(phase.rate, phase.secs as f64, stats));
-    let overall_shortfall =
-        (plan.rate > 0.0).then(|| check_rate(plan.rate, measurement.secs, &measurement.total)).flatten();
+    let phase_shortfalls =
+        phases.filter_map(|(phase, stats)| check_rate(phase.rate, phase.secs as f64, stats));
+    let overall_shortfall = (plan.rate > 0.0)
+        .then(|| check_rate(plan.rate, measurement.secs, &measurement.total))
+        .flatten();
     phase_shortfalls.chain(overall_shortfall).collect()
 }
 
@@ -141,8 +159,8 @@ fn late_send_fraction(measurement: &Measurement) -> f64 {
     measurement.total.late_sends as f64 / measurement.total.sends.max(1) as f64
 }
 
-/// Whether the throughput exceeds half of the client's ceiling (its rate against a null server), so that the client may affect
-/// the results. Returns `None` if the ceiling was not measured.
+/// Whether the throughput exceeds half of the client's ceiling (its rate against a null server), so
+/// that the client may affect the results. Returns `None` if the ceiling was not measured.
 fn is_client_bound(plan: &Plan, measurement: &Measurement) -> Option<bool> {
     let ceiling = measurement.ceiling?;
     let ops_per_s = (measurement.total.successes() * plan.batch as u64) as f64 / measurement.secs;
@@ -155,20 +173,31 @@ fn client_utilization(plan: &Plan, measurement: &Measurement) -> f64 {
 
 pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>) -> Value {
     let total = &measurement.total;
-    // Omit the servers' CPU time if the fault restarts servers, because the usage of their new processes is unknown.
-    let has_no_restarts = !plan.fault.as_ref().and_then(|fault| fault.kind).is_some_and(FaultKind::needs_restart);
-    let server_cpu_us: Option<u64> = (has_no_restarts && !measurement.servers.is_empty()).then(|| {
-        measurement.servers.iter().map(|(_, usage_before, usage_after)| usage_after.cpu_since(usage_before)).sum()
-    });
+    // Omit the servers' CPU time if the fault restarts servers, because the usage of their new
+    // processes is unknown.
+    let has_no_restarts =
+        !plan.fault.as_ref().and_then(|fault| fault.kind).is_some_and(FaultKind::needs_restart);
+    let server_cpu_us: Option<u64> =
+        (has_no_restarts && !measurement.servers.is_empty()).then(|| {
+            measurement
+                .servers
+                .iter()
+                .map(|(_, usage_before, usage_after)| usage_after.cpu_since(usage_before))
+                .sum()
+        });
     let problems = find_problems(plan, measurement);
     let ops = total.successes() * plan.batch as u64;
-    let max_gap_ms = measurement.max_gap.map_or(Value::Null, |gap| round(gap as f64 / MILLI as f64));
+    let max_gap_ms =
+        measurement.max_gap.map_or(Value::Null, |gap| round(gap as f64 / MILLI as f64));
     let to_json = |op_stats: &OpStats, max_gap_ms: &Value| {
         let mut object = op_stats_json(plan, measurement.secs, op_stats);
-        // Report the CPU time per read or per write only if all successful operations were of that kind, because the CPU time of
-        // a mixed load cannot be attributed.
+        // Report the CPU time per read or per write only if all successful operations were of that
+        // kind, because the CPU time of a mixed load cannot be attributed.
         let cost_ops = if op_stats.successes == total.successes() { ops } else { 0 };
-        object.insert("server_cpu_us_per_op".into(), server_cpu_us.map_or(Value::Null, |cpu| per_op(cpu, cost_ops)));
+        object.insert(
+            "server_cpu_us_per_op".into(),
+            server_cpu_us.map_or(Value::Null, |cpu| per_op(cpu, cost_ops)),
+        );
         object.insert("client_cpu_us_per_op".into(), per_op(measurement.client_cpu_us, cost_ops));
         object.insert("max_gap_ms".into(), max_gap_ms.clone());
         object
@@ -192,14 +221,21 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     object.insert("refused".into(), total.rejections.into());
     object.insert("wire_bytes_in".into(), total.bytes_in.into());
     object.insert("wire_bytes_out".into(), total.bytes_out.into());
-    object.insert("client_cores".into(), round(measurement.client_cpu_us as f64 / (measurement.secs * 1e6)));
+    object.insert(
+        "client_cores".into(),
+        round(measurement.client_cpu_us as f64 / (measurement.secs * 1e6)),
+    );
     object.insert("wire_bytes_per_op".into(), per_op(total.bytes_in + total.bytes_out, ops));
     if !measurement.servers.is_empty() {
-        let usage_before = Usage::sum(measurement.servers.iter().map(|(_, usage_before, _)| usage_before));
-        let usage_after = Usage::sum(measurement.servers.iter().map(|(_, _, usage_after)| usage_after));
-        let written_bytes = usage_after.disk_write_bytes.saturating_sub(usage_before.disk_write_bytes);
+        let usage_before =
+            Usage::sum(measurement.servers.iter().map(|(_, usage_before, _)| usage_before));
+        let usage_after =
+            Usage::sum(measurement.servers.iter().map(|(_, _, usage_after)| usage_after));
+        let written_bytes =
+            usage_after.disk_write_bytes.saturating_sub(usage_before.disk_write_bytes);
         object.insert("disk_bytes_per_op".into(), per_op(written_bytes, ops));
-        // Write amplification is the number of bytes that a node writes to disk for each byte that the clients send.
+        // Write amplification is the number of bytes that a node writes to disk for each byte that
+        // the clients send.
         let sent_bytes = total.bytes_out * measurement.servers.len() as u64;
         object.insert("write_amplification".into(), per_op(written_bytes, sent_bytes));
         object.insert("server_rss_mb".into(), round(usage_after.rss_kb as f64 / 1024.0));
@@ -209,7 +245,10 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         );
     }
     if let Some(watcher_stats) = &measurement.watcher_stats {
-        object.insert("events_per_s".into(), round(watcher_stats.event_count as f64 / measurement.secs));
+        object.insert(
+            "events_per_s".into(),
+            round(watcher_stats.event_count as f64 / measurement.secs),
+        );
     }
     add_machine_metrics(&measurement.machine, measurement.secs, &mut object);
     if plan.explain {
@@ -220,20 +259,30 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     if let Some(Ok(fault)) = &measurement.fault {
         let fault_start = fault.at_s as u64;
         let p999_us = |is_selected: &dyn Fn(u64) -> bool| {
-            let seconds =
-                measurement.histograms.iter().filter(|(second, _)| is_selected(*second)).map(|(_, packed)| packed);
+            let seconds = measurement
+                .histograms
+                .iter()
+                .filter(|(second, _)| is_selected(*second))
+                .map(|(_, packed)| packed);
             quantile_us(&results::merged_latency(seconds), 0.999)
         };
         object.insert("p999_before_us".into(), p999_us(&|second| second < fault_start));
         object.insert("p999_after_us".into(), p999_us(&|second| second >= fault_start));
-        // Extend the fault's period by one second, so that it includes the operations that the fault delayed.
+        // Extend the fault's period by one second, so that it includes the operations that the
+        // fault delayed.
         let fault_end = (fault.at_s + fault.duration_ms / 1e3) as u64 + 1;
-        object.insert("p999_during_us".into(), p999_us(&|second| (fault_start..=fault_end).contains(&second)));
+        object.insert(
+            "p999_during_us".into(),
+            p999_us(&|second| (fault_start..=fault_end).contains(&second)),
+        );
         let unavailable_ns = measurement.write_gaps.iter().map(|(from, to)| to - from);
         let unavailable_ns: u64 = unavailable_ns.filter(|gap| *gap > UNAVAILABLE_THRESHOLD).sum();
         object.insert("unavailable_ms".into(), round(unavailable_ns as f64 / MILLI as f64));
     }
-    object.insert("fault".into(), json!(measurement.fault.as_ref().and_then(|fault| fault.as_ref().ok())));
+    object.insert(
+        "fault".into(),
+        json!(measurement.fault.as_ref().and_then(|fault| fault.as_ref().ok())),
+    );
     object.insert("secs".into(), round(measurement.secs));
     if let Some(error) = &measurement.realtime_error {
         object.insert("realtime_error".into(), error.as_str().into());
@@ -241,8 +290,11 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     object.insert("invalid".into(), problems.invalid_reasons.into());
     object.insert("partial".into(), problems.partial_reasons.into());
     object.insert("behind".into(), problems.shortfalls.into());
-    let error_counts: Map<String, Value> =
-        total.error_codes.iter().map(|(&code, &count)| (code_name(plan.target, code), count.into())).collect();
+    let error_counts: Map<String, Value> = total
+        .error_codes
+        .iter()
+        .map(|(&code, &count)| (code_name(plan.target, code), count.into()))
+        .collect();
     object.insert("error_codes".into(), error_counts.into());
     object.insert("servers".into(), measurement.servers.iter().map(server_json).collect());
     object.insert("workers".into(), json!(measurement.workers));
@@ -280,15 +332,30 @@ pub fn summary_json(op_stats: &OpStats, secs: u64) -> Map<String, Value> {
 }
 
 fn quantile_us(histogram: &Histogram<u64>, quantile: f64) -> Value {
-    if histogram.is_empty() { Value::Null } else { round(histogram.value_at_quantile(quantile) as f64 / 1e3) }
+    if histogram.is_empty() {
+        Value::Null
+    } else {
+        round(histogram.value_at_quantile(quantile) as f64 / 1e3)
+    }
 }
 
 /// Returns the percentiles and the mean in microseconds, and the number of samples.
 pub fn histogram_json(histogram: &Histogram<u64>) -> Map<String, Value> {
-    let quantiles =
-        [("p50_us", 0.5), ("p90_us", 0.9), ("p99_us", 0.99), ("p999_us", 0.999), ("p9999_us", 0.9999), ("max_us", 1.0)];
-    let mut object = Map::from_iter(quantiles.map(|(name, quantile)| (name.into(), quantile_us(histogram, quantile))));
-    object.insert("mean_us".into(), if histogram.is_empty() { Value::Null } else { round(histogram.mean() / 1e3) });
+    let quantiles = [
+        ("p50_us", 0.5),
+        ("p90_us", 0.9),
+        ("p99_us", 0.99),
+        ("p999_us", 0.999),
+        ("p9999_us", 0.9999),
+        ("max_us", 1.0),
+    ];
+    let mut object = Map::from_iter(
+        quantiles.map(|(name, quantile)| (name.into(), quantile_us(histogram, quantile))),
+    );
+    object.insert(
+        "mean_us".into(),
+        if histogram.is_empty() { Value::Null } else { round(histogram.mean() / 1e3) },
+    );
     object.insert("samples".into(), histogram.len().into());
     object
 }
@@ -303,7 +370,8 @@ pub fn server_json((pid, before, after): &(u32, Usage, Usage)) -> Value {
     })
 }
 
-/// Adds the I/O rates of the servers' disk and the loopback interface to `metrics`. The rates include the I/O of other processes.
+/// Adds the I/O rates of the servers' disk and the loopback interface to `metrics`. The rates
+/// include the I/O of other processes.
 pub fn add_machine_metrics(machine: &MachineStats, secs: f64, metrics: &mut Map<String, Value>) {
     let per_s = |count: u64| round(count as f64 / secs);
     metrics.insert("loopback_bytes_per_s".into(), per_s(machine.loopback_bytes));
@@ -348,7 +416,8 @@ pub fn round(value: f64) -> Value {
     json!((value * 1000.0).round() / 1000.0)
 }
 
-/// Formats the given fields of `object` as whole numbers for a table. A missing field is shown as a dash.
+/// Formats the given fields of `object` as whole numbers for a table. A missing field is shown as a
+/// dash.
 pub fn format_cells<const N: usize>(object: &Value, fields: [&str; N]) -> [String; N] {
     fields.map(|field| object[field].as_f64().map_or("-".into(), |number| format!("{number:.0}")))
 }
@@ -362,9 +431,15 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     let json = run_json(plan, measurement, report);
     let mut text = String::new();
     let mode = if plan.is_open_loop() {
-        let rates: Vec<String> = plan.phases.iter().map(|phase| format!("{}/s", phase.rate)).collect();
-        let rate = if rates.is_empty() { format!("{}/s", plan.rate) } else { rates.join(", then ") };
-        let tick_note = if plan.tick_us > 0 { format!(", sent every {} us", plan.tick_us) } else { String::new() };
+        let rates: Vec<String> =
+            plan.phases.iter().map(|phase| format!("{}/s", phase.rate)).collect();
+        let rate =
+            if rates.is_empty() { format!("{}/s", plan.rate) } else { rates.join(", then ") };
+        let tick_note = if plan.tick_us > 0 {
+            format!(", sent every {} us", plan.tick_us)
+        } else {
+            String::new()
+        };
         format!("open loop at {rate}{}{tick_note}", if plan.poisson { ", Poisson" } else { "" })
     } else {
         "closed loop: latencies are service times".into()
@@ -383,27 +458,40 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
         plan.secs
     );
     let format_row = |name: &str, [rate, p50, p99, p999, max, service_p99, errors]: [&str; 7]| {
-        format!("{name:<6} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} {errors:>8}\n")
+        format!(
+            "{name:<6} {rate:>12} {p50:>10} {p99:>10} {p999:>10} {max:>10} {service_p99:>10} \
+             {errors:>8}\n"
+        )
     };
-    text += &format_row("", ["ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "svc p99 us", "errors"]);
+    text += &format_row(
+        "",
+        ["ops/s", "p50 us", "p99 us", "p99.9 us", "max us", "svc p99 us", "errors"],
+    );
     for (name, row) in [("all", &json), ("read", &json["read"]), ("write", &json["write"])] {
         if row["samples"] == 0 && name != "all" {
             continue;
         }
-        let cells =
-            format_cells(row, ["ops_per_s", "p50_us", "p99_us", "p999_us", "max_us", "service_p99_us", "errors"]);
+        let cells = format_cells(
+            row,
+            ["ops_per_s", "p50_us", "p99_us", "p999_us", "max_us", "service_p99_us", "errors"],
+        );
         text += &format_row(name, cells.each_ref().map(String::as_str));
     }
     for phase in json["phases"].as_array().into_iter().flatten() {
         let [secs, rate, ops, p50, p99, errors] =
             format_cells(phase, ["secs", "rate", "ops_per_s", "p50_us", "p99_us", "errors"]);
-        let _ =
-            writeln!(text, "{secs:>3} s at {rate:>9}/s: {ops:>9} ops/s, p50 {p50} us, p99 {p99} us, {errors} errors");
+        let _ = writeln!(
+            text,
+            "{secs:>3} s at {rate:>9}/s: {ops:>9} ops/s, p50 {p50} us, p99 {p99} us, {errors} \
+             errors"
+        );
     }
-    let format_metric = |field: &str| json[field].as_f64().map_or("-".into(), |value| format!("{value:.2}"));
+    let format_metric =
+        |field: &str| json[field].as_f64().map_or("-".into(), |value| format!("{value:.2}"));
     let _ = writeln!(
         text,
-        "CPU per op: servers {} us, client {} us ({} cores); longest time without an acknowledged write: {} ms",
+        "CPU per op: servers {} us, client {} us ({} cores); longest time without an acknowledged \
+         write: {} ms",
         format_metric("server_cpu_us_per_op"),
         format_metric("client_cpu_us_per_op"),
         format_metric("client_cores"),
@@ -412,34 +500,52 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     if let Some(codes) = json["error_codes"].as_object()
         && !codes.is_empty()
     {
-        let items: Vec<String> = codes.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        let items: Vec<String> =
+            codes.iter().map(|(name, count)| format!("{name} {count}")).collect();
         let _ = writeln!(text, "errors: {}", items.join(", "));
     }
     for WorkerReport { host, clock_offset_us, clock_error_us, .. } in &measurement.workers {
-        let _ = writeln!(text, "worker on {host}: clock offset {clock_offset_us} us, known to {clock_error_us} us");
+        let _ = writeln!(
+            text,
+            "worker on {host}: clock offset {clock_offset_us} us, known to {clock_error_us} us"
+        );
     }
     for cause in &measurement.tail {
         let _ = writeln!(text, "above the p99: {cause}");
     }
     if measurement.total.rejections > 0 {
-        let _ = writeln!(text, "rejected for lack of a leader, and retried: {}", measurement.total.rejections);
+        let _ = writeln!(
+            text,
+            "rejected for lack of a leader, and retried: {}",
+            measurement.total.rejections
+        );
     }
-    if let (Some(ceiling), Some(is_client_bound)) = (measurement.ceiling, is_client_bound(plan, measurement)) {
-        let warning = if is_client_bound { "; CLIENT-BOUND: less than twice what was measured" } else { "" };
-        let _ = writeln!(text, "this client against a null server: {:.0} ops/s{warning}", ceiling.ops_per_s);
+    if let (Some(ceiling), Some(is_client_bound)) =
+        (measurement.ceiling, is_client_bound(plan, measurement))
+    {
+        let warning =
+            if is_client_bound { "; CLIENT-BOUND: less than twice what was measured" } else { "" };
+        let _ = writeln!(
+            text,
+            "this client against a null server: {:.0} ops/s{warning}",
+            ceiling.ops_per_s
+        );
     }
     if let Some(Ok(fault)) = &measurement.fault {
         let node = fault.node.map(|node| format!(" of node {node}")).unwrap_or_default();
         let _ = writeln!(
             text,
-            "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms unavailable (write gaps above 100 ms)",
+            "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms unavailable (write gaps \
+             above 100 ms)",
             fault.kind,
             fault.at_s,
             format_metric("p999_before_us"),
             format_metric("p999_after_us"),
             format_metric("unavailable_ms")
         );
-        for (label, duration_ms) in [("all servers back", fault.recovery_ms), ("in sync", fault.catch_up_ms)] {
+        for (label, duration_ms) in
+            [("all servers back", fault.recovery_ms), ("in sync", fault.catch_up_ms)]
+        {
             if let Some(duration_ms) = duration_ms {
                 let _ = writeln!(text, "{label} after {duration_ms:.0} ms");
             }

@@ -1,24 +1,30 @@
-//! Removes local directory names from results before publication. Paths below the working directory become relative, and paths
-//! below the home directory begin with `~`.
+//! Removes local directory names from results before publication. Paths below the working directory
+//! become relative, and paths below the home directory begin with `~`.
 
 use std::env;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// Replaces local directories in texts. It holds each directory's path with its replacement, longest path first.
+/// Replaces local directories in texts. It holds each directory's path with its replacement,
+/// longest path first.
 pub struct PathRedactor(Vec<(String, &'static str)>);
 
 impl PathRedactor {
     pub fn from_env() -> PathRedactor {
         let home = env::var_os("HOME").map(PathBuf::from);
-        PathRedactor::new([(env::current_dir().ok(), "."), (home, "~"), (Some(env::temp_dir()), "TMP")])
+        PathRedactor::new([
+            (env::current_dir().ok(), "."),
+            (home, "~"),
+            (Some(env::temp_dir()), "TMP"),
+        ])
     }
 
     fn new(folders: impl IntoIterator<Item = (Option<PathBuf>, &'static str)>) -> PathRedactor {
         let entries = folders.into_iter().filter_map(|(path, replacement)| {
             let path = path?.to_str()?.trim_end_matches('/').to_string();
-            // Skip relative paths and the root directory, whose path is empty after trimming. Neither reveals a local name.
+            // Skip relative paths and the root directory, whose path is empty after trimming.
+            // Neither reveals a local name.
             path.starts_with('/').then_some((path, replacement))
         });
         let mut folders: Vec<_> = entries.collect();
@@ -27,7 +33,9 @@ impl PathRedactor {
     }
 
     pub fn redact_text(&self, text: &str) -> String {
-        self.0.iter().fold(hide_secrets(text), |text, (path, replacement)| replace_path(&text, path, replacement))
+        self.0.iter().fold(hide_secrets(text), |text, (path, replacement)| {
+            replace_path(&text, path, replacement)
+        })
     }
 
     /// Redacts all strings except the `prefix` field, because ZooKeeper keys look like file paths.
@@ -37,7 +45,8 @@ impl PathRedactor {
             Value::Array(list) => list.iter().map(|item| self.redact_json(item)).collect(),
             Value::Object(object) => {
                 let redact_field = |(name, value): (&String, &Value)| {
-                    let value = if name == "prefix" { value.clone() } else { self.redact_json(value) };
+                    let value =
+                        if name == "prefix" { value.clone() } else { self.redact_json(value) };
                     (name.clone(), value)
                 };
                 Value::Object(object.iter().map(redact_field).collect())
@@ -47,8 +56,8 @@ impl PathRedactor {
     }
 }
 
-/// Replaces `path` with `replacement`, but only where it is a whole path or the start of one. For example, `/a` matches neither
-/// `/ab` nor `/x/a`.
+/// Replaces `path` with `replacement`, but only where it is a whole path or the start of one. For
+/// example, `/a` matches neither `/ab` nor `/x/a`.
 fn replace_path(text: &str, path: &str, replacement: &str) -> String {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let mut output = String::with_capacity(text.len());
@@ -57,7 +66,8 @@ fn replace_path(text: &str, path: &str, replacement: &str) -> String {
         let before = &rest[..offset];
         let after = &rest[offset + path.len()..];
         output.push_str(before);
-        let starts_at_boundary = !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
+        let starts_at_boundary =
+            !output.bytes().next_back().is_some_and(|byte| is_name_byte(byte) || byte == b'/');
         let ends_at_boundary = !after.bytes().next().is_some_and(is_name_byte);
         rest = after;
         match (starts_at_boundary && ends_at_boundary, after.strip_prefix('/')) {
@@ -76,9 +86,13 @@ fn hide_secrets(text: &str) -> String {
         for (offset, _) in text.clone().rmatch_indices(flag) {
             let value = text[offset + flag.len()..].trim_start_matches([' ', '=', '\'', '"']);
             let start = text.len() - value.len();
-            let delimiters: &[char] = if text[..start].ends_with('\'') { &['\''] } else { &[' ', '"', '\n'] };
+            let delimiters: &[char] =
+                if text[..start].ends_with('\'') { &['\''] } else { &[' ', '"', '\n'] };
             if start > offset + flag.len() {
-                text.replace_range(start..start + value.find(delimiters).unwrap_or(value.len()), "SECRET");
+                text.replace_range(
+                    start..start + value.find(delimiters).unwrap_or(value.len()),
+                    "SECRET",
+                );
             }
         }
     }
@@ -93,14 +107,20 @@ mod tests {
 
     #[test]
     fn passwords_and_tokens_are_hidden() {
-        let text = PathRedactor::from_env().redact_text("--user a:b --token=c '--user' 'd:e f' --users 3");
+        let text =
+            PathRedactor::from_env().redact_text("--user a:b --token=c '--user' 'd:e f' --users 3");
         assert_eq!(text, "--user SECRET --token=SECRET '--user' 'SECRET' --users 3");
     }
 
     #[test]
     fn local_paths_are_replaced_by_placeholders() {
         let dir = |path: &str| Some(PathBuf::from(path));
-        let folders = [(dir("/src/q/target/data"), "DATA"), (dir("/src/q"), "."), (dir("/"), "~"), (None, "TMP")];
+        let folders = [
+            (dir("/src/q/target/data"), "DATA"),
+            (dir("/src/q"), "."),
+            (dir("/"), "~"),
+            (None, "TMP"),
+        ];
         let redactor = PathRedactor::new(folders);
         for (text, expected) in [
             ("/src/q/target/release/quorate dev restart 1", "target/release/quorate dev restart 1"),

@@ -19,7 +19,11 @@ pub struct Client {
 }
 
 /// Opens `count` sessions, spread evenly over `servers`.
-pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> io::Result<Vec<Client>> {
+pub fn open_sessions(
+    servers: &[SocketAddr],
+    count: usize,
+    timeout_ms: i32,
+) -> io::Result<Vec<Client>> {
     let mut connect_request = Vec::new();
     Session::new(&SecurityConfig::default(), timeout_ms).handshake(&mut connect_request);
     let mut clients: Vec<Client> = Vec::with_capacity(count);
@@ -33,13 +37,16 @@ pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> i
             clients.push(Client::dial(servers[index % servers.len()], &connect_request)?);
         }
         clients[start..].iter_mut().try_for_each(Client::finish_handshake)?;
-        // Opening all sessions may take longer than the session timeout, so ping the open sessions in the meantime.
+        // Opening all sessions may take longer than the session timeout, so ping the open sessions
+        // in the meantime.
         if clock.now() > next_ping_round {
             next_ping_round = clock.now() + ping_interval;
             next_to_ping = 0;
         }
         let end = clients.len().min(next_to_ping + 2 * CONNECT_BATCH_SIZE);
-        for client in clients[next_to_ping..end].iter_mut().filter(|_| next_ping_round > ping_interval) {
+        for client in
+            clients[next_to_ping..end].iter_mut().filter(|_| next_ping_round > ping_interval)
+        {
             client.read_ping_replies()?;
             client.ping()?;
         }
@@ -50,7 +57,8 @@ pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> i
 
 impl Client {
     fn dial(server: SocketAddr, connect_request: &[u8]) -> io::Result<Client> {
-        let with_server = |error: io::Error| io::Error::new(error.kind(), format!("{server}: {error}"));
+        let with_server =
+            |error: io::Error| io::Error::new(error.kind(), format!("{server}: {error}"));
         let mut socket = TcpStream::connect(server).map_err(with_server)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(60)))?;

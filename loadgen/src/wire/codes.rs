@@ -72,14 +72,20 @@ const DNS_CODES: [(i32, &str); 5] = [
 ];
 
 pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
-    let look_up = |table: &[(i32, &str)]| table.iter().find(|entry| entry.0 == code).map(|entry| entry.1.into());
+    let look_up = |table: &[(i32, &str)]| {
+        table.iter().find(|entry| entry.0 == code).map(|entry| entry.1.into())
+    };
     match protocol {
         Protocol::Zk => look_up(&ZK_CODES),
-        Protocol::Etcd => GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into()),
+        Protocol::Etcd => {
+            GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into())
+        }
         Protocol::Consul => look_up(&HTTP_CODES),
         Protocol::Nats | Protocol::Frames => Some("not acknowledged".into()),
         Protocol::Dns => look_up(&DNS_CODES),
-        Protocol::Native => ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string()),
+        Protocol::Native => {
+            ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string())
+        }
     }
 }
 

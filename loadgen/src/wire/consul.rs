@@ -9,11 +9,13 @@ use agent::AgentConnection;
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{
-    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
+    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN,
+    Verdict, stamp_of,
 };
 use crate::types::ReadMode;
 
-/// The errors that an agent returns if the leader is unknown, is unreachable, or has lost its leadership.
+/// The errors that an agent returns if the leader is unknown, is unreachable, or has lost its
+/// leadership.
 const NO_LEADER_ERRORS: [&[u8]; 4] =
     [b"No cluster leader", b"leader not found", b"failed to get conn", b"is not the leader"];
 
@@ -50,7 +52,8 @@ impl Driver for ConsulDriver {
         out.extend_from_slice(b"GET /v1/kv/");
         self.spec.push_key(op.key, out);
         if op.kind == OpKind::Scan {
-            // Consul cannot limit a range, so drop the key's last two digits and read all 100 keys with the remaining prefix.
+            // Consul cannot limit a range, so drop the key's last two digits and read all 100 keys
+            // with the remaining prefix.
             out.truncate(out.len() - self.spec.key_digits.min(2));
             out.extend_from_slice(b"?recurse");
         }
@@ -64,18 +67,28 @@ impl Driver for ConsulDriver {
         self.agent.finish_request((tag, op.kind), None, out);
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
             if kind != OpKind::Rmw {
                 completions.push(self.to_completion(tag, kind, response.status, &response.body));
             } else if response.status != 200 || self.on_rmw(tag, &response.body, out) {
                 let completion = self.to_completion(tag, kind, response.status, &response.body);
-                completions.push(Completion { stamp: self.rmw_states[tag as usize].retries, ..completion });
+                completions.push(Completion {
+                    stamp: self.rmw_states[tag as usize].retries,
+                    ..completion
+                });
             }
             if response.should_close() {
                 let status = response.status;
-                return Err(DecodeError(format!("the server closed the connection after status {status}")));
+                return Err(DecodeError(format!(
+                    "the server closed the connection after status {status}"
+                )));
             }
         }
         Ok(input.len() - rest.len())
@@ -83,7 +96,8 @@ impl Driver for ConsulDriver {
 }
 
 impl ConsulDriver {
-    /// Encodes a put. If `cas_index` is given, the put succeeds only if it equals the key's `ModifyIndex`.
+    /// Encodes a put. If `cas_index` is given, the put succeeds only if it equals the key's
+    /// `ModifyIndex`.
     fn put(&mut self, op: &Op, cas_index: Option<u64>, tag: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(b"PUT /v1/kv/");
         self.spec.push_key(op.key, out);
@@ -94,8 +108,8 @@ impl ConsulDriver {
         self.spec.push_value(op.stamp, out);
     }
 
-    /// Handles a response within a read-modify-write. Returns true if the key is now written, and otherwise sends the next
-    /// request.
+    /// Handles a response within a read-modify-write. Returns true if the key is now written, and
+    /// otherwise sends the next request.
     fn on_rmw(&mut self, tag: u32, body: &[u8], out: &mut Vec<u8>) -> bool {
         let rmw = self.rmw_states[tag as usize];
         let op = rmw.op(OpKind::Rmw);
@@ -118,7 +132,9 @@ impl ConsulDriver {
         let verdict = match status {
             200 => Verdict::Ok,
             404 if kind.is_read() => Verdict::Ok, // A read of a missing key succeeds.
-            500..=599 if NO_LEADER_ERRORS.iter().any(|message| find_bytes(body, message).is_some()) => {
+            500..=599
+                if NO_LEADER_ERRORS.iter().any(|message| find_bytes(body, message).is_some()) =>
+            {
                 Verdict::Retry(code)
             }
             500..=599 => Verdict::Unknown(code),
@@ -155,13 +171,15 @@ fn number_after(body: &[u8], name: &[u8]) -> Option<u64> {
     std::str::from_utf8(&rest[..digit_count]).ok()?.parse().ok()
 }
 
-/// Finds the base64-encoded value that follows `name`, and returns its stamp. The first twelve characters cover the stamp's eight
-/// bytes.
+/// Finds the base64-encoded value that follows `name`, and returns its stamp. The first twelve
+/// characters cover the stamp's eight bytes.
 fn stamp_after(body: &[u8], name: &[u8]) -> Option<u64> {
     let rest = &body[find_bytes(body, name)? + name.len()..];
     let mut value = [0; STAMP_LEN + 1];
-    // A value that is too short for a stamp yields 0, because its closing quote makes the decoding fail.
-    let length = rest.get(..12).and_then(|text| BASE64_STANDARD.decode_slice(text, &mut value).ok());
+    // A value that is too short for a stamp yields 0, because its closing quote makes the decoding
+    // fail.
+    let length =
+        rest.get(..12).and_then(|text| BASE64_STANDARD.decode_slice(text, &mut value).ok());
     Some(stamp_of(&value[..length.unwrap_or(0)]))
 }
 
@@ -187,24 +205,34 @@ mod tests {
         let error = consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert!(error.0.contains("not a Consul agent"), "{error}");
         let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n\"\"";
-        assert!(consul.decode(response, &mut Vec::new(), &mut Vec::new()).is_ok() && consul.is_ready());
+        assert!(
+            consul.decode(response, &mut Vec::new(), &mut Vec::new()).is_ok() && consul.is_ready()
+        );
     }
 
     #[test]
     fn no_leader_is_retried_and_other_500s_have_unknown_outcomes() {
         for (message, expected) in [
             ("No cluster leader", Verdict::Retry(500)),
-            ("rpc error getting client: failed to get conn: dial tcp 127.0.0.1:1", Verdict::Retry(500)),
+            (
+                "rpc error getting client: failed to get conn: dial tcp 127.0.0.1:1",
+                Verdict::Retry(500),
+            ),
             ("leadership lost while committing log", Verdict::Unknown(500)),
             ("rpc error making call: stream closed", Verdict::Unknown(500)),
         ] {
             let mut consul = driver();
             let mut completions = Vec::new();
-            consul.spec = Arc::new(RequestSpec { records_history: false, ..(*consul.spec).clone() });
+            consul.spec =
+                Arc::new(RequestSpec { records_history: false, ..(*consul.spec).clone() });
             consul.encode(&Op { kind: OpKind::Write, key: 7, stamp: 1 }, 0, &mut Vec::new());
             let length = message.len();
-            let response = format!("HTTP/1.1 500 Internal Server Error\r\nContent-Length: {length}\r\n\r\n{message}");
-            consul.decode(response.as_bytes(), &mut Vec::new(), &mut completions).expect("an answer");
+            let response = format!(
+                "HTTP/1.1 500 Internal Server Error\r\nContent-Length: {length}\r\n\r\n{message}"
+            );
+            consul
+                .decode(response.as_bytes(), &mut Vec::new(), &mut completions)
+                .expect("an answer");
             assert_eq!(completions[0].verdict, expected, "{message}");
         }
     }
@@ -213,10 +241,14 @@ mod tests {
     fn requests_match_the_api() {
         let mut consul = driver();
         let mut out = Vec::new();
-        consul.encode(&Op { kind: OpKind::Write, key: 7, stamp: 0x4141_4141_4141_4141 }, 0, &mut out);
+        consul.encode(
+            &Op { kind: OpKind::Write, key: 7, stamp: 0x4141_4141_4141_4141 },
+            0,
+            &mut out,
+        );
         consul.encode(&Op { kind: OpKind::VerifyRead, key: 7, stamp: 0 }, 1, &mut out);
-        let expected = "PUT /v1/kv/k007 HTTP/1.1\r\nHost: loadgen\r\nContent-Length: 10\r\n\r\nAAAAAAAAvv\
-                    GET /v1/kv/k007?consistent HTTP/1.1\r\nHost: loadgen\r\n\r\n";
+        let expected = "PUT /v1/kv/k007 HTTP/1.1\r\nHost: loadgen\r\nContent-Length: 10\r\n\r\n\
+            AAAAAAAAvvGET /v1/kv/k007?consistent HTTP/1.1\r\nHost: loadgen\r\n\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 
@@ -225,16 +257,16 @@ mod tests {
         let mut consul = driver();
         let mut out = Vec::new();
         let mut completions = Vec::new();
-        let requests = [(3, OpKind::Write), (1, OpKind::Read), (2, OpKind::Read), (0, OpKind::Write)];
+        let requests =
+            [(3, OpKind::Write), (1, OpKind::Read), (2, OpKind::Read), (0, OpKind::Write)];
         for (tag, kind) in requests {
             consul.encode(&Op { kind, key: 1, stamp: 5 }, tag, &mut out);
         }
-        let json =
-            r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","CreateIndex":9,"ModifyIndex":31}]"#;
+        let json = r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","CreateIndex":9,"ModifyIndex":31}]"#;
         let (first_chunk, second_chunk) = json.split_at(20);
         let responses = format!(
-            "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntrue\
-             HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{first_chunk}\r\n{:x}\r\n{second_chunk}\r\n0\r\n\r\n\
+            "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntrueHTTP/1.1 200 OK\r\nTransfer-Encoding: \
+             chunked\r\n\r\n{:x}\r\n{first_chunk}\r\n{:x}\r\n{second_chunk}\r\n0\r\n\r\n\
              HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n\
              HTTP/1.1 500 Internal Server Error\r\nContent-Length: 17\r\n\r\nNo cluster leader",
             first_chunk.len(),
@@ -246,7 +278,10 @@ mod tests {
             for (tag, kind) in requests {
                 partial_driver.encode(&Op { kind, key: 1, stamp: 5 }, tag, &mut out);
             }
-            assert!(partial_driver.decode(&bytes[..split], &mut out, &mut Vec::new()).is_ok(), "cut at {split}");
+            assert!(
+                partial_driver.decode(&bytes[..split], &mut out, &mut Vec::new()).is_ok(),
+                "cut at {split}"
+            );
         }
         assert_eq!(consul.decode(bytes, &mut out, &mut completions), Ok(bytes.len()));
         let outcomes = outcomes(&completions);
@@ -261,7 +296,8 @@ mod tests {
 
     #[test]
     fn wrong_protocol_is_rejected_with_a_reason() {
-        let error = driver().decode(&[0, 0, 0, 4, 1, 2], &mut Vec::new(), &mut Vec::new()).unwrap_err();
+        let error =
+            driver().decode(&[0, 0, 0, 4, 1, 2], &mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert!(error.0.contains("HTTP/1.1"), "{error}");
     }
 }

@@ -7,13 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use connection::{GrpcConnection, StreamEvent};
-use quorate_wire::etcd::{EmptyResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader};
+use quorate_wire::etcd::{
+    EmptyResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
+};
 use txn::ExpectedRevision;
 
 use super::grpc::NO_STATUS;
 use super::headers::HeaderField;
-use super::protobuf::{Value, fields, number_in, put_field, put_number, put_number_always, put_prefix};
-use super::{Completion, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
+use super::protobuf::{
+    Value, fields, number_in, put_field, put_number, put_number_always, put_prefix,
+};
+use super::{
+    Completion, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of,
+};
 use crate::types::ReadMode;
 
 // The gRPC status codes that leave the outcome of a write unknown.
@@ -27,7 +33,8 @@ const UNAVAILABLE: i32 = 14;
 #[derive(Clone, Default)]
 struct Call {
     kind: Option<OpKind>,
-    /// The response bytes received so far. They are kept only if the history or a follow-up request needs them.
+    /// The response bytes received so far. They are kept only if the history or a follow-up request
+    /// needs them.
     message: Vec<u8>,
     rmw: RmwState,
 }
@@ -37,8 +44,8 @@ pub struct EtcdDriver {
     /// Whether response bodies are parsed rather than only counted.
     parses_responses: bool,
     calls: Vec<Call>,
-    /// A hash table with the stream id and the tag of each outstanding call, indexed by `stream_slot`. A free entry has stream id
-    /// 0.
+    /// A hash table with the stream id and the tag of each outstanding call, indexed by
+    /// `stream_slot`. A free entry has stream id 0.
     streams: Vec<(u32, u32)>,
     connection: GrpcConnection,
     message: Vec<u8>,
@@ -80,19 +87,29 @@ impl Driver for EtcdDriver {
         self.send(if is_read { HeaderField::Range } else { HeaderField::Put }, tag, out);
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
                 StreamEvent::Data(stream, bytes) => {
                     if let Some((_, tag)) = self.find_call(stream)
-                        && (self.parses_responses || self.calls[tag as usize].kind == Some(OpKind::Rmw))
+                        && (self.parses_responses
+                            || self.calls[tag as usize].kind == Some(OpKind::Rmw))
                     {
                         self.calls[tag as usize].message.extend_from_slice(bytes);
                     }
                 }
-                StreamEvent::Ended(stream, code) => self.finish_call(stream, verdict_of(code), out, completions),
-                StreamEvent::Reset(stream, code) => self.finish_call(stream, Verdict::Unknown(code), out, completions),
+                StreamEvent::Ended(stream, code) => {
+                    self.finish_call(stream, verdict_of(code), out, completions)
+                }
+                StreamEvent::Reset(stream, code) => {
+                    self.finish_call(stream, Verdict::Unknown(code), out, completions)
+                }
             }
         }
         Ok(input.len() - rest.len())
@@ -104,8 +121,8 @@ impl Driver for EtcdDriver {
 }
 
 impl EtcdDriver {
-    /// Sends `self.message` on a new stream. Skips stream ids whose entry in `streams` is in use. That is rare, because the table
-    /// has at least four entries per outstanding call.
+    /// Sends `self.message` on a new stream. Skips stream ids whose entry in `streams` is in use.
+    /// That is rare, because the table has at least four entries per outstanding call.
     fn send(&mut self, method: HeaderField, tag: u32, out: &mut Vec<u8>) {
         while self.streams[self.stream_slot(self.connection.next_stream_id)].0 != 0 {
             self.connection.next_stream_id += 2;
@@ -125,8 +142,8 @@ impl EtcdDriver {
         (stream != 0 && self.streams[slot].0 == stream).then_some((slot, self.streams[slot].1))
     }
 
-    /// Handles a response within a read-modify-write. Returns true if the key is now written, and otherwise sends the next
-    /// request.
+    /// Handles a response within a read-modify-write. Returns true if the key is now written, and
+    /// otherwise sends the next request.
     fn on_rmw(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
         let call = &mut self.calls[tag as usize];
         let rmw = call.rmw;
@@ -147,13 +164,14 @@ impl EtcdDriver {
         false
     }
 
-    /// Handles the response to a compare-and-swap, and saves the key's current revision. Returns true if the write succeeded.
-    /// Otherwise sends it again and returns false.
+    /// Handles the response to a compare-and-swap, and saves the key's current revision. Returns
+    /// true if the write succeeded. Otherwise sends it again and returns false.
     fn on_cas(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
         let call = &self.calls[tag as usize];
         let rmw = call.rmw;
         let response = call.message.get(5..).unwrap_or_default();
-        self.spec.seen_revisions[rmw.key as usize].fetch_max(txn::revision(response), Ordering::Relaxed);
+        self.spec.seen_revisions[rmw.key as usize]
+            .fetch_max(txn::revision(response), Ordering::Relaxed);
         if txn::succeeded(response) {
             return true;
         }
@@ -162,8 +180,8 @@ impl EtcdDriver {
         false
     }
 
-    /// Encodes a transaction that writes the key if its mod revision equals `revision`. With `get_on_failure`, the failure branch
-    /// reads the key.
+    /// Encodes a transaction that writes the key if its mod revision equals `revision`. With
+    /// `get_on_failure`, the failure branch reads the key.
     fn encode_cas(&mut self, key: u64, stamp: u64, revision: u64, get_on_failure: bool) {
         let mut key_bytes = Vec::new();
         let mut value = Vec::new();
@@ -174,16 +192,24 @@ impl EtcdDriver {
         put_field(&mut get_op, RangeRequest::KEY, &key_bytes);
         put_field(&mut put_op, PutRequest::KEY, &key_bytes);
         put_field(&mut put_op, PutRequest::VALUE, &value);
-        let get_op = if get_on_failure { txn::encode_op(RequestOp::RANGE, &get_op) } else { Vec::new() };
+        let get_op =
+            if get_on_failure { txn::encode_op(RequestOp::RANGE, &get_op) } else { Vec::new() };
         self.message.clear();
         let put_op = txn::encode_op(RequestOp::PUT, &put_op);
-        txn::encode_cas(&mut self.message, &key_bytes, ExpectedRevision::Modified(revision), &put_op, &get_op);
+        txn::encode_cas(
+            &mut self.message,
+            &key_bytes,
+            ExpectedRevision::Modified(revision),
+            &put_op,
+            &get_op,
+        );
     }
 
     fn encode_message(&mut self, op: &Op) {
         let message = &mut self.message;
         message.clear();
-        put_prefix(message, PutRequest::KEY, self.spec.key_len()); // A range request uses the same field number for its key.
+        // A range request uses the same field number for its key.
+        put_prefix(message, PutRequest::KEY, self.spec.key_len());
         self.spec.push_key(op.key, message);
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
             put_prefix(message, PutRequest::VALUE, self.spec.value.len());
@@ -199,7 +225,13 @@ impl EtcdDriver {
         }
     }
 
-    fn finish_call(&mut self, stream: u32, verdict: Verdict, out: &mut Vec<u8>, completions: &mut Vec<Completion>) {
+    fn finish_call(
+        &mut self,
+        stream: u32,
+        verdict: Verdict,
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) {
         let Some((slot, tag)) = self.find_call(stream) else { return };
         self.streams[slot] = (0, 0);
         let call = &mut self.calls[tag as usize];
@@ -216,7 +248,9 @@ impl EtcdDriver {
         } else if verdict == Verdict::Ok && self.parses_responses {
             let (revision, stamp) = parse_response(kind, call.message.get(5..).unwrap_or_default());
             completion = Completion { revision, stamp, ..completion };
-            if let (OpKind::Create, Some(seen_revision)) = (kind, self.spec.seen_revisions.get(call.rmw.key as usize)) {
+            if let (OpKind::Create, Some(seen_revision)) =
+                (kind, self.spec.seen_revisions.get(call.rmw.key as usize))
+            {
                 seen_revision.fetch_max(completion.revision, Ordering::Relaxed);
             }
         }
@@ -227,7 +261,9 @@ impl EtcdDriver {
 fn verdict_of(code: i32) -> Verdict {
     match code {
         0 => Verdict::Ok,
-        CANCELLED | UNKNOWN | DEADLINE_EXCEEDED | INTERNAL | UNAVAILABLE | NO_STATUS => Verdict::Unknown(code),
+        CANCELLED | UNKNOWN | DEADLINE_EXCEEDED | INTERNAL | UNAVAILABLE | NO_STATUS => {
+            Verdict::Unknown(code)
+        }
         other => Verdict::Failed(other),
     }
 }

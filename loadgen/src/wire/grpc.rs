@@ -1,4 +1,5 @@
-//! Extracts the gRPC status from an HPACK block without fully decoding it. The server must not use a dynamic table.
+//! Extracts the gRPC status from an HPACK block without fully decoding it. The server must not use
+//! a dynamic table.
 
 use quorate_wire::DecodeError;
 use quorate_wire::hpack::{take_int, take_raw_string};
@@ -16,11 +17,13 @@ pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
     let mut code = NO_STATUS;
     while let Some(&first_byte) = block.first() {
         if first_byte & 0x80 != 0 {
-            take_int(&mut block, 7).ok_or_else(parse_error)?; // An indexed field from the static table.
+            // An indexed field from the static table.
+            take_int(&mut block, 7).ok_or_else(parse_error)?;
             continue;
         }
         if first_byte & 0xe0 == 0x20 {
-            take_int(&mut block, 5).ok_or_else(parse_error)?; // A dynamic table size update, always to 0.
+            // A dynamic table size update, always to 0.
+            take_int(&mut block, 5).ok_or_else(parse_error)?;
             continue;
         }
         let prefix_bits = if first_byte & 0x40 != 0 { 6 } else { 4 };
@@ -44,7 +47,8 @@ pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
     Ok(code)
 }
 
-/// Decodes a single Huffman-coded digit. Servers send two digits uncompressed, because Huffman coding would not shorten them.
+/// Decodes a single Huffman-coded digit. Servers send two digits uncompressed, because Huffman
+/// coding would not shorten them.
 fn huffman_digit(value: &[u8]) -> Option<i32> {
     let byte = *value.first().filter(|_| value.len() == 1)?;
     match (byte >> 3, byte >> 2) {
@@ -64,7 +68,8 @@ mod tests {
         assert_eq!(grpc_status(&plain_block), Ok(14));
         let huffman_block = [&[0x20, 0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
         assert_eq!(grpc_status(&huffman_block), Ok(0));
-        let huffman_digit_block = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[0x81, 0x1e << 2 | 3]].concat();
+        let huffman_digit_block =
+            [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[0x81, 0x1e << 2 | 3]].concat();
         assert_eq!(grpc_status(&huffman_digit_block), Ok(8));
         assert_eq!(grpc_status(&[0x88]), Ok(NO_STATUS));
         assert!(grpc_status(&[0, 11, 1]).is_err());

@@ -1,9 +1,10 @@
-//! Encodes the HPACK headers of gRPC requests. Only the path differs between requests, so each field is inserted into the
-//! server's dynamic table once and then referenced by index.
+//! Encodes the HPACK headers of gRPC requests. Only the path differs between requests, so each
+//! field is inserted into the server's dynamic table once and then referenced by index.
 
 use quorate_wire::hpack::put_string;
 
-/// A request header. Each variant that is named after a gRPC method stands for the `:path` of that method.
+/// A request header. Each variant that is named after a gRPC method stands for the `:path` of that
+/// method.
 #[derive(Clone, Copy)]
 pub enum HeaderField {
     Authority,
@@ -23,15 +24,17 @@ pub enum HeaderField {
 }
 
 const FIELD_COUNT: usize = 14;
-/// The maximum length of an auth token for which the dynamic table is still used. A longer token could evict other fields from a
-/// small table.
+/// The maximum length of an auth token for which the dynamic table is still used. A longer token
+/// could evict other fields from a small table.
 const INDEXED_TOKEN_MAX: usize = 128;
-/// The minimum size in bytes that the server's dynamic table must have to be used. All fields together fit into this size.
+/// The minimum size in bytes that the server's dynamic table must have to be used. All fields
+/// together fit into this size.
 const TABLE_SIZE_MIN: u32 = 1024;
 
 pub struct HeaderEncoder {
     is_tls: bool,
-    /// For each `HeaderField` that is in the server's dynamic table, the number of fields that were inserted before it.
+    /// For each `HeaderField` that is in the server's dynamic table, the number of fields that were
+    /// inserted before it.
     table_positions: [Option<u32>; FIELD_COUNT],
     insertion_count: u32,
     uses_dynamic_table: bool,
@@ -71,7 +74,13 @@ impl HeaderEncoder {
         self.block.clear();
         // Write `:method` (POST) and `:scheme` (https or http) as indexes into the static table.
         self.block.extend_from_slice(&[0x83, if self.is_tls { 0x87 } else { 0x86 }]);
-        let fields = [path, HeaderField::Authority, HeaderField::ContentType, HeaderField::Te, HeaderField::Token];
+        let fields = [
+            path,
+            HeaderField::Authority,
+            HeaderField::ContentType,
+            HeaderField::Te,
+            HeaderField::Token,
+        ];
         for &field in if self.token.is_empty() { &fields[..4] } else { &fields } {
             if !self.uses_dynamic_table {
                 field.write(false, &self.token, &mut self.block);
@@ -79,7 +88,9 @@ impl HeaderEncoder {
             }
             match self.table_positions[field as usize] {
                 // The newest entry of the dynamic table has index 62.
-                Some(index) => self.block.push(0x80 | (62 + self.insertion_count - 1 - index) as u8),
+                Some(index) => {
+                    self.block.push(0x80 | (62 + self.insertion_count - 1 - index) as u8)
+                }
                 None => {
                     self.table_positions[field as usize] = Some(self.insertion_count);
                     self.insertion_count += 1;

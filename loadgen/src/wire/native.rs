@@ -1,28 +1,33 @@
-//! The driver for quorate's native protocol, which pipelines framed rkyv archives. Replies arrive in any order and carry the
-//! request id.
+//! The driver for quorate's native protocol, which pipelines framed rkyv archives. Replies arrive
+//! in any order and carry the request id.
 //!
-//! Keys and values have fixed lengths within a run. So each request is copied from a template, and its key and value are
-//! overwritten in place.
+//! Keys and values have fixed lengths within a run. So each request is copied from a template, and
+//! its key and value are overwritten in place.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_protocol::found::Found;
 use quorate_protocol::ops::{
-    Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write, reply_flag,
+    Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target,
+    Txn, Write, reply_flag,
 };
 use quorate_protocol::reply::{self, Reply, Status};
-use quorate_protocol::wire::{self, ErrorCode, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
+use quorate_protocol::wire::{
+    self, ErrorCode, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
+};
 
 use super::{
-    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
+    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN,
+    Verdict, stamp_of,
 };
 use crate::types::ReadMode;
 
 /// The longest response that loadgen accepts. `wire::BODY_MAX` limits only requests.
 const RESPONSE_MAX: u32 = 64 << 20;
 
-/// A pre-encoded request frame, with the offsets of the keys, values and revision that are filled in for each request.
+/// A pre-encoded request frame, with the offsets of the keys, values and revision that are filled
+/// in for each request.
 struct Template {
     frame: Vec<u8>,
     key_offsets: Vec<usize>,
@@ -31,9 +36,14 @@ struct Template {
 }
 
 impl Template {
-    /// Builds the template for the request that `encode` produces from a key, a value and a revision. Each field is located by
-    /// encoding the request again with all bits of that field flipped.
-    fn new(kind: RequestKind, spec: &RequestSpec, encode: impl Fn(&[u8], &[u8], u64) -> Vec<u8>) -> Template {
+    /// Builds the template for the request that `encode` produces from a key, a value and a
+    /// revision. Each field is located by encoding the request again with all bits of that field
+    /// flipped.
+    fn new(
+        kind: RequestKind,
+        spec: &RequestSpec,
+        encode: impl Fn(&[u8], &[u8], u64) -> Vec<u8>,
+    ) -> Template {
         let frame_of = |key: &[u8], value: &[u8], revision| {
             let mut frame = Vec::new();
             wire::put_frame(&mut frame, kind as u8, 0, &encode(key, value, revision));
@@ -46,7 +56,9 @@ impl Template {
         Template {
             key_offsets: diff_offsets(&frame, &frame_of(&flip(&key), value, 0), key.len()),
             value_offsets: diff_offsets(&frame, &frame_of(&key, &flip(value), 0), value.len()),
-            revision_offset: diff_offsets(&frame, &frame_of(&key, value, u64::MAX), 8).first().copied(),
+            revision_offset: diff_offsets(&frame, &frame_of(&key, value, u64::MAX), 8)
+                .first()
+                .copied(),
             frame,
         }
     }
@@ -66,15 +78,23 @@ impl Connection {
     }
 
     /// Takes the next frame from `input`, skipping the handshake response and pongs.
-    pub fn next_frame<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(wire::Header, &'a [u8])>, DecodeError> {
+    pub fn next_frame<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<(wire::Header, &'a [u8])>, DecodeError> {
         loop {
             match wire::take_frame(input, RESPONSE_MAX) {
                 Ok(ParseResult::Incomplete(_)) => return Ok(None),
                 Ok(ParseResult::Frame(header, _)) if header.kind == ResponseKind::Pong as u8 => {}
-                Ok(ParseResult::Frame(header, body)) if self.is_ready => return Ok(Some((header, body))),
+                Ok(ParseResult::Frame(header, body)) if self.is_ready => {
+                    return Ok(Some((header, body)));
+                }
                 Ok(ParseResult::Frame(header, body)) => {
-                    if header.kind != ResponseKind::Welcome as u8 || Welcome::decode(body).is_none() {
-                        return Err(DecodeError("the response is not in quorate's native protocol".into()));
+                    if header.kind != ResponseKind::Welcome as u8 || Welcome::decode(body).is_none()
+                    {
+                        return Err(DecodeError(
+                            "the response is not in quorate's native protocol".into(),
+                        ));
                     }
                     self.is_ready = true;
                 }
@@ -102,13 +122,19 @@ impl Driver for NativeDriver {
             let put = Put { key: key.into(), value: value.into(), ..Put::default() };
             Write { ops: vec![KvOp::Put(put); spec.batch_size] }.encode()
         };
-        let encode_read =
-            |key: &[u8], _: &[u8], _| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
-        let encode_cas_request =
-            |key: &[u8], value: &[u8], revision| encode_cas(key.into(), value.into(), revision, true);
+        let encode_read = |key: &[u8], _: &[u8], _| {
+            Query::Range(Range { key: key.into(), ..Range::default() }).encode()
+        };
+        let encode_cas_request = |key: &[u8], value: &[u8], revision| {
+            encode_cas(key.into(), value.into(), revision, true)
+        };
         NativeDriver {
             write_template: Template::new(RequestKind::Write, spec, encode_write),
-            read_template: Template::new(read_kind(spec.read_mode == ReadMode::Local), spec, encode_read),
+            read_template: Template::new(
+                read_kind(spec.read_mode == ReadMode::Local),
+                spec,
+                encode_read,
+            ),
             verify_read_template: Template::new(RequestKind::Read, spec, encode_read),
             cas_template: Template::new(RequestKind::Write, spec, encode_cas_request),
             op_kinds: vec![OpKind::Read; depth],
@@ -137,10 +163,19 @@ impl Driver for NativeDriver {
             OpKind::Scan => {
                 self.key_buffer.clear();
                 self.spec.push_key(op.key, &mut self.key_buffer);
-                let range =
-                    Range { key: self.key_buffer.clone(), end: vec![0], limit: op.stamp as u32, ..Range::default() };
+                let range = Range {
+                    key: self.key_buffer.clone(),
+                    end: vec![0],
+                    limit: op.stamp as u32,
+                    ..Range::default()
+                };
                 let kind = read_kind(self.spec.read_mode == ReadMode::Local);
-                return wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
+                return wire::put_frame(
+                    out,
+                    kind as u8,
+                    u64::from(tag),
+                    &Query::Range(range).encode(),
+                );
             }
         };
         self.rmw_states[tag as usize] = RmwState::new(op);
@@ -153,10 +188,12 @@ impl Driver for NativeDriver {
         frame[8..16].copy_from_slice(&u64::from(tag).to_le_bytes());
         for (index, &offset) in template.key_offsets.iter().enumerate() {
             self.key_buffer.clear();
-            // In a batch of writes, the key numbers after the first wrap around at `spec.key_count`. The first must not wrap,
-            // because inserts use higher numbers. A compare-and-swap has the same key at every offset.
+            // In a batch of writes, the key numbers after the first wrap around at
+            // `spec.key_count`. The first must not wrap, because inserts use higher numbers. A
+            // compare-and-swap has the same key at every offset.
             let uses_op_key = index == 0 || op.kind == OpKind::CompareAndSwap;
-            let key = if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.key_count };
+            let key =
+                if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.key_count };
             self.spec.push_key(key, &mut self.key_buffer);
             frame[offset..offset + self.key_buffer.len()].copy_from_slice(&self.key_buffer);
         }
@@ -171,7 +208,12 @@ impl Driver for NativeDriver {
         }
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
             completions.extend(self.on_frame(&header, body, out)?);
@@ -186,21 +228,31 @@ impl Driver for NativeDriver {
 
 impl NativeDriver {
     /// Handles a response. Returns `None` if the operation continues with another request.
-    fn on_frame(&mut self, header: &wire::Header, body: &[u8], out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
-        let unexpected_reply =
-            || DecodeError(format!("a reply to request {}, which was never sent", header.request_id));
+    fn on_frame(
+        &mut self,
+        header: &wire::Header,
+        body: &[u8],
+        out: &mut Vec<u8>,
+    ) -> DecodeResult<Option<Completion>> {
+        let unexpected_reply = || {
+            DecodeError(format!("a reply to request {}, which was never sent", header.request_id))
+        };
         let tag = header.request_id as u32;
         let kind = *self.op_kinds.get(header.request_id as usize).ok_or_else(unexpected_reply)?;
         let mut completion = Completion::new(tag, Verdict::Ok);
         if header.kind == ResponseKind::Reply as u8 {
             let mut rest = body;
-            let reply = Reply::decode(&mut rest).ok_or_else(|| DecodeError("malformed reply".into()))?;
+            let reply =
+                Reply::decode(&mut rest).ok_or_else(|| DecodeError("malformed reply".into()))?;
             completion.revision = reply.revision;
             if reply.status != Status::Ok {
                 completion.verdict = Verdict::Failed(reply.status as i32);
             } else if matches!(kind, OpKind::Rmw | OpKind::CompareAndSwap) {
-                let is_written =
-                    if kind == OpKind::Rmw { self.on_rmw(tag, &reply, out) } else { self.on_cas(tag, &reply, out) };
+                let is_written = if kind == OpKind::Rmw {
+                    self.on_rmw(tag, &reply, out)
+                } else {
+                    self.on_cas(tag, &reply, out)
+                };
                 if !is_written {
                     return Ok(None);
                 }
@@ -210,7 +262,8 @@ impl NativeDriver {
             {
                 seen_revision.fetch_max(reply.revision, Ordering::Relaxed);
             } else if kind.is_read() && self.spec.records_history {
-                // The history needs the key's revision, not the store's revision from the reply header.
+                // The history needs the key's revision, not the store's revision from the reply
+                // header.
                 let record = first_record(reply.body);
                 completion.revision = record.map_or(0, |record| record.mod_revision);
                 completion.stamp = record.map_or(0, |record| stamp_of(record.value));
@@ -235,7 +288,8 @@ impl NativeDriver {
         Ok(Some(completion))
     }
 
-    /// Handles a reply within a read-modify-write. Returns true if the key is now written, and otherwise sends the next request.
+    /// Handles a reply within a read-modify-write. Returns true if the key is now written, and
+    /// otherwise sends the next request.
     fn on_rmw(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
         let rmw = self.rmw_states[tag as usize];
         if rmw.is_writing {
@@ -245,23 +299,39 @@ impl NativeDriver {
         let mut value = Vec::new();
         self.spec.push_key(rmw.key, &mut key);
         self.spec.push_value(rmw.stamp, &mut value);
-        let body = encode_cas(key, value, first_record(reply.body).map_or(0, |record| record.mod_revision), false);
+        let body = encode_cas(
+            key,
+            value,
+            first_record(reply.body).map_or(0, |record| record.mod_revision),
+            false,
+        );
         wire::put_frame(out, RequestKind::Write as u8, u64::from(tag), &body);
         self.rmw_states[tag as usize].is_writing = true;
         false
     }
 
-    /// Handles the reply to a compare-and-swap, and saves the key's current revision. Returns true if the write succeeded.
-    /// Otherwise sends it again and returns false.
+    /// Handles the reply to a compare-and-swap, and saves the key's current revision. Returns true
+    /// if the write succeeded. Otherwise sends it again and returns false.
     fn on_cas(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
-        let revision =
-            if reply.flags & reply_flag::SUCCEEDED != 0 { reply.revision } else { conflicting_revision(reply) };
-        self.spec.seen_revisions[self.rmw_states[tag as usize].key as usize].fetch_max(revision, Ordering::Relaxed);
+        let revision = if reply.flags & reply_flag::SUCCEEDED != 0 {
+            reply.revision
+        } else {
+            conflicting_revision(reply)
+        };
+        self.spec.seen_revisions[self.rmw_states[tag as usize].key as usize]
+            .fetch_max(revision, Ordering::Relaxed);
         self.retry_on_conflict(OpKind::CompareAndSwap, tag, reply, out)
     }
 
-    /// Returns true if a conditional write has succeeded. Otherwise starts the operation again and returns false.
-    fn retry_on_conflict(&mut self, kind: OpKind, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
+    /// Returns true if a conditional write has succeeded. Otherwise starts the operation again and
+    /// returns false.
+    fn retry_on_conflict(
+        &mut self,
+        kind: OpKind,
+        tag: u32,
+        reply: &Reply<'_>,
+        out: &mut Vec<u8>,
+    ) -> bool {
         if reply.flags & reply_flag::SUCCEEDED != 0 {
             return true;
         }
@@ -280,7 +350,8 @@ fn first_record(range_body: &[u8]) -> Option<Record<'_>> {
     Record::decode(&mut RangeResult::parse(range_body)?.bytes)
 }
 
-/// Returns the key's current revision from the reply to a failed compare-and-swap, or 0 if the key does not exist.
+/// Returns the key's current revision from the reply to a failed compare-and-swap, or 0 if the key
+/// does not exist.
 pub fn conflicting_revision(reply: &Reply<'_>) -> u64 {
     let range = Reply::decode(&mut { reply.body });
     range.and_then(|range| first_record(range.body)).map_or(0, |record| record.mod_revision)
@@ -302,8 +373,8 @@ pub fn range_body(mod_revision: u64, value: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Encodes a transaction that writes the key if its mod revision equals `revision`. With `get_on_failure`, the failure branch
-/// reads the key.
+/// Encodes a transaction that writes the key if its mod revision equals `revision`. With
+/// `get_on_failure`, the failure branch reads the key.
 fn encode_cas(key: Vec<u8>, value: Vec<u8>, revision: u64, get_on_failure: bool) -> Vec<u8> {
     let target = Target::Mod(revision);
     let comparison = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target };
@@ -313,8 +384,9 @@ fn encode_cas(key: Vec<u8>, value: Vec<u8>, revision: u64, get_on_failure: bool)
     KvOp::Txn(Txn { nodes: vec![node] }).encode()
 }
 
-/// Returns the offsets at which a field of `field_len` bytes occurs, given two encodings that differ in every byte of that field
-/// and nowhere else. The caller can thus locate a field without knowing the archive's layout.
+/// Returns the offsets at which a field of `field_len` bytes occurs, given two encodings that
+/// differ in every byte of that field and nowhere else. The caller can thus locate a field without
+/// knowing the archive's layout.
 fn diff_offsets(left: &[u8], right: &[u8], field_len: usize) -> Vec<usize> {
     assert_eq!(left.len(), right.len());
     let mut offsets = Vec::new();
@@ -337,9 +409,17 @@ pub mod tests {
     use super::*;
     use crate::types::Protocol;
 
-    pub fn reply_frame(kind: ResponseKind, request_id: u64, flags: u16, revision: u64, body: &[u8]) -> Vec<u8> {
+    pub fn reply_frame(
+        kind: ResponseKind,
+        request_id: u64,
+        flags: u16,
+        revision: u64,
+        body: &[u8],
+    ) -> Vec<u8> {
         let mut frame = Vec::new();
-        wire::put_frame_with(&mut frame, kind as u8, request_id, |out| put_reply(out, flags, revision, body));
+        wire::put_frame_with(&mut frame, kind as u8, request_id, |out| {
+            put_reply(out, flags, revision, body)
+        });
         frame
     }
 
@@ -351,7 +431,10 @@ pub mod tests {
     }
 
     fn driver(batch_size: usize, value_size: usize) -> NativeDriver {
-        let spec = RequestSpec { batch_size, ..RequestSpec::for_test(Protocol::Native, "loadgen/k", 4, value_size) };
+        let spec = RequestSpec {
+            batch_size,
+            ..RequestSpec::for_test(Protocol::Native, "loadgen/k", 4, value_size)
+        };
         NativeDriver::new(&Arc::new(spec), 8)
     }
 
@@ -374,7 +457,10 @@ pub mod tests {
             assert_eq!(write.ops.len(), batch_size);
             for (index, op) in write.ops.iter().enumerate() {
                 let ArchivedOp::Put(put) = op else { panic!("not a put") };
-                assert_eq!(put.key.as_slice(), format!("loadgen/k{:04}", (998 + index) % 1000).as_bytes());
+                assert_eq!(
+                    put.key.as_slice(),
+                    format!("loadgen/k{:04}", (998 + index) % 1000).as_bytes()
+                );
                 assert_eq!(put.value.len(), value_size);
                 assert_eq!(stamp_of(&put.value), if value_size >= 8 { 0x55 } else { 0 });
             }
@@ -383,12 +469,18 @@ pub mod tests {
         driver(1, 100).encode(&Op { kind: OpKind::Create, key: 1005, stamp: 1 }, 1, &mut out);
         let write = Write::open(body(&out).1).expect("an archive");
         let ArchivedOp::Put(put) = &write.ops[0] else { panic!("not a put") };
-        assert_eq!(put.key.as_slice(), b"loadgen/k1005", "an insert does not wrap around to an existing key");
+        assert_eq!(
+            put.key.as_slice(),
+            b"loadgen/k1005",
+            "an insert does not wrap around to an existing key"
+        );
         let mut out = Vec::new();
         driver(1, 100).encode(&Op { kind: OpKind::VerifyRead, key: 7, stamp: 0 }, 1, &mut out);
         let (header, body) = body(&out);
         assert_eq!(header.kind, RequestKind::Read as u8);
-        let ArchivedQuery::Range(range) = Query::open(body).expect("an archive") else { panic!("not a range") };
+        let ArchivedQuery::Range(range) = Query::open(body).expect("an archive") else {
+            panic!("not a range")
+        };
         assert_eq!(range.key.as_slice(), b"loadgen/k0007");
     }
 
@@ -407,7 +499,9 @@ pub mod tests {
         let parse_request = |out: &[u8]| {
             let write = Write::open(body(out).1).expect("an archive");
             let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
-            let ArchivedTarget::Mod(revision) = &txn.nodes[0].compares[0].target else { panic!("no revision") };
+            let ArchivedTarget::Mod(revision) = &txn.nodes[0].compares[0].target else {
+                panic!("no revision")
+            };
             let (ArchivedStep::Put(put), ArchivedStep::Range(get)) =
                 (&txn.nodes[0].then[0], &txn.nodes[0].otherwise[0])
             else {
@@ -418,12 +512,17 @@ pub mod tests {
             (revision.to_native(), stamp_of(&put.value), put.value.len())
         };
         assert_eq!(parse_request(&out), (0x0102_0304, 0x55, 100));
-        let response = |flags, body: &[u8]| reply_frame(ResponseKind::Reply, 3, flags, 0x0102_0399, body);
+        let response =
+            |flags, body: &[u8]| reply_frame(ResponseKind::Reply, 3, flags, 0x0102_0399, body);
         out.clear();
         // Another client has changed the key, so the reply contains the current record.
-        native.decode(&response(0, &conflict_body(0x0102_0388)), &mut out, &mut completions).expect("valid");
+        native
+            .decode(&response(0, &conflict_body(0x0102_0388)), &mut out, &mut completions)
+            .expect("valid");
         assert_eq!((parse_request(&out).0, completions.len()), (0x0102_0388, 0));
-        native.decode(&response(reply_flag::SUCCEEDED, &[]), &mut out, &mut completions).expect("valid");
+        native
+            .decode(&response(reply_flag::SUCCEEDED, &[]), &mut out, &mut completions)
+            .expect("valid");
         assert_eq!((completions[0].verdict, completions[0].stamp), (Verdict::Ok, 1));
         assert_eq!(native.spec.seen_revisions[7].load(Ordering::Relaxed), 0x0102_0399);
     }
@@ -435,13 +534,28 @@ pub mod tests {
         let mut completions = Vec::new();
         native.handshake(&mut out);
         let mut input = Vec::new();
-        wire::put_frame(&mut input, ResponseKind::Welcome as u8, 0, &Welcome { body_max: 9 }.encode());
+        wire::put_frame(
+            &mut input,
+            ResponseKind::Welcome as u8,
+            0,
+            &Welcome { body_max: 9 }.encode(),
+        );
         for tag in 0..3 {
             native.encode(&Op { kind: OpKind::Write, key: 1, stamp: 1 }, tag, &mut out);
         }
         input.extend(reply_frame(ResponseKind::Reply, 2, 0, 77, &[]));
-        wire::put_frame(&mut input, ResponseKind::Error as u8, 0, &(ErrorCode::UnknownOutcome as u16).to_le_bytes());
-        wire::put_frame(&mut input, ResponseKind::Error as u8, 1, &(ErrorCode::Unconfirmed as u16).to_le_bytes());
+        wire::put_frame(
+            &mut input,
+            ResponseKind::Error as u8,
+            0,
+            &(ErrorCode::UnknownOutcome as u16).to_le_bytes(),
+        );
+        wire::put_frame(
+            &mut input,
+            ResponseKind::Error as u8,
+            1,
+            &(ErrorCode::Unconfirmed as u16).to_le_bytes(),
+        );
         assert_eq!(native.decode(&input, &mut out, &mut completions), Ok(input.len()));
         let expected = [
             (2, Verdict::Ok, 77, 0),

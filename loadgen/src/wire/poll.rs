@@ -1,4 +1,5 @@
-//! An epoll wrapper with nanosecond timeouts. loadgen does not use io_uring, so that it also runs on hosts that disable it.
+//! An epoll wrapper with nanosecond timeouts. loadgen does not use io_uring, so that it also runs
+//! on hosts that disable it.
 
 use std::io;
 use std::num::NonZeroU64;
@@ -7,8 +8,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 
-/// The maximum number of events that one wait returns. It is small, so that the last of these events is handled soon after its
-/// arrival.
+/// The maximum number of events that one wait returns. It is small, so that the last of these
+/// events is handled soon after its arrival.
 const EVENTS_MAX: usize = 64;
 
 /// A readiness event for the socket that was registered with `token`.
@@ -26,18 +27,31 @@ pub struct Poll {
 
 impl Poll {
     pub fn open() -> io::Result<Poll> {
-        // Minimize the timer slack. By default the kernel may delay a thread's timers by 50 us to save wake-ups, so scheduled
-        // requests would be sent late.
+        // Minimize the timer slack. By default the kernel may delay a thread's timers by 50 us to
+        // save wake-ups, so scheduled requests would be sent late.
         rustix::thread::set_current_timer_slack(NonZeroU64::new(1))?;
-        Ok(Poll { epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?, events: Vec::with_capacity(EVENTS_MAX) })
+        Ok(Poll {
+            epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            events: Vec::with_capacity(EVENTS_MAX),
+        })
     }
 
     pub fn add(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
-        Ok(epoll::add(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(wants_write))?)
+        Ok(epoll::add(
+            &self.epoll,
+            socket,
+            epoll::EventData::new_u64(token as u64),
+            interest_flags(wants_write),
+        )?)
     }
 
     pub fn modify(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
-        Ok(epoll::modify(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(wants_write))?)
+        Ok(epoll::modify(
+            &self.epoll,
+            socket,
+            epoll::EventData::new_u64(token as u64),
+            interest_flags(wants_write),
+        )?)
     }
 
     /// Changes the socket's registration so that only hang-ups and errors are reported.
@@ -46,12 +60,23 @@ impl Poll {
         Ok(epoll::modify(&self.epoll, socket, data, epoll::EventFlags::RDHUP)?)
     }
 
-    /// Waits at most `timeout_ns` (forever when `None`) and appends an event for each ready socket to `ready_events`.
-    pub fn wait(&mut self, timeout_ns: Option<u64>, ready_events: &mut Vec<ReadyEvent>) -> io::Result<()> {
-        let timeout =
-            timeout_ns.map(|ns| Timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as _ });
+    /// Waits at most `timeout_ns` (forever when `None`) and appends an event for each ready socket
+    /// to `ready_events`.
+    pub fn wait(
+        &mut self,
+        timeout_ns: Option<u64>,
+        ready_events: &mut Vec<ReadyEvent>,
+    ) -> io::Result<()> {
+        let timeout = timeout_ns.map(|ns| Timespec {
+            tv_sec: (ns / 1_000_000_000) as i64,
+            tv_nsec: (ns % 1_000_000_000) as _,
+        });
         self.events.clear();
-        match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), timeout.as_ref()) {
+        match epoll::wait(
+            &self.epoll,
+            rustix::buffer::spare_capacity(&mut self.events),
+            timeout.as_ref(),
+        ) {
             Ok(_) => {}
             Err(Errno::INTR) => return Ok(()),
             Err(other) => return Err(other.into()),
@@ -61,7 +86,8 @@ impl Poll {
             let is_broken = flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);
             ready_events.push(ReadyEvent {
                 token: event.data.u64() as usize,
-                // Report a broken socket as readable and writable, so that the next I/O call returns the error.
+                // Report a broken socket as readable and writable, so that the next I/O call
+                // returns the error.
                 is_readable: is_broken || flags.contains(epoll::EventFlags::IN),
                 is_writable: is_broken || flags.contains(epoll::EventFlags::OUT),
             });

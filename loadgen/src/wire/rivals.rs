@@ -12,7 +12,8 @@ fn completion(tag: u32, is_applied: bool) -> Completion {
     Completion::new(tag, if is_applied { Verdict::Ok } else { Verdict::Unknown(1) })
 }
 
-/// A request is an id of 8 bytes, a key and a value. A response is the id and one byte, which is 1 if the write was applied.
+/// A request is an id of 8 bytes, a key and a value. A response is the id and one byte, which is 1
+/// if the write was applied.
 pub struct FrameDriver(Arc<RequestSpec>);
 
 impl Driver for FrameDriver {
@@ -32,11 +33,16 @@ impl Driver for FrameDriver {
         self.0.push_value(op.stamp, out);
     }
 
-    fn decode(&mut self, input: &[u8], _out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        _out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize> {
         let (responses, rest) = input.as_chunks::<9>();
-        completions.extend(
-            responses.iter().map(|&[a, b, c, d, .., status]| completion(u32::from_le_bytes([a, b, c, d]), status == 1)),
-        );
+        completions.extend(responses.iter().map(|&[a, b, c, d, .., status]| {
+            completion(u32::from_le_bytes([a, b, c, d]), status == 1)
+        }));
         Ok(input.len() - rest.len())
     }
 }
@@ -73,7 +79,12 @@ impl Driver for NatsDriver {
         out.extend_from_slice(b"\r\n");
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line = String::from_utf8_lossy(&rest[..end]);
@@ -82,9 +93,12 @@ impl Driver for NatsDriver {
             let error = || DecodeError(format!("NATS sent {:?}", line.trim()));
             match words.next() {
                 Some("MSG") => {
-                    let tag =
-                        words.next().and_then(|subject| subject.rsplit('.').next()?.parse().ok()).ok_or_else(error)?;
-                    let len: u32 = words.last().and_then(|word| word.parse().ok()).ok_or_else(error)?;
+                    let tag = words
+                        .next()
+                        .and_then(|subject| subject.rsplit('.').next()?.parse().ok())
+                        .ok_or_else(error)?;
+                    let len: u32 =
+                        words.last().and_then(|word| word.parse().ok()).ok_or_else(error)?;
                     let Some(body) = tail.split_off(..len as usize + 2) else { break };
                     completions.push(completion(tag, body.starts_with(b"{\"stream\"")));
                 }
@@ -106,10 +120,12 @@ mod tests {
 
     #[test]
     fn only_a_complete_acknowledgement_of_nats_counts() {
-        let mut driver = NatsDriver::new(&RequestSpec::for_test(Protocol::Nats, "k", 1, 1).into(), 9);
+        let mut driver =
+            NatsDriver::new(&RequestSpec::for_test(Protocol::Nats, "k", 1, 1).into(), 9);
         let mut out = Vec::new();
         let mut completions = Vec::new();
-        let input = b"PING\r\nMSG i.7 1 12\r\n{\"stream\":1}\r\nMSG i.8 1 11\r\n{\"error\":1}\r\nMSG i.2 1 12\r\n{";
+        let input = b"PING\r\nMSG i.7 1 12\r\n{\"stream\":1}\r\nMSG i.8 1 11\r\n{\"error\":1}\r\n\
+            MSG i.2 1 12\r\n{";
         assert_eq!(driver.decode(input, &mut out, &mut completions), Ok(input.len() - 15));
         assert_eq!(
             crate::wire::tests::outcomes(&completions),

@@ -29,8 +29,8 @@ pub struct Credentials {
     /// Name that the servers' certificates must have [default: the host as given]
     #[arg(long, value_name = "NAME", requires = "tls_ca")]
     pub tls_name: Option<String>,
-    /// Credentials for etcd, or for zk digest authentication, where the keys are restricted to this user. Defaults to
-    /// $LOADGEN_USER
+    /// Credentials for etcd, or for zk digest authentication, where the keys are restricted to this
+    /// user. Defaults to $LOADGEN_USER
     #[arg(long, value_name = "NAME:PASSWORD")]
     pub user: Option<String>,
     /// The ACL token for consul. Defaults to $LOADGEN_TOKEN
@@ -52,39 +52,60 @@ pub struct TlsConfig {
     config: Arc<ClientConfig>,
     /// The same configuration without ALPN, for the status requests that find the leader.
     pub no_alpn_config: Arc<ClientConfig>,
-    /// The expected certificate name of each server. An unlisted server is verified against its IP address.
+    /// The expected certificate name of each server. An unlisted server is verified against its IP
+    /// address.
     server_names: Vec<(SocketAddr, ServerName<'static>)>,
     /// The value of `--tls-name`, which replaces all of `server_names`.
     name_override: Option<ServerName<'static>>,
 }
 
 impl SecurityConfig {
-    /// Builds the configuration from flags and environment variables. `servers` pairs each name from the command line with its
-    /// resolved address.
-    pub fn load(args: &Credentials, target: Protocol, servers: &[(String, SocketAddr)]) -> Result<SecurityConfig> {
+    /// Builds the configuration from flags and environment variables. `servers` pairs each name
+    /// from the command line with its resolved address.
+    pub fn load(
+        args: &Credentials,
+        target: Protocol,
+        servers: &[(String, SocketAddr)],
+    ) -> Result<SecurityConfig> {
         let from_env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let takes_user = matches!(target, Protocol::Zk | Protocol::Etcd);
-        let user = args.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
+        let user =
+            args.user.clone().or_else(|| takes_user.then(|| from_env("LOADGEN_USER")).flatten());
         let token = args.token.clone();
-        let token = token.or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
+        let token = token
+            .or_else(|| (target == Protocol::Consul).then(|| from_env("LOADGEN_TOKEN")).flatten());
         if user.is_some() && !takes_user {
             match target {
                 Protocol::Consul => bail!("--user is for zk and etcd; Consul takes --token"),
-                _ => bail!("--user is for zk and etcd; native clients authenticate with --tls-cert"),
+                _ => {
+                    bail!("--user is for zk and etcd; native clients authenticate with --tls-cert")
+                }
             }
         }
         if token.is_some() && target != Protocol::Consul {
             bail!("--token is only for Consul; zk and etcd take --user NAME:PASSWORD");
         }
-        let user = user.as_deref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
-        let user = user.transpose()?.map(|(name, password)| (name.to_string(), password.to_string()));
-        let tls = args.tls_ca.as_ref().map(|ca| TlsConfig::load(ca, args, target, servers)).transpose()?;
+        let user = user
+            .as_deref()
+            .map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
+        let user =
+            user.transpose()?.map(|(name, password)| (name.to_string(), password.to_string()));
+        let tls = args
+            .tls_ca
+            .as_ref()
+            .map(|ca| TlsConfig::load(ca, args, target, servers))
+            .transpose()?;
         Ok(SecurityConfig { tls, user, token })
     }
 }
 
 impl TlsConfig {
-    fn load(ca: &Path, args: &Credentials, target: Protocol, servers: &[(String, SocketAddr)]) -> Result<TlsConfig> {
+    fn load(
+        ca: &Path,
+        args: &Credentials,
+        target: Protocol,
+        servers: &[(String, SocketAddr)],
+    ) -> Result<TlsConfig> {
         let client_cert = args.tls_cert.as_deref().zip(args.tls_key.as_deref());
         let no_alpn_config = quorate_tls::client_config(ca, client_cert)?;
         let mut config = ClientConfig::clone(&no_alpn_config);
@@ -94,13 +115,15 @@ impl TlsConfig {
             _ => Vec::new(),
         };
         let parse_name = |text: &str| {
-            ServerName::try_from(text.to_string()).with_context(|| format!("{text} is not a valid TLS server name"))
+            ServerName::try_from(text.to_string())
+                .with_context(|| format!("{text} is not a valid TLS server name"))
         };
         let host_of = |text: &str| {
             let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
             host.trim_start_matches('[').trim_end_matches(']').to_string()
         };
-        let server_names = servers.iter().map(|(server, address)| Ok((*address, parse_name(&host_of(server))?)));
+        let server_names =
+            servers.iter().map(|(server, address)| Ok((*address, parse_name(&host_of(server))?)));
         Ok(TlsConfig {
             config: Arc::new(config),
             no_alpn_config,
@@ -110,14 +133,20 @@ impl TlsConfig {
     }
 
     pub fn server_name(&self, server: SocketAddr) -> ServerName<'static> {
-        let listed_name = self.server_names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
-        self.name_override.as_ref().or(listed_name).cloned().unwrap_or_else(|| ServerName::from(server.ip()))
+        let listed_name =
+            self.server_names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
+        self.name_override
+            .as_ref()
+            .or(listed_name)
+            .cloned()
+            .unwrap_or_else(|| ServerName::from(server.ip()))
     }
 
     pub fn new_session(&self, server: SocketAddr) -> io::Result<ClientConnection> {
-        let mut session =
-            ClientConnection::new(self.config.clone(), self.server_name(server)).map_err(io::Error::other)?;
-        session.set_buffer_limit(None); // The limit on outstanding operations already bounds the buffer.
+        let mut session = ClientConnection::new(self.config.clone(), self.server_name(server))
+            .map_err(io::Error::other)?;
+        // The limit on outstanding operations already bounds the buffer.
+        session.set_buffer_limit(None);
         Ok(session)
     }
 }

@@ -1,4 +1,5 @@
-//! A non-blocking socket with input and output buffers. It does not allocate once the buffers have grown to their working size.
+//! A non-blocking socket with input and output buffers. It does not allocate once the buffers have
+//! grown to their working size.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,9 +19,11 @@ const PREFIX_LEN: usize = 2;
 
 #[derive(Debug)]
 pub struct BufferedSocket {
-    /// If `is_datagram` is set, this `TcpStream` wraps a connected UDP socket, which supports the same read and write calls.
+    /// If `is_datagram` is set, this `TcpStream` wraps a connected UDP socket, which supports the
+    /// same read and write calls.
     stream: TcpStream,
-    /// Whether each message is one datagram. In both buffers, each datagram is preceded by its length.
+    /// Whether each message is one datagram. In both buffers, each datagram is preceded by its
+    /// length.
     is_datagram: bool,
     tls: Option<Box<ClientConnection>>,
     input: Vec<u8>,
@@ -66,22 +69,32 @@ impl BufferedSocket {
     pub fn connect_udp(address: SocketAddr) -> io::Result<BufferedSocket> {
         let fd = open_socket(address, SocketType::DGRAM)?;
         rustix::net::connect(&fd, &address)?;
-        Ok(BufferedSocket { is_datagram: true, ..BufferedSocket::from_stream(fd.into(), DEFAULT_BUFFER_BYTES) })
+        Ok(BufferedSocket {
+            is_datagram: true,
+            ..BufferedSocket::from_stream(fd.into(), DEFAULT_BUFFER_BYTES)
+        })
     }
 
-    /// Starts to connect and returns at once. When the socket is writable, `check_connected` returns the outcome.
-    pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>, capacity: usize) -> io::Result<BufferedSocket> {
+    /// Starts to connect and returns at once. When the socket is writable, `check_connected`
+    /// returns the outcome.
+    pub fn connect(
+        address: SocketAddr,
+        tls: Option<&TlsConfig>,
+        capacity: usize,
+    ) -> io::Result<BufferedSocket> {
         let fd = open_socket(address, SocketType::STREAM)?;
         let mut socket = match rustix::net::connect(&fd, &address) {
-            Ok(()) | Err(rustix::io::Errno::INPROGRESS) => BufferedSocket::new(fd.into(), capacity)?,
+            Ok(()) | Err(rustix::io::Errno::INPROGRESS) => {
+                BufferedSocket::new(fd.into(), capacity)?
+            }
             Err(other) => return Err(other.into()),
         };
         socket.tls = tls.map(|tls| tls.new_session(address)).transpose()?.map(Box::new);
         Ok(socket)
     }
 
-    /// Registers a connecting socket with `poll`, which reports it as writable once the connection attempt has succeeded or
-    /// failed.
+    /// Registers a connecting socket with `poll`, which reports it as writable once the connection
+    /// attempt has succeeded or failed.
     pub fn register(self, poll: &Poll, token: usize) -> io::Result<BufferedSocket> {
         poll.add(&self.stream, token, true).map(|()| self)
     }
@@ -94,9 +107,14 @@ impl BufferedSocket {
         &self.stream
     }
 
-    /// Reads from the socket once. If more input remains, level-triggered epoll reports the socket again.
+    /// Reads from the socket once. If more input remains, level-triggered epoll reports the socket
+    /// again.
     pub fn fill(&mut self) -> io::Result<FillResult> {
-        let min_space = if self.is_datagram { PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX) } else { FREE_SPACE_MIN };
+        let min_space = if self.is_datagram {
+            PREFIX_LEN + usize::from(RESPONSE_BYTES_MAX)
+        } else {
+            FREE_SPACE_MIN
+        };
         if self.read_pos == self.write_pos {
             self.read_pos = 0;
             self.write_pos = 0;
@@ -116,7 +134,8 @@ impl BufferedSocket {
             Ok(0) if !self.is_datagram => Ok(FillResult::Closed),
             Ok(count) => {
                 if self.is_datagram {
-                    self.input[self.write_pos..][..PREFIX_LEN].copy_from_slice(&(count as u16).to_be_bytes());
+                    self.input[self.write_pos..][..PREFIX_LEN]
+                        .copy_from_slice(&(count as u16).to_be_bytes());
                 }
                 self.write_pos += prefix_len + count;
                 self.bytes_in += count as u64;
@@ -127,7 +146,8 @@ impl BufferedSocket {
         }
     }
 
-    /// Reads from the socket and drains all decrypted data, because epoll cannot report data that the TLS session has buffered.
+    /// Reads from the socket and drains all decrypted data, because epoll cannot report data that
+    /// the TLS session has buffered.
     fn fill_tls(&mut self) -> io::Result<FillResult> {
         let tls = self.tls.as_mut().expect("checked by the caller");
         let mut is_closed = false;
@@ -138,7 +158,8 @@ impl BufferedSocket {
             Err(error) => return Err(error),
         }
         let tls_result = tls.process_new_packets();
-        // Send any pending messages of the TLS handshake. Bytes that the socket does not accept now go out with the next request.
+        // Send any pending messages of the TLS handshake. Bytes that the socket does not accept now
+        // go out with the next request.
         while tls.wants_write() {
             match tls.write_tls(&mut self.stream) {
                 Ok(count) => self.bytes_out += count as u64,
@@ -147,7 +168,9 @@ impl BufferedSocket {
                 Err(error) => return Err(error),
             }
         }
-        tls_result.map_err(|error| io::Error::other(format!("TLS: {}", quorate_tls::describe_error(&error))))?;
+        tls_result.map_err(|error| {
+            io::Error::other(format!("TLS: {}", quorate_tls::describe_error(&error)))
+        })?;
         let start = self.write_pos;
         loop {
             if self.input.len() - self.write_pos < FREE_SPACE_MIN {
@@ -162,7 +185,9 @@ impl BufferedSocket {
             }
         }
         if is_closed && tls.is_handshaking() {
-            return Err(io::Error::other("the server closed the connection during the TLS handshake"));
+            return Err(io::Error::other(
+                "the server closed the connection during the TLS handshake",
+            ));
         }
         match self.write_pos > start {
             true => Ok(FillResult::Data),
@@ -185,7 +210,8 @@ impl BufferedSocket {
         self.sent_bytes < self.out.len() || self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
-    /// Sends as much output as possible. Returns false if the socket is full, so that the caller must wait until it is writable.
+    /// Sends as much output as possible. Returns false if the socket is full, so that the caller
+    /// must wait until it is writable.
     pub fn flush(&mut self) -> io::Result<bool> {
         if let Some(tls) = &mut self.tls {
             tls.writer().write_all(&self.out)?;

@@ -5,14 +5,18 @@ pub mod session;
 use std::sync::Arc;
 
 use session::{
-    CREATE, CREATE2, GET_CHILDREN, GET_DATA, PERSISTENT, PING, Reply, SET_DATA, SYNC, Session, XID_PING, begin_frame,
-    end_frame, i32_at, i64_at, put_acl, put_bytes, put_i32,
+    CREATE, CREATE2, GET_CHILDREN, GET_DATA, PERSISTENT, PING, Reply, SET_DATA, SYNC, Session,
+    XID_PING, begin_frame, end_frame, i32_at, i64_at, put_acl, put_bytes, put_i32,
 };
 
-use super::{Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
+use super::{
+    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict,
+    stamp_of,
+};
 use crate::types::ReadMode;
 
-/// A flag in the xid of the `sync` that precedes a linearizable read. The other bits equal the read's xid.
+/// A flag in the xid of the `sync` that precedes a linearizable read. The other bits equal the
+/// read's xid.
 const SYNC_BIT: i32 = 1 << 30;
 /// A flag in the xid of a scan's requests. All requests of one scan have the same xid.
 const SCAN_BIT: i32 = 1 << 29;
@@ -107,13 +111,15 @@ impl Driver for ZkDriver {
                 }
                 self.begin_get_data(op.key, xid, out)
             }
-            // A scan reads the znodes and also lists their parent's children. loadgen already knows the names, but a real client
-            // would have to list them.
+            // A scan reads the znodes and also lists their parent's children. loadgen already knows
+            // the names, but a real client would have to list them.
             OpKind::Scan => {
                 let xid = xid | SCAN_BIT;
-                self.scans[tag as usize] = ScanState { remaining_replies: op.stamp as u32 + 1, verdict: Verdict::Ok };
+                self.scans[tag as usize] =
+                    ScanState { remaining_replies: op.stamp as u32 + 1, verdict: Verdict::Ok };
                 for index in 0..op.stamp {
-                    let frame = self.begin_get_data((op.key + index) % self.spec.key_count, xid, out);
+                    let frame =
+                        self.begin_get_data((op.key + index) % self.spec.key_count, xid, out);
                     end_frame(out, frame);
                 }
                 let frame = begin_frame(out, xid, GET_CHILDREN);
@@ -122,7 +128,9 @@ impl Driver for ZkDriver {
                 out.push(0);
                 frame
             }
-            OpKind::CompareAndSwap => unreachable!("the plan rejects this operation for this protocol"),
+            OpKind::CompareAndSwap => {
+                unreachable!("the plan rejects this operation for this protocol")
+            }
             OpKind::Rmw => {
                 self.rmw_states[tag as usize] = RmwState::new(op);
                 self.begin_get_data(op.key, xid, out)
@@ -131,7 +139,12 @@ impl Driver for ZkDriver {
         end_frame(out, frame);
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        completions: &mut Vec<Completion>,
+    ) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(reply) = self.session.next_reply(&mut rest)? {
             completions.extend(self.on_reply(&reply, out)?);
@@ -157,9 +170,14 @@ impl ZkDriver {
     }
 
     /// Handles a reply. Returns a completion if no further reply belongs to the same operation.
-    fn on_reply(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
+    fn on_reply(
+        &mut self,
+        reply: &Reply<'_>,
+        out: &mut Vec<u8>,
+    ) -> DecodeResult<Option<Completion>> {
         let Reply { xid, err, body } = *reply;
-        let unexpected_reply = || DecodeError(format!("a reply to xid {xid}, which was never sent"));
+        let unexpected_reply =
+            || DecodeError(format!("a reply to xid {xid}, which was never sent"));
         if xid < 0 {
             return Ok(None); // Ignore the reply to a ping.
         }
@@ -204,13 +222,14 @@ impl ZkDriver {
         frame
     }
 
-    /// Handles a reply within a read-modify-write. Returns a completion if the operation has ended, and otherwise sends the next
-    /// request.
+    /// Handles a reply within a read-modify-write. Returns a completion if the operation has ended,
+    /// and otherwise sends the next request.
     fn on_rmw(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
         let Reply { xid, err, body } = *reply;
         let rmw = self.rmw_states[xid as usize];
         if err == 0 && !rmw.is_writing {
-            let short_body_error = || DecodeError(format!("the body of a read has {} bytes, too few", body.len()));
+            let short_body_error =
+                || DecodeError(format!("the body of a read has {} bytes, too few", body.len()));
             let (_, stat) = split_data_and_stat(body).ok_or_else(short_body_error)?;
             let frame = begin_frame(out, xid, SET_DATA);
             self.put_path(rmw.key, out);
@@ -221,10 +240,16 @@ impl ZkDriver {
         } else if err == BAD_VERSION {
             let frame = self.begin_get_data(rmw.key, xid, out);
             end_frame(out, frame);
-            self.rmw_states[xid as usize] = RmwState { is_writing: false, retries: rmw.retries + 1, ..rmw };
+            self.rmw_states[xid as usize] =
+                RmwState { is_writing: false, retries: rmw.retries + 1, ..rmw };
         } else {
             let verdict = verdict_of(OpKind::Write, err);
-            return Ok(Some(Completion { tag: xid as u32, verdict, revision: 0, stamp: rmw.retries }));
+            return Ok(Some(Completion {
+                tag: xid as u32,
+                verdict,
+                revision: 0,
+                stamp: rmw.retries,
+            }));
         }
         Ok(None)
     }
@@ -232,10 +257,13 @@ impl ZkDriver {
 
 /// Copies the revision and the stamp from the body of a successful reply to `completion`.
 fn read_body(kind: OpKind, body: &[u8], completion: &mut Completion) -> DecodeResult<()> {
-    let short_body_error = || DecodeError(format!("the body of a {kind:?} reply has {} bytes, too few", body.len()));
+    let short_body_error =
+        || DecodeError(format!("the body of a {kind:?} reply has {} bytes, too few", body.len()));
     match kind {
         OpKind::CreateRoot | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {}
-        OpKind::Write => completion.revision = mzxid(body.get(..STAT_LEN).ok_or_else(short_body_error)?),
+        OpKind::Write => {
+            completion.revision = mzxid(body.get(..STAT_LEN).ok_or_else(short_body_error)?)
+        }
         OpKind::Read | OpKind::VerifyRead | OpKind::Create => {
             let (data, stat) = split_data_and_stat(body).ok_or_else(short_body_error)?;
             completion.revision = mzxid(stat);
@@ -255,8 +283,8 @@ fn split_data_and_stat(body: &[u8]) -> Option<(&[u8], &[u8])> {
 fn verdict_of(kind: OpKind, err: i32) -> Verdict {
     match err {
         0 => Verdict::Ok,
-        // A read of a missing znode succeeds, as in the other protocols. If the znode should exist, the history check reports a
-        // lost write.
+        // A read of a missing znode succeeds, as in the other protocols. If the znode should exist,
+        // the history check reports a lost write.
         NO_NODE if kind.is_read() => Verdict::Ok,
         NODE_EXISTS if matches!(kind, OpKind::Create | OpKind::CreateRoot) => Verdict::Ok,
         CONNECTION_LOSS | OPERATION_TIMEOUT => Verdict::Unknown(err),
@@ -268,9 +296,11 @@ fn mzxid(stat: &[u8]) -> u64 {
     i64_at(stat, 8) as u64
 }
 
-/// Returns the ancestor of `prefix` at depth `index`. For `/a/b/k`, index 0 is `/a` and index 1 is `/a/b`.
+/// Returns the ancestor of `prefix` at depth `index`. For `/a/b/k`, index 0 is `/a` and index 1 is
+/// `/a/b`.
 fn nth_parent(prefix: &str, index: u64) -> &[u8] {
-    let slash = prefix.bytes().enumerate().skip(1).filter(|&(_, byte)| byte == b'/').nth(index as usize);
+    let slash =
+        prefix.bytes().enumerate().skip(1).filter(|&(_, byte)| byte == b'/').nth(index as usize);
     let end = slash.expect("the index is below `root_count`").0;
     &prefix.as_bytes()[..end]
 }
@@ -313,7 +343,8 @@ pub mod tests {
     fn connect_request_matches_the_specification() {
         let mut out = Vec::new();
         driver(ReadMode::Local).handshake(&mut out);
-        let mut expected = vec![0, 0, 0, 0x2d, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x75, 0x30];
+        let mut expected =
+            vec![0, 0, 0, 0x2d, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x75, 0x30];
         expected.extend_from_slice(&[0; 8]);
         expected.extend_from_slice(&[0, 0, 0, 16]);
         expected.extend_from_slice(&[0; 17]);
@@ -338,7 +369,9 @@ pub mod tests {
         put_bytes(&mut response, &[9; 16]);
         assert!(zk.decode(&response, &mut out, &mut Vec::new()).is_ok() && !zk.is_ready());
         assert!(zk.decode(&reply(XID_AUTH, -115, &[]), &mut out, &mut Vec::new()).is_err());
-        assert!(zk.decode(&reply(XID_AUTH, 0, &[]), &mut out, &mut Vec::new()).is_ok() && zk.is_ready());
+        assert!(
+            zk.decode(&reply(XID_AUTH, 0, &[]), &mut out, &mut Vec::new()).is_ok() && zk.is_ready()
+        );
         out.clear();
         zk.encode(&Op { kind: OpKind::Create, key: 1, stamp: 1 }, 0, &mut out);
         assert!(out.windows(4).any(|window| window == b"auth"), "only that user may touch it");
@@ -390,8 +423,11 @@ pub mod tests {
     fn a_scan_fails_if_any_of_its_requests_failed() {
         const NO_AUTH: i32 = -102;
         let mut zk = connected_driver(ReadMode::Local);
-        // Both scans use the same tag, so the second scan also shows that the failure of the first is forgotten.
-        for (codes, expected) in [([0, NO_AUTH, 0], Verdict::Failed(NO_AUTH)), ([0, NO_NODE, 0], Verdict::Ok)] {
+        // Both scans use the same tag, so the second scan also shows that the failure of the first
+        // is forgotten.
+        for (codes, expected) in
+            [([0, NO_AUTH, 0], Verdict::Failed(NO_AUTH)), ([0, NO_NODE, 0], Verdict::Ok)]
+        {
             let mut out = Vec::new();
             let mut completions = Vec::new();
             zk.encode(&Op { kind: OpKind::Scan, key: 3, stamp: 2 }, 1, &mut out);
@@ -424,18 +460,27 @@ pub mod tests {
             assert_eq!(zk.decode(&response, &mut out, &mut completions), Ok(response.len()));
             assert_eq!((i32_at(&out, 4), i32_at(&out, 8), completions.len()), (2, kind, 0));
             if let Some(version) = version {
-                assert_eq!(i32_at(&out, out.len() - 4), version, "the write uses the version that was read");
+                assert_eq!(
+                    i32_at(&out, out.len() - 4),
+                    version,
+                    "the write uses the version that was read"
+                );
             }
         }
         let last_reply = reply(2, 0, &[0; STAT_LEN]);
         assert_eq!(zk.decode(&last_reply, &mut out, &mut completions), Ok(last_reply.len()));
-        assert_eq!((completions.len(), completions[0].verdict, completions[0].stamp), (1, Verdict::Ok, 1));
+        assert_eq!(
+            (completions.len(), completions[0].verdict, completions[0].stamp),
+            (1, Verdict::Ok, 1)
+        );
     }
 
     #[test]
     fn wrong_protocol_is_rejected_with_a_reason() {
         let mut zk = connected_driver(ReadMode::Local);
-        let error = zk.decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
+        let error = zk
+            .decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new())
+            .unwrap_err();
         assert!(error.0.contains("not ZooKeeper"), "{error}");
         let unexpected_reply = reply(9, 0, &[]);
         assert!(zk.decode(&unexpected_reply, &mut Vec::new(), &mut Vec::new()).is_err());

@@ -1,5 +1,5 @@
-//! Checks that loadgen avoids coordinated omission. A stall of one second in a window of 12 seconds must appear in the latencies
-//! of all operations that were due during the stall.
+//! Checks that loadgen avoids coordinated omission. A stall of one second in a window of 12 seconds
+//! must appear in the latencies of all operations that were due during the stall.
 
 use std::thread;
 
@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use crate::{NullServer, json, run};
 
-/// The test always asserts lower bounds on the latencies, which a client with coordinated omission would not reach. A busy
-/// machine adds stalls of its own, so the upper bounds apply only if a concurrent run against a healthy server saw no stall.
+/// The test always asserts lower bounds on the latencies, which a client with coordinated omission
+/// would not reach. A busy machine adds stalls of its own, so the upper bounds apply only if a
+/// concurrent run against a healthy server saw no stall.
 #[test]
 #[ignore = "slow: measures for 12 to 36 seconds"]
 fn open_loop_latency_includes_the_full_stall() {
@@ -23,18 +24,23 @@ fn open_loop_latency_includes_the_full_stall() {
         let healthy_server = NullServer::start("zk");
         let (result, control_run) = thread::scope(|scope| {
             let control_run = scope.spawn(|| json(&run("zk", &healthy_server.address, LOAD_FLAGS)));
-            (json(&run("zk", &null_server.address, LOAD_FLAGS)), control_run.join().expect("the run ends"))
+            (
+                json(&run("zk", &null_server.address, LOAD_FLAGS)),
+                control_run.join().expect("the run ends"),
+            )
         });
         let [p99, p90, service_p99, gap_ms] = metrics(&result);
         assert_eq!(result["samples"], 24_000, "no slot of the schedule is skipped");
         assert_eq!(result["errors"], 0);
-        // A twelfth of the operations are due during the stall, and their waiting times are spread evenly between 0 and 1 s. So
-        // 1% of all operations wait longer than 0.88 s.
+        // A twelfth of the operations are due during the stall, and their waiting times are spread
+        // evenly between 0 and 1 s. So 1% of all operations wait longer than 0.88 s.
         assert!(p99 >= 835_000.0, "p99 {p99} us, arithmetic says 0.88 s");
         assert!(gap_ms >= 950.0, "{gap_ms} ms");
-        // The slowest tenth covers the stall and the next 0.2 s, in which the client works off its backlog. So the p90 is not
-        // affected. Most delayed operations have a short service time, because they were sent only after the stall.
-        let is_exact = p99 <= 925_000.0 && p90 < 50_000.0 && gap_ms < 1100.0 && service_p99 < 50_000.0;
+        // The slowest tenth covers the stall and the next 0.2 s, in which the client works off its
+        // backlog. So the p90 is not affected. Most delayed operations have a short service time,
+        // because they were sent only after the stall.
+        let is_exact =
+            p99 <= 925_000.0 && p90 < 50_000.0 && gap_ms < 1100.0 && service_p99 < 50_000.0;
         if is_exact {
             return;
         }

@@ -1,5 +1,5 @@
-//! Tests of the `loadgen` program. Test machines are noisy, so tests wait for events rather than for fixed times, and fail only
-//! on results that noise cannot explain.
+//! Tests of the `loadgen` program. Test machines are noisy, so tests wait for events rather than
+//! for fixed times, and fail only on results that noise cannot explain.
 
 mod abuse;
 mod coordinated_omission;
@@ -32,7 +32,11 @@ pub fn run(target: &str, server: &str, flags: &str) -> Output {
 }
 
 pub fn loadgen_in(dir: &std::path::Path, args: &str) -> Output {
-    Command::new(LOADGEN).current_dir(dir).args(args.split_whitespace()).output().expect("loadgen runs")
+    Command::new(LOADGEN)
+        .current_dir(dir)
+        .args(args.split_whitespace())
+        .output()
+        .expect("loadgen runs")
 }
 
 pub fn stderr_of(output: &Output) -> String {
@@ -41,10 +45,12 @@ pub fn stderr_of(output: &Output) -> String {
 
 #[track_caller]
 pub fn json(output: &Output) -> serde_json::Value {
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", stderr_of(output)))
+    serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {}", stderr_of(output)))
 }
 
-/// Asserts the exit code, and that each of `fragments` appears on standard error or standard output.
+/// Asserts the exit code, and that each of `fragments` appears on standard error or standard
+/// output.
 #[track_caller]
 pub fn assert_output(output: &Output, code: i32, fragments: &[&str]) {
     let text = stderr_of(output) + &String::from_utf8_lossy(&output.stdout);
@@ -64,7 +70,8 @@ impl NullServer {
 
     pub fn start_with(protocol: &str, flags: &[&str]) -> NullServer {
         let args = ["null", "--protocol", protocol, "--listen", "127.0.0.1:0"];
-        let mut process = Process::spawn(Command::new(LOADGEN).args(args).args(flags).stdout(Stdio::piped()));
+        let mut process =
+            Process::spawn(Command::new(LOADGEN).args(args).args(flags).stdout(Stdio::piped()));
         let mut line = String::new();
         let out = process.0.stdout.take().expect("piped");
         BufReader::new(out).read_line(&mut line).expect("the server prints its address");
@@ -72,10 +79,12 @@ impl NullServer {
         NullServer { process, address }
     }
 
-    /// Waits until the server has used 100 ms of CPU time, which shows that loadgen has begun to send requests.
+    /// Waits until the server has used 100 ms of CPU time, which shows that loadgen has begun to
+    /// send requests.
     pub fn await_load(&self) {
         let cpu_ticks = || {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid())).unwrap_or_default();
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid()))
+                .unwrap_or_default();
             let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
             fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
         };

@@ -1,4 +1,5 @@
-//! Checks that the committed tables match their raw files, and that no result file contains local paths.
+//! Checks that the committed tables match their raw files, and that no result file contains local
+//! paths.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,8 +9,11 @@ use crate::{LOADGEN, NullServer, run_command, stderr_of};
 #[test]
 fn committed_tables_match_the_raw_files() {
     let results_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results");
-    let output =
-        Command::new(LOADGEN).args(["report", "--claims", "--check"]).arg(&results_dir).output().expect("loadgen runs");
+    let output = Command::new(LOADGEN)
+        .args(["report", "--claims", "--check"])
+        .arg(&results_dir)
+        .output()
+        .expect("loadgen runs");
     assert!(output.status.success(), "{}", stderr_of(&output));
 }
 
@@ -51,19 +55,21 @@ fn a_user_command_is_stored_without_its_local_paths() {
     let stored_result = std::fs::read_to_string(results_dir.join("result.json")).expect("a result");
     assert!(stored_result.contains("\"command\": \"test -e marker\""), "{stored_result}");
     assert!(list_files(&results_dir).iter().all(|path| {
-        !String::from_utf8_lossy(&std::fs::read(path).expect("there")).contains(&work_dir.display().to_string())
+        !String::from_utf8_lossy(&std::fs::read(path).expect("there"))
+            .contains(&work_dir.display().to_string())
     }));
 }
 
-/// The filter through which the benchmark scripts pass stored commands, server output and configurations replaces local paths
-/// with placeholders.
+/// The filter through which the benchmark scripts pass stored commands, server output and
+/// configurations replaces local paths with placeholders.
 #[test]
 fn scripts_redact_local_paths() {
     let common_script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/benches/common");
     let script =
         ". \"$0\"; scratch=$PWD/target/measure.x data=$scratch/data out=/elsewhere/o bin=/elsewhere/bin HOME=/home/me
         plain <<<\"$bin/quorate dev --data $data; cp $PWD/README.md $out/x $scratch/y; ls $PWD /home/me/z\"";
-    let output = Command::new("bash").args(["-c", script]).arg(common_script).output().expect("bash runs");
+    let output =
+        Command::new("bash").args(["-c", script]).arg(common_script).output().expect("bash runs");
     let stdout = String::from_utf8_lossy(&output.stdout);
     let expected = "BIN/quorate dev --data DATA; cp README.md OUT/x SCRATCH/y; ls . ~/z\n";
     assert_eq!(stdout, expected, "{}", stderr_of(&output));

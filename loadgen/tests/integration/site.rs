@@ -1,4 +1,5 @@
-//! Tests the static site, generated both from small synthetic results and from the committed results.
+//! Tests the static site, generated both from small synthetic results and from the committed
+//! results.
 
 use std::fs;
 use std::path::Path;
@@ -23,17 +24,20 @@ fn env() -> Value {
     json!({ "kernel": "6.1", "cpu": { "model": "Testium", "online": 4 } })
 }
 
-/// Writes three rounds of results for two systems, and archives them as the benchmark scripts do. The second system is ten times
-/// slower.
+/// Writes three rounds of results for two systems, and archives them as the benchmark scripts do.
+/// The second system is ten times slower.
 fn write_series(dir: &Path, versions: &Value) {
     let names = ["few", "many", "large", "kill"];
     let workloads = names.map(|name| json!({ "name": name, "what": "<b>writes</b>" }));
     let systems = ["quorate-etcd", "etcd"];
-    let series = json!({ "title": "T", "command": "c", "systems": systems, "workloads": workloads });
+    let series =
+        json!({ "title": "T", "command": "c", "systems": systems, "workloads": workloads });
     write(&dir.join("series.json"), series);
     write(&dir.join("env.json"), env());
     write(&dir.join("versions.json"), versions);
-    for (name, conns, size) in [("few", 1, 100), ("many", 50, 100), ("large", 70, 4096), ("kill", 9, 100)] {
+    for (name, conns, size) in
+        [("few", 1, 100), ("many", 50, 100), ("large", 70, 4096), ("kill", 9, 100)]
+    {
         for (system, slowdown) in systems.into_iter().zip([1, 10]) {
             for round in 1..=3 {
                 let fault = if name == "kill" { json!({ "what": "kill" }) } else { Value::Null };
@@ -44,11 +48,15 @@ fn write_series(dir: &Path, versions: &Value) {
                 });
                 let run = dir.join(format!("runs/{name}/{system}/{round}"));
                 write(&run.join("result.json"), result);
-                write(&run.join("lat-write.hgrm"), format!("{slowdown} 0 1 1\n{} 0.99 99 100\n", slowdown * round * 2));
+                write(
+                    &run.join("lat-write.hgrm"),
+                    format!("{slowdown} 0 1 1\n{} 0.99 99 100\n", slowdown * round * 2),
+                );
             }
         }
     }
-    let tar_status = Command::new("tar").current_dir(dir).args(["-czf", "runs.tar.gz", "runs"]).status();
+    let tar_status =
+        Command::new("tar").current_dir(dir).args(["-czf", "runs.tar.gz", "runs"]).status();
     assert!(tar_status.expect("tar runs").success());
     fs::remove_dir_all(dir.join("runs")).expect("removed");
 }
@@ -58,7 +66,10 @@ fn project() -> tempfile::TempDir {
     let scratch_dir = tempfile::tempdir().expect("scratch");
     let results_dir = scratch_dir.path().join("results");
     write_series(&results_dir.join("1-old"), &json!({}));
-    write_series(&results_dir.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
+    write_series(
+        &results_dir.join("2-new"),
+        &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }),
+    );
     let workloads = ["500000", "2000000"].map(|keys| json!({ "name": keys, "what": "writes" }));
     write(
         &results_dir.join("3-state/series.json"),
@@ -86,7 +97,9 @@ fn between<'a>(text: &'a str, open: &str, close: &str) -> Vec<&'a str> {
 
 /// Returns the text content of each chart on a page.
 fn charts(page: &str) -> Vec<String> {
-    let text_of = |svg: &str| between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ");
+    let text_of = |svg: &str| {
+        between(svg, ">", "<").join(" ").split_whitespace().collect::<Vec<_>>().join(" ")
+    };
     between(page, "<svg", "</svg>").into_iter().map(|svg| text_of(&format!("{svg}<"))).collect()
 }
 
@@ -96,12 +109,16 @@ fn charts_show_the_figures_of_the_raw_files() {
     let gap_chart = &charts(&page(project.path(), "failover"))[0];
     assert!(gap_chart.contains("quorate-etcd: median 14 ms, n = 3"), "{gap_chart}");
     assert!(
-        gap_chart.contains("etcd 3.7 [!]: median 140 ms") && gap_chart.contains("[!]: the client was late"),
+        gap_chart.contains("etcd 3.7 [!]: median 140 ms")
+            && gap_chart.contains("[!]: the client was late"),
         "{gap_chart}"
     );
 
     let connections_page = page(project.path(), "connections");
-    assert!(connections_page.contains("<td>quorate-etcd</td><td>50</td><td>10,000</td>"), "{connections_page}");
+    assert!(
+        connections_page.contains("<td>quorate-etcd</td><td>50</td><td>10,000</td>"),
+        "{connections_page}"
+    );
     assert!(
         !connections_page.contains("<td>70</td>") && !connections_page.contains("<td>9</td>"),
         "other loads are no part of the curve"
@@ -118,13 +135,19 @@ fn a_latency_chart_shows_every_round_and_the_median_in_bold() {
     assert!(page.contains("&lt;b&gt;writes") && !page.contains("<b>writes"), "texts are escaped");
     let lines = between(between(&page, "<svg", "</svg>")[0], "<polyline", "/>");
     // The y coordinate of a line's last point. In SVG, y grows downwards.
-    let end_y = |line: &str| line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok());
+    let end_y = |line: &str| {
+        line.rsplit(',').next().and_then(|y| y.trim_end_matches('"').parse::<f64>().ok())
+    };
     assert_eq!(lines.iter().filter(|line| line.contains("opacity")).count(), 4);
     let end_heights: Vec<f64> = lines.iter().map(|line| end_y(line).expect("a point")).collect();
-    let [quorate_best, quorate_worst, etcd_best, etcd_worst, quorate, etcd, ..] = end_heights[..] else {
+    let [quorate_best, quorate_worst, etcd_best, etcd_worst, quorate, etcd, ..] = end_heights[..]
+    else {
         panic!("{end_heights:?}")
     };
-    assert!([etcd_worst, etcd, etcd_best, quorate_worst, quorate, quorate_best].is_sorted(), "{end_heights:?}");
+    assert!(
+        [etcd_worst, etcd, etcd_best, quorate_worst, quorate, quorate_best].is_sorted(),
+        "{end_heights:?}"
+    );
 }
 
 #[test]
@@ -132,7 +155,8 @@ fn charts_name_their_commit_and_machine() {
     let project = project();
     for name in PAGES {
         for chart in charts(&page(project.path(), name)) {
-            let origins = ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commit aaa111."];
+            let origins =
+                ["1-old, commit not recorded.", "2-new, commit c0ffee.", "3-state, commit aaa111."];
             assert!(origins.iter().any(|origin| chart.contains(origin)), "{chart}");
             assert!(chart.contains("Machine: 4 cores of Testium"), "{chart}");
         }
@@ -158,7 +182,10 @@ fn generated_site_is_self_contained() {
         }
         for link in between(&page, "href=\"", "\"") {
             let is_relative = !link.starts_with(['/', '.']);
-            assert!(is_relative && scratch_dir.path().join("site").join(link).is_file(), "{name}: {link}");
+            assert!(
+                is_relative && scratch_dir.path().join("site").join(link).is_file(),
+                "{name}: {link}"
+            );
         }
         for figure in between(&page, "<figure>", "</figure>") {
             assert!(figure.contains("<td class=\"files\"><a href=\"raw/"), "{figure}");
@@ -185,7 +212,11 @@ fn a_check_finds_a_stale_chart_of_the_readme() {
 fn usage_errors_are_explained() {
     let project = project();
     assert_output(&report(project.path(), &["--site", "results"]), 2, &["name another folder"]);
-    assert_output(&report(project.path(), &["--site", "out", "nothing"]), 2, &["has no results to draw"]);
+    assert_output(
+        &report(project.path(), &["--site", "out", "nothing"]),
+        2,
+        &["has no results to draw"],
+    );
     write(&project.path().join("results/3-state/runs/500000/quorate/1/result.json"), "{");
     assert_output(&report(project.path(), &["--site", "site"]), 4, &["result.json is corrupt"]);
 }

@@ -21,7 +21,9 @@ targets = [{ what = "rate", workload = "txn", figure = "ops_per_s", system = "a"
 fn a_suite_reports_a_missed_target_and_repeats_no_run() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("s.toml"), SUITE).unwrap();
-    let run = |flags: &str| loadgen_in(dir.path(), &format!("suite s.toml --results out --first-port 25710 {flags}"));
+    let run = |flags: &str| {
+        loadgen_in(dir.path(), &format!("suite s.toml --results out --first-port 25710 {flags}"))
+    };
     for is_first in [true, false] {
         let output = run("");
         assert_output(&output, 6, &["**missed**"]);
@@ -40,13 +42,27 @@ fn mistakes_in_a_suite_are_named() {
         ("\"null\"", "\"nul\"", 2, ["no system \"nul\"", "zookeeper"]),
         ("system = \"a", "system = \"b", 2, ["s.toml", "no system \"b\""]),
         ("name = \"txn", "name = \"../txn", 2, ["../txn", "letters"]),
-        ("name = \"txn\"", "abuse = '--kind rude', name = \"txn\"", 2, ["workload \"txn\"", "rude"]),
+        (
+            "name = \"txn\"",
+            "abuse = '--kind rude', name = \"txn\"",
+            2,
+            ["workload \"txn\"", "rude"],
+        ),
         ("least", "leest", 2, ["line 6", "leest"]),
-        ("base", "start = 'echo no licence', base", 3, ["node 1 of a on localhost has exited", "no licence"]),
+        (
+            "base",
+            "start = 'echo no licence', base",
+            3,
+            ["node 1 of a on localhost has exited", "no licence"],
+        ),
     ] {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("s.toml"), SUITE.replace(right, wrong)).unwrap();
-        assert_output(&loadgen_in(dir.path(), "suite s.toml --results out --first-port 25720"), code, &fragments);
+        assert_output(
+            &loadgen_in(dir.path(), "suite s.toml --results out --first-port 25720"),
+            code,
+            &fragments,
+        );
     }
 }
 
@@ -88,7 +104,11 @@ workloads = [
 ]
 targets = [{ what = "notes", workload = "b", figure = "notes", system = "null" }]"#;
     fs::write(dir.path().join("s.toml"), suite).unwrap();
-    assert_output(&loadgen_in(dir.path(), "suite s.toml --results out --first-port 25760"), 0, &["782"]);
+    assert_output(
+        &loadgen_in(dir.path(), "suite s.toml --results out --first-port 25760"),
+        0,
+        &["782"],
+    );
 }
 
 #[test]
@@ -105,12 +125,20 @@ fn results_are_reused_only_for_the_same_program() {
 
     fs::write(&program, "#!/bin/sh\nexit 1\n").unwrap();
     assert_output(&run(), 2, &["txn, a, round 1", "another program", "--results"]);
-    assert_output(&second_output, 0, &["reached", "Reused from an earlier command: txn, a, round 1"]);
+    assert_output(
+        &second_output,
+        0,
+        &["reached", "Reused from an earlier command: txn, a, round 1"],
+    );
 }
 
 #[test]
 fn a_url_is_not_taken_for_a_local_path() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("s.toml"), SUITE).unwrap();
-    assert_output(&loadgen_in(dir.path(), "suite s.toml --results s3://bucket/q --first-port 25790"), 2, &["is a URL"]);
+    assert_output(
+        &loadgen_in(dir.path(), "suite s.toml --results s3://bucket/q --first-port 25790"),
+        2,
+        &["is a URL"],
+    );
 }

@@ -1,6 +1,7 @@
-//! Runs every workload of `loadgen list` for one second against three quorate nodes or a null server, and checks its request mix.
-//! Speed is not checked, so the test also passes on a slow machine. Set the environment variable `QUORATE_CASE` to run only the
-//! workloads whose name contains its value.
+//! Runs every workload of `loadgen list` for one second against three quorate nodes or a null
+//! server, and checks its request mix. Speed is not checked, so the test also passes on a slow
+//! machine. Set the environment variable `QUORATE_CASE` to run only the workloads whose name
+//! contains its value.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -30,7 +31,8 @@ use Target::{Etcd, Native, NullConsul, Zk};
 
 /// A condition that a result must meet.
 enum Condition {
-    /// The samples of the listed operation kinds are divided among those kinds in the given percentages.
+    /// The samples of the listed operation kinds are divided among those kinds in the given
+    /// percentages.
     Shares(&'static [(&'static str, f64)]),
     /// The metric with the given name lies between the given minimum and maximum, inclusive.
     Within(&'static str, f64, f64),
@@ -42,12 +44,12 @@ struct Case {
     name: &'static str,
     target: Target,
     flags: &'static str,
-    /// The number of concurrent requests. The count of each operation kind may be off by this many, because the run ends while
-    /// they are in flight.
+    /// The number of concurrent requests. The count of each operation kind may be off by this many,
+    /// because the run ends while they are in flight.
     in_flight: f64,
     conditions: &'static [Condition],
-    /// Whether the case injects a fault. Such a case runs alone and may lose requests. Nodes that it killed are restarted
-    /// afterwards.
+    /// Whether the case injects a fault. Such a case runs alone and may lose requests. Nodes that
+    /// it killed are restarted afterwards.
     injects_fault: bool,
 }
 
@@ -61,7 +63,12 @@ const fn case(
     Case { name, target, flags, in_flight, conditions, injects_fault: false }
 }
 
-const fn fault_case(name: &'static str, target: Target, flags: &'static str, conditions: &'static [Condition]) -> Case {
+const fn fault_case(
+    name: &'static str,
+    target: Target,
+    flags: &'static str,
+    conditions: &'static [Condition],
+) -> Case {
     Case { name, target, flags, in_flight: 2000.0, conditions, injects_fault: true }
 }
 
@@ -83,8 +90,20 @@ const PHASE_CONDITIONS: &[Condition] = &[
 ];
 
 const CASES: &[Case] = &[
-    case("zk10-ratio", Zk, "--clients 2 --reads 20", 200.0, &[Shares(&[("read", 20.0), ("write", 80.0)])]),
-    case("zk10-leader", Zk, "--clients 2 --reads 80", 200.0, &[Shares(&[("read", 80.0), ("write", 20.0)])]),
+    case(
+        "zk10-ratio",
+        Zk,
+        "--clients 2 --reads 20",
+        200.0,
+        &[Shares(&[("read", 20.0), ("write", 80.0)])],
+    ),
+    case(
+        "zk10-leader",
+        Zk,
+        "--clients 2 --reads 80",
+        200.0,
+        &[Shares(&[("read", 80.0), ("write", 20.0)])],
+    ),
     case("zk10-create", Zk, "", 20.0, &[HAS_SAMPLES]),
     case("zkdoc-ratio", Zk, "--clients 2 --reads 50", 200.0, &[HALF_READS]),
     case("zklat-sync", Zk, "", 1.0, PHASE_CONDITIONS),
@@ -100,7 +119,13 @@ const CASES: &[Case] = &[
     case("etcd-txn-mixed", Native, "--clients 8", 8.0, &[HALF_READS]),
     case("etcd-txn-put", Etcd, "--clients 8", 8.0, &[ALL_WRITES]),
     case("etcd-stm", Etcd, "--clients 4", 4.0, &[ALL_WRITES]),
-    case("etcd-watch", Etcd, "--clients 2", 20.0, &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)]),
+    case(
+        "etcd-watch",
+        Etcd,
+        "--clients 2",
+        20.0,
+        &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)],
+    ),
     case("etcd-watch-latency", Native, "--clients 8", 8.0, &[Within("samples", 1.0, 808.0)]),
     case("etcd-lease-keepalive", Native, "--clients 8", 8.0, &[HAS_SAMPLES]),
     case("dbt-write-sweep", Native, "--clients 10", 10.0, &[ALL_WRITES]),
@@ -116,7 +141,8 @@ const CASES: &[Case] = &[
         Zk,
         "--clients 8",
         8.0,
-        // The workload's weights (20, 2, 2 and 75) add up to 99, so the percentages are slightly higher.
+        // The workload's weights (20, 2, 2 and 75) add up to 99, so the percentages are slightly
+        // higher.
         &[Shares(&[("list", 20.2), ("create", 2.02), ("set", 2.02), ("multi", 75.76)])],
     ),
     case(
@@ -132,12 +158,37 @@ const CASES: &[Case] = &[
     case("ycsb-d", Native, "", 10.0, &[MOSTLY_READS]),
     case("ycsb-e", Native, "", 10.0, &[MOSTLY_READS]),
     case("ycsb-f", Native, "", 10.0, &[HALF_READS]),
-    case("consul-bench", NullConsul, "--reads 30", 64.0, &[Shares(&[("read", 30.0), ("write", 70.0)])]),
+    case(
+        "consul-bench",
+        NullConsul,
+        "--reads 30",
+        64.0,
+        &[Shares(&[("read", 30.0), ("write", 70.0)])],
+    ),
     // Each client alternates between registering and deregistering.
-    case("consul-catalog", NullConsul, "--clients 8", 8.0, &[Shares(&[("register", 50.0), ("deregister", 50.0)])]),
-    case("consul-register", NullConsul, "--clients 8", 8.0, &[Shares(&[("register", 50.0), ("deregister", 50.0)])]),
-    // The null server reports one passing instance for every service, and responds to blocking queries immediately.
-    case("consul-ttl", NullConsul, "--clients 1", 1.0, &[Within("samples", 1.0, 1.0), Within("critical", 0.0, 0.0)]),
+    case(
+        "consul-catalog",
+        NullConsul,
+        "--clients 8",
+        8.0,
+        &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
+    ),
+    case(
+        "consul-register",
+        NullConsul,
+        "--clients 8",
+        8.0,
+        &[Shares(&[("register", 50.0), ("deregister", 50.0)])],
+    ),
+    // The null server reports one passing instance for every service, and responds to blocking
+    // queries immediately.
+    case(
+        "consul-ttl",
+        NullConsul,
+        "--clients 1",
+        1.0,
+        &[Within("samples", 1.0, 1.0), Within("critical", 0.0, 0.0)],
+    ),
     case("consul-fanout", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-scale-10k", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
     case("consul-services", NullConsul, "--clients 8", 8.0, &[Within("samples", 8.0, 8.0)]),
@@ -146,7 +197,11 @@ const CASES: &[Case] = &[
         NullConsul,
         "--clients 1",
         1.0,
-        &[Within("looks", 1.0, 11.0), Within("sessions_ended_early", 0.0, 0.0), Within("checks_flapped", 0.0, 0.0)],
+        &[
+            Within("looks", 1.0, 11.0),
+            Within("sessions_ended_early", 0.0, 0.0),
+            Within("checks_flapped", 0.0, 0.0),
+        ],
     ),
     case("consul-watch", Native, "--clients 8", 8.0, &[Within("samples", 1.0, 808.0)]),
     case(
@@ -154,7 +209,10 @@ const CASES: &[Case] = &[
         Native,
         "--clients 8",
         8.0,
-        &[Shares(&[("update", 90.0), ("delete", 5.0), ("create", 5.0)]), Shares(&[("list", 85.0), ("get", 15.0)])],
+        &[
+            Shares(&[("update", 90.0), ("delete", 5.0), ("create", 5.0)]),
+            Shares(&[("list", 85.0), ("get", 15.0)]),
+        ],
     ),
     case(
         "k8s-churn",
@@ -175,17 +233,49 @@ const CASES: &[Case] = &[
         128.0,
         &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)],
     ),
-    case("k8s-list-storm", Etcd, "", 32.0, &[Within("samples", 1.0, 1.0), Within("objects", 1e3, 1e3)]),
-    // In `lock-chain`, a handover causes requests from the next contender only. In `lock-herd`, all contenders send requests.
-    case("lock-chain", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 1.0, 8.0)]),
-    case("lock-herd", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 15.0, 60.0)]),
-    // This case runs `lock-herd` again, while the key and the sessions of the first run still exist.
+    case(
+        "k8s-list-storm",
+        Etcd,
+        "",
+        32.0,
+        &[Within("samples", 1.0, 1.0), Within("objects", 1e3, 1e3)],
+    ),
+    // In `lock-chain`, a handover causes requests from the next contender only. In `lock-herd`, all
+    // contenders send requests.
+    case(
+        "lock-chain",
+        Native,
+        "--clients 20",
+        20.0,
+        &[HAS_SAMPLES, Within("asked_per_handover", 1.0, 8.0)],
+    ),
+    case(
+        "lock-herd",
+        Native,
+        "--clients 20",
+        20.0,
+        &[HAS_SAMPLES, Within("asked_per_handover", 15.0, 60.0)],
+    ),
+    // This case runs `lock-herd` again, while the key and the sessions of the first run still
+    // exist.
     case("lock-herd", Native, "--clients 2", 2.0, &[HAS_SAMPLES]),
     case("elect", Native, "", 10.0, &[HAS_SAMPLES, Within("elections", 1.0, f64::INFINITY)]),
-    case("fanout", Zk, "--clients 50", 50.0, &[Within("samples", 50.0, 50.0), Within("writes", 1.0, 1.0)]),
+    case(
+        "fanout",
+        Zk,
+        "--clients 50",
+        50.0,
+        &[Within("samples", 50.0, 50.0), Within("writes", 1.0, 1.0)],
+    ),
     case("fanout", Etcd, "--clients 50 --connections 5", 50.0, &[Within("samples", 50.0, 50.0)]),
     // Each second, a third of the leases are renewed.
-    case("lease-renew", Etcd, "--clients 300 --connections 3", 300.0, &[Within("samples", 1.0, 101.0)]),
+    case(
+        "lease-renew",
+        Etcd,
+        "--clients 300 --connections 3",
+        300.0,
+        &[Within("samples", 1.0, 101.0)],
+    ),
     case(
         "lease-expiry",
         Etcd,
@@ -207,23 +297,54 @@ const CASES: &[Case] = &[
         "--clients 10 --connections 2",
         10.0,
         // The job makes 200 writes per second, and has three watchers.
-        &[Within("acknowledged", 1.0, 201.0), Within("samples", 3.0, 603.0), Within("missed_events", 0.0, 0.0)],
+        &[
+            Within("acknowledged", 1.0, 201.0),
+            Within("samples", 3.0, 603.0),
+            Within("missed_events", 0.0, 0.0),
+        ],
     ),
     case(
         "discover",
         Native,
         "--clients 60",
         60.0,
-        // Each instance sends a heartbeat every three seconds, and the job makes ten changes per second.
+        // Each instance sends a heartbeat every three seconds, and the job makes ten changes per
+        // second.
         &[Within("heartbeat/samples", 1.0, 40.0), Within("samples", 1.0, 11.0)],
     ),
     case("session-churn", Zk, "--clients 8", 8.0, &[HAS_SAMPLES]),
-    case("expire-mass", Zk, "--clients 20", 20.0, &[Within("all_gone_ms", 5_000.0, 60_000.0), HAS_SAMPLES]),
-    fault_case("failover-pause", Native, "--fault pause --pause-secs 0.3 --fault-at 0.2", &[ALL_WRITES]),
-    fault_case("compact-load", Native, "--fault-cmd SNAPSHOT --fault-at 0.3", &[HALF_READS, THOUSAND_SAMPLES]),
+    case(
+        "expire-mass",
+        Zk,
+        "--clients 20",
+        20.0,
+        &[Within("all_gone_ms", 5_000.0, 60_000.0), HAS_SAMPLES],
+    ),
+    fault_case(
+        "failover-pause",
+        Native,
+        "--fault pause --pause-secs 0.3 --fault-at 0.2",
+        &[ALL_WRITES],
+    ),
+    fault_case(
+        "compact-load",
+        Native,
+        "--fault-cmd SNAPSHOT --fault-at 0.3",
+        &[HALF_READS, THOUSAND_SAMPLES],
+    ),
     fault_case("failover-kill", Zk, "--fault kill --fault-at 0.2 --timeout-ms 1000", &[ALL_WRITES]),
-    fault_case("zk10-faults", Zk, "--clients 3 --restart-cmd RESTART", &[Within("fault/whole_after_ms", 1.0, 1e6)]),
-    fault_case("rolling", Native, "--restart-cmd RESTART", &[ALL_WRITES, Within("fault/whole_after_ms", 1.0, 1e6)]),
+    fault_case(
+        "zk10-faults",
+        Zk,
+        "--clients 3 --restart-cmd RESTART",
+        &[Within("fault/whole_after_ms", 1.0, 1e6)],
+    ),
+    fault_case(
+        "rolling",
+        Native,
+        "--restart-cmd RESTART",
+        &[ALL_WRITES, Within("fault/whole_after_ms", 1.0, 1e6)],
+    ),
     fault_case(
         "reconnect-storm",
         Native,
@@ -236,7 +357,12 @@ const CASES: &[Case] = &[
         "--pause-secs 0.3 --restart-cmd RESTART",
         &[ALL_WRITES, THOUSAND_SAMPLES, Within("fault/in_sync_ms", 0.1, 1e6)],
     ),
-    fault_case("restart-log", Zk, "--clients 3 --restart-cmd RESTART-ALL", &[Within("writes_after_ms", 1.0, 1e6)]),
+    fault_case(
+        "restart-log",
+        Zk,
+        "--clients 3 --restart-cmd RESTART-ALL",
+        &[Within("writes_after_ms", 1.0, 1e6)],
+    ),
     fault_case(
         "restart-snap",
         Native,
@@ -252,10 +378,11 @@ const CASES: &[Case] = &[
 ];
 
 impl Condition {
-    /// Returns a description of how `result` violates this condition, or `None` if it does not. The maximum of `Within` applies
-    /// to a run of one second, so it is multiplied by `secs`.
+    /// Returns a description of how `result` violates this condition, or `None` if it does not. The
+    /// maximum of `Within` applies to a run of one second, so it is multiplied by `secs`.
     fn violation(&self, result: &Value, secs: u32, in_flight: f64) -> Option<String> {
-        let metric = |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
+        let metric =
+            |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
         match self {
             Within(name, min, max) => {
                 let value = metric(name);
@@ -264,20 +391,22 @@ impl Condition {
                     .then(|| format!("{name} is {value:?}, not {min} to {max}"))
             }
             Shares(shares) => {
-                let count = |op_name: &str| metric(&format!("{op_name}/samples")).unwrap_or(f64::NAN);
+                let count =
+                    |op_name: &str| metric(&format!("{op_name}/samples")).unwrap_or(f64::NAN);
                 let total: f64 = shares.iter().map(|(op_name, _)| count(op_name)).sum();
                 if total.is_nan() || total <= 0.0 {
                     return Some(format!("nothing in {shares:?}"));
                 }
                 shares.iter().find_map(|(op_name, percent)| {
                     let share = percent / 100.0;
-                    // Allow six standard deviations of the binomial distribution. A correct workload deviates further only once
-                    // in 500 million runs.
+                    // Allow six standard deviations of the binomial distribution. A correct
+                    // workload deviates further only once in 500 million runs.
                     let tolerance = 6.0 * (total * share * (1.0 - share)).sqrt();
                     let max_deviation = if tolerance > 0.0 { tolerance + in_flight } else { 0.0 };
                     let deviation = (count(op_name) - share * total).abs();
-                    (deviation.is_nan() || deviation > max_deviation)
-                        .then(|| format!("{} of {total} are {op_name}, not {percent} %", count(op_name)))
+                    (deviation.is_nan() || deviation > max_deviation).then(|| {
+                        format!("{} of {total} are {op_name}, not {percent} %", count(op_name))
+                    })
                 })
             }
         }
@@ -288,8 +417,12 @@ impl Condition {
 const ATTEMPTS_MAX: usize = 5;
 
 /// The error messages that clients report when a server has lost its leader.
-const LEADERLESS_ERRORS: [&str; 4] =
-    ["connection lost", "the server closed the connection", "the outcome is unknown", "no quorum confirmed the read"];
+const LEADERLESS_ERRORS: [&str; 4] = [
+    "connection lost",
+    "the server closed the connection",
+    "the outcome is unknown",
+    "no quorum confirmed the read",
+];
 
 /// The reason why a run did not meet its conditions.
 enum CaseError {
@@ -306,30 +439,43 @@ fn expand_flags(cluster: &Cluster, flags: &str) -> Vec<String> {
     let dir = cluster.dir.path().display();
     let expand = |word: &str| match word {
         "RESTART" => format!("{program} dev restart $LOADGEN_NODE --data {dir}"),
-        "RESTART-ALL" => format!("for id in 1 2 3; do {program} dev restart $id --data {dir} & done; wait"),
-        "REJOIN" => format!("{}/../scripts/rejoin {dir} $LOADGEN_NODE {program}", env!("CARGO_MANIFEST_DIR")),
-        "SNAPSHOT" => format!("rm -f {dir}/saved && {program} snapshot save --cluster {dir}/cluster.json {dir}/saved"),
+        "RESTART-ALL" => {
+            format!("for id in 1 2 3; do {program} dev restart $id --data {dir} & done; wait")
+        }
+        "REJOIN" => format!(
+            "{}/../scripts/rejoin {dir} $LOADGEN_NODE {program}",
+            env!("CARGO_MANIFEST_DIR")
+        ),
+        "SNAPSHOT" => format!(
+            "rm -f {dir}/saved && {program} snapshot save --cluster {dir}/cluster.json {dir}/saved"
+        ),
         other => other.into(),
     };
     flags.split_whitespace().map(expand).collect()
 }
 
-/// Returns the metric lines that count how often each node has lost its leader. The boot counts are included, because a restart
-/// resets the loss counters.
+/// Returns the metric lines that count how often each node has lost its leader. The boot counts are
+/// included, because a restart resets the loss counters.
 fn leader_loss_counters(cluster: &Cluster) -> Vec<String> {
     let pages: String = cluster.nodes().iter().map(Node::metrics).collect();
-    let is_selected =
-        |line: &&str| line.starts_with("quorate_edge_leader_losses_total") || line.starts_with("quorate_boot_count ");
+    let is_selected = |line: &&str| {
+        line.starts_with("quorate_edge_leader_losses_total")
+            || line.starts_with("quorate_boot_count ")
+    };
     pages.lines().filter(is_selected).map(str::to_string).collect()
 }
 
 fn restart_dead_nodes(cluster: &Cluster) {
-    cluster.nodes().iter().filter(|node| !node.is_running()).for_each(|node| cluster.restart(node.id));
+    cluster
+        .nodes()
+        .iter()
+        .filter(|node| !node.is_running())
+        .for_each(|node| cluster.restart(node.id));
 }
 
-/// Runs a case, with retries. On a busy machine, a node may lose its leader and disconnect its clients. If the nodes' counters
-/// confirm that, the case is retried with new keys. A run without any response or watch event is retried with a longer duration.
-/// Any other error fails the case.
+/// Runs a case, with retries. On a busy machine, a node may lose its leader and disconnect its
+/// clients. If the nodes' counters confirm that, the case is retried with new keys. A run without
+/// any response or watch event is retried with a longer duration. Any other error fails the case.
 fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> {
     let mut errors = Vec::new();
     let mut secs = 1;
@@ -338,14 +484,20 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> 
         let counters_before = leader_loss_counters(cluster);
         let reason = match run_case_once(case, attempt, secs, cluster, consul) {
             Ok(()) => return Ok(()),
-            Err(CaseError::LeaderLost(reason)) if leader_loss_counters(cluster) != counters_before => {
+            Err(CaseError::LeaderLost(reason))
+                if leader_loss_counters(cluster) != counters_before =>
+            {
                 format!("a leader was lost: {reason}")
             }
             Err(CaseError::NoResponse(reason)) if secs < 32 => {
                 secs *= 4;
                 reason
             }
-            Err(CaseError::LeaderLost(reason) | CaseError::NoResponse(reason) | CaseError::Failed(reason)) => {
+            Err(
+                CaseError::LeaderLost(reason)
+                | CaseError::NoResponse(reason)
+                | CaseError::Failed(reason),
+            ) => {
                 anyhow::bail!(reason);
             }
         };
@@ -358,9 +510,24 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> 
     anyhow::bail!(errors.join("; "))
 }
 
-fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, consul: &str) -> Result<(), CaseError> {
+fn run_case_once(
+    case: &Case,
+    attempt: usize,
+    secs: u32,
+    cluster: &Cluster,
+    consul: &str,
+) -> Result<(), CaseError> {
     let mut command = Command::new(LOADGEN);
-    command.args(["run", "--json", "--warmup", "0", "--workload", case.name, "--secs", &secs.to_string()]);
+    command.args([
+        "run",
+        "--json",
+        "--warmup",
+        "0",
+        "--workload",
+        case.name,
+        "--secs",
+        &secs.to_string(),
+    ]);
     let (protocol, prefix) = match case.target {
         Native => ("native", ""),
         Zk => ("zk", "/"),
@@ -377,23 +544,38 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
     let is_leaderless = |text: &str| LEADERLESS_ERRORS.iter().any(|message| text.contains(message));
     let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| {
         let reason = format!("no result ({error}): {stderr}");
-        if is_leaderless(&stderr) { CaseError::LeaderLost(reason) } else { CaseError::Failed(reason) }
+        if is_leaderless(&stderr) {
+            CaseError::LeaderLost(reason)
+        } else {
+            CaseError::Failed(reason)
+        }
     })?;
-    // An open loop reports errors for operations that a slow machine did not send or complete in time. Tolerate those errors.
+    // An open loop reports errors for operations that a slow machine did not send or complete in
+    // time. Tolerate those errors.
     let codes = result["error_codes"].as_object().cloned().unwrap_or_default();
-    let slow_error_count: u64 = SLOW_ERRORS.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
+    let slow_error_count: u64 =
+        SLOW_ERRORS.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
     let errors = result["errors"].as_u64().unwrap_or(0);
     if !case.injects_fault && errors > slow_error_count {
         let reason = format!("{errors} errors: {} {}", result["error_codes"], result["last_error"]);
         // Jobs report no error codes, but some report their last error.
         let error_names = codes.keys().map(String::as_str).chain(result["last_error"].as_str());
-        let is_unexpected = error_names.filter(|kind| !SLOW_ERRORS.contains(kind)).any(|kind| !is_leaderless(kind));
-        return Err(if is_unexpected { CaseError::Failed(reason) } else { CaseError::LeaderLost(reason) });
+        let is_unexpected =
+            error_names.filter(|kind| !SLOW_ERRORS.contains(kind)).any(|kind| !is_leaderless(kind));
+        return Err(if is_unexpected {
+            CaseError::Failed(reason)
+        } else {
+            CaseError::LeaderLost(reason)
+        });
     }
-    let violation = case.conditions.iter().find_map(|condition| condition.violation(&result, secs, case.in_flight));
+    let violation = case
+        .conditions
+        .iter()
+        .find_map(|condition| condition.violation(&result, secs, case.in_flight));
     violation.map_or(Ok(()), |reason| {
         let reason = format!("{reason}; partial: {}; {stderr}", result["partial"]);
-        let has_no_response = errors == 0 && (result["samples"] == 0 || result["events_per_s"] == 0.0);
+        let has_no_response =
+            errors == 0 && (result["samples"] == 0 || result["events_per_s"] == 0.0);
         Err(if has_no_response { CaseError::NoResponse(reason) } else { CaseError::Failed(reason) })
     })
 }
@@ -418,11 +600,16 @@ fn each_workload_has_its_request_mix() {
         let verdict = if result.is_ok() { "ok" } else { "failed" };
         println!("{:<22} {:>5} ms {verdict}", case.name, start.elapsed().as_millis());
         if let Err(reason) = result {
-            failures.lock().expect("the mutex is not poisoned").push(format!("{}: {reason}", case.name));
+            failures
+                .lock()
+                .expect("the mutex is not poisoned")
+                .push(format!("{}: {reason}", case.name));
         }
     };
     let select_cases = |injects_fault: bool| {
-        CASES.iter().filter(move |case| case.injects_fault == injects_fault && case.name.contains(filter))
+        CASES
+            .iter()
+            .filter(move |case| case.injects_fault == injects_fault && case.name.contains(filter))
     };
     let queue = Mutex::new(select_cases(false).rev());
     let next_case = || queue.lock().expect("the mutex is not poisoned").next();

@@ -1,4 +1,5 @@
-//! Sorts the summaries of changes within a limit on memory. It keeps sorted runs with delta encoding, at about ten bytes for each change.
+//! Sorts the summaries of changes within a limit on memory. It keeps sorted runs with delta
+//! encoding, at about ten bytes for each change.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -11,7 +12,8 @@ const RUN_LEN_MAX: usize = 16 << 10;
 /// The revision, the argument `order` of `HashKv::add`, and the sub-revision.
 pub type SortKey = (u64, SerialNumber, u32);
 
-/// The low half of a number. Two of them compare correctly if they differ by less than 2^31, as the changes of one revision do.
+/// The low half of a number. Two of them compare correctly if they differ by less than 2^31, as the
+/// changes of one revision do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SerialNumber(pub u32);
 
@@ -38,7 +40,9 @@ impl Summary {
     fn encode_after(&self, previous: &Summary, out: &mut Vec<u8>) {
         let (revision, order, sub_revision) = self.key;
         put_varint(out, revision - previous.key.0);
-        for number in [order.0.wrapping_sub(previous.key.1.0), sub_revision, self.value_len_and_flags] {
+        for number in
+            [order.0.wrapping_sub(previous.key.1.0), sub_revision, self.value_len_and_flags]
+        {
             put_varint(out, number.into());
         }
         out.extend_from_slice(&self.value_crc.to_le_bytes());
@@ -67,7 +71,9 @@ impl Run {
         let first = summaries.next()?;
         let mut bytes = Vec::new();
         let mut previous = first;
-        summaries.for_each(|next| next.encode_after(&std::mem::replace(&mut previous, next), &mut bytes));
+        summaries.for_each(|next| {
+            next.encode_after(&std::mem::replace(&mut previous, next), &mut bytes)
+        });
         Some(Run { first, offset: 0, bytes: bytes[..].into() })
     }
 
@@ -93,7 +99,8 @@ impl Sorter {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        self.unsorted.capacity() * size_of::<Summary>() + self.runs.iter().map(|run| run.0.bytes.len()).sum::<usize>()
+        self.unsorted.capacity() * size_of::<Summary>()
+            + self.runs.iter().map(|run| run.0.bytes.len()).sum::<usize>()
     }
 
     pub fn covers(&self, key: SortKey) -> bool {
@@ -122,7 +129,9 @@ impl Sorter {
             self.runs.iter().flat_map(|run| run.0.iter()).step_by(sample_interval).collect();
         samples.sort_unstable();
         let end = *self.end.insert(samples[samples.len() / 4 * 3].key);
-        let shorten = |run: Reverse<Run>| Run::new(run.0.iter().take_while(|summary| summary.key < end)).map(Reverse);
+        let shorten = |run: Reverse<Run>| {
+            Run::new(run.0.iter().take_while(|summary| summary.key < end)).map(Reverse)
+        };
         self.runs = self.runs.drain().filter_map(shorten).collect();
     }
 
@@ -154,7 +163,8 @@ mod tests {
     fn any_order_is_sorted_within_the_memory() {
         const COUNT: u32 = 10_000;
         let summary = |number: u32| {
-            let key = (u64::from(1 + number / 2), SerialNumber(number.wrapping_sub(77)), number % 2);
+            let key =
+                (u64::from(1 + number / 2), SerialNumber(number.wrapping_sub(77)), number % 2);
             Summary { key, value_crc: !number, value_len_and_flags: 4_000 }
         };
         for (stride, bytes_max, passes_max) in

@@ -5,7 +5,8 @@ use quorate_wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_numbe
 
 use crate::InvalidRecord;
 
-/// Identifies a change. `main` is the revision that all changes of one transaction share, and `sub` numbers these changes from 0.
+/// Identifies a change. `main` is the revision that all changes of one transaction share, and `sub`
+/// numbers these changes from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision {
     pub main: u64,
@@ -36,8 +37,8 @@ impl Revision {
     }
 }
 
-/// A put or deletion of one key. `etcdutl snapshot restore` can also write a change with an empty key, which only raises the
-/// revision.
+/// A put or deletion of one key. `etcdutl snapshot restore` can also write a change with an empty
+/// key, which only raises the revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Change<'a> {
     pub revision: Revision,
@@ -96,7 +97,9 @@ impl<'a> Change<'a> {
     /// The number of bytes that `put_value` appends.
     pub fn value_len(&self) -> usize {
         let integer_fields = [self.create_revision, self.mod_revision, self.version, self.lease];
-        bytes_len(self.key) + bytes_len(self.value) + integer_fields.into_iter().map(number_len).sum::<usize>()
+        bytes_len(self.key)
+            + bytes_len(self.value)
+            + integer_fields.into_iter().map(number_len).sum::<usize>()
     }
 }
 
@@ -128,13 +131,27 @@ mod tests {
     fn a_malformed_change_is_an_error() {
         let valid_key = Revision { main: 1, sub: 0 }.encode();
         assert!(Change::decode(&valid_key, b"").is_ok());
-        assert!(matches!(Change::decode(&valid_key, b"\x0a\x05k"), Err(InvalidRecord::Malformed("KeyValue"))));
+        assert!(matches!(
+            Change::decode(&valid_key, b"\x0a\x05k"),
+            Err(InvalidRecord::Malformed("KeyValue"))
+        ));
         let negative_key = Revision { main: 1 << 63, sub: 0 }.encode();
         let bad_marker = [&valid_key[..], b"x"].concat();
         let double_marker = [&valid_key[..], b"tt"].concat();
         let bad_separator = [&valid_key[..8], b"-", &valid_key[9..]].concat();
-        for key in [&valid_key[..16], &negative_key, &bad_marker, &double_marker, &bad_separator, b"", b"t"] {
-            assert!(matches!(Change::decode(key, b""), Err(InvalidRecord::Malformed("revision"))), "{key:?}");
+        for key in [
+            &valid_key[..16],
+            &negative_key,
+            &bad_marker,
+            &double_marker,
+            &bad_separator,
+            b"",
+            b"t",
+        ] {
+            assert!(
+                matches!(Change::decode(key, b""), Err(InvalidRecord::Malformed("revision"))),
+                "{key:?}"
+            );
         }
     }
 }

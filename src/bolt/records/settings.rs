@@ -59,7 +59,8 @@ pub struct Meta {
     /// The Raft index of the last applied log entry. `term` is that entry's term.
     pub consistent_index: u64,
     pub term: u64,
-    /// The revision of the last finished compaction. If `scheduled_compact` is higher, that revision is the effective one.
+    /// The revision of the last finished compaction. If `scheduled_compact` is higher, that
+    /// revision is the effective one.
     pub finished_compact: Option<u64>,
     pub scheduled_compact: Option<u64>,
     /// The version of the file's schema, such as "3.6.0". Empty for etcd 3.5 and older.
@@ -81,7 +82,8 @@ impl Meta {
         Ok(())
     }
 
-    /// The revision to which the store was compacted, or `None` if it never was. etcd reports the latter case to clients as -1.
+    /// The revision to which the store was compacted, or `None` if it never was. etcd reports the
+    /// latter case to clients as -1.
     pub fn compact_revision(&self) -> Option<u64> {
         self.finished_compact.max(self.scheduled_compact)
     }
@@ -89,7 +91,8 @@ impl Meta {
     pub fn encode(&self) -> Vec<Pair> {
         let revision = |main: u64| Revision { main, sub: 0 }.encode().to_vec();
         let encode_number = |number: u64| (number != 0).then(|| number.to_be_bytes().to_vec());
-        let version = (!self.storage_version.is_empty()).then(|| self.storage_version.as_bytes().to_vec());
+        let version =
+            (!self.storage_version.is_empty()).then(|| self.storage_version.as_bytes().to_vec());
         let entries = [
             (CONF_STATE, self.conf_state.clone()),
             (CONSISTENT_INDEX, encode_number(self.consistent_index)),

@@ -23,7 +23,8 @@ fn install_meta(page: &mut [u8], meta: Meta) {
 /// Random corruption must not make the reader panic or loop forever.
 #[test]
 fn random_damage_is_reported_or_harmless() {
-    let files = [UNCOMPACTED_DB, COMPACTED_ONCE_DB, COMPACTED_TWICE_DB, NESTED_DB].map(load_fixture);
+    let files =
+        [UNCOMPACTED_DB, COMPACTED_ONCE_DB, COMPACTED_TWICE_DB, NESTED_DB].map(load_fixture);
     let mut rng = Rng::new(11);
     let mut detected_count = 0;
     for _ in 0..4_000 {
@@ -74,7 +75,9 @@ fn the_checksum_detects_any_bit_flip() {
 /// One valid meta page is enough. If both are valid, the reader uses the newer page.
 #[test]
 fn one_meta_page_is_enough() {
-    for (file, page_size) in [(load_fixture(NESTED_DB), 1024), (load_fixture(COMPACTED_TWICE_DB), 4096)] {
+    for (file, page_size) in
+        [(load_fixture(NESTED_DB), 1024), (load_fixture(COMPACTED_TWICE_DB), 4096)]
+    {
         let expected = read_buckets(&mut Database::open(&file[..]).unwrap()).unwrap();
         for offset in [HEADER_BYTES, page_size + HEADER_BYTES] {
             let mut file = file.clone();
@@ -89,7 +92,8 @@ fn one_meta_page_is_enough() {
             assert!(Database::open(&file[..length]).is_err());
         }
     }
-    let make_meta = |page_count, txid| Meta { page_size: 4096, root: 3, freelist: 2, page_count, txid };
+    let make_meta =
+        |page_count, txid| Meta { page_size: 4096, root: 3, freelist: 2, page_count, txid };
     for (first_txid, second_txid, page_count) in [(5, 4, 4), (5, 6, 6)] {
         let mut file = vec![0; 7 * 4096];
         install_meta(&mut file, make_meta(4, first_txid));
@@ -98,11 +102,14 @@ fn one_meta_page_is_enough() {
     }
 }
 
-/// Builds a small valid file, overwrites it with `bytes` at `offset` in the page `page`, and returns the error from reading it.
+/// Builds a small valid file, overwrites it with `bytes` at `offset` in the page `page`, and
+/// returns the error from reading it.
 fn corruption_error(page: usize, offset: usize, bytes: &[u8]) -> String {
-    // Pages 3 to 5 are the leaves of bucket "a" and page 6 is their branch. Page 7 is bucket "b" and page 8 is the root bucket.
+    // Pages 3 to 5 are the leaves of bucket "a" and page 6 is their branch. Page 7 is bucket "b"
+    // and page 8 is the root bucket.
     let make_pairs = |count: u8| (1..=count).map(|n| (vec![n], vec![0; 2000])).collect::<Vec<_>>();
-    let mut file = write_database(&[("a".to_owned(), make_pairs(5)), ("b".to_owned(), make_pairs(1))]);
+    let mut file =
+        write_database(&[("a".to_owned(), make_pairs(5)), ("b".to_owned(), make_pairs(1))]);
     read_all(&file).unwrap();
     file.truncate(file.len() - CHECKSUM_BYTES);
     file[page * 4096 + offset..][..bytes.len()].copy_from_slice(bytes);
@@ -119,7 +126,11 @@ fn errors_describe_the_corruption() {
         (3, (3, LEAF_PAGE, 1, 0), "page 3: element 0 is malformed"),
         (3, (3, LEAF_PAGE, 999, 0), "page 3: its 999 elements take more than its 4096 bytes"),
         (3, (3, LEAF_PAGE, 2, 6), "page 3: its 6 overflow pages extend beyond the last page"),
-        (3, (3, LEAF_PAGE, 2, u32::MAX), "page 3: its 4294967295 overflow pages extend beyond the last page"),
+        (
+            3,
+            (3, LEAF_PAGE, 2, u32::MAX),
+            "page 3: its 4294967295 overflow pages extend beyond the last page",
+        ),
         (3, (3, LEAF_PAGE, 2, 1), "page 6: it refers to page 4, which is in use elsewhere"),
         (3, (3, BRANCH_PAGE, 2, 0), "page 3: element 0 is malformed"),
         (6, (6, BRANCH_PAGE, 0, 0), "page 6: it is a branch without elements"),
@@ -128,8 +139,9 @@ fn errors_describe_the_corruption() {
         Header { id, kind, count, overflow }.write(&mut bytes);
         assert_eq!(corruption_error(page, 0, &bytes), format!("bucket a, {expected}"));
     }
-    let assert_error =
-        |page, offset, bytes: &[u8], expected: &str| assert_eq!(corruption_error(page, offset, bytes), expected);
+    let assert_error = |page, offset, bytes: &[u8], expected: &str| {
+        assert_eq!(corruption_error(page, offset, bytes), expected)
+    };
     // Corrupt the lengths of the first key and its value.
     assert_error(3, HEADER_BYTES + 8, &[0], "bucket a, page 3: element 0 is malformed");
     assert_error(3, HEADER_BYTES + 12, &[0xff; 4], "bucket a, page 3: element 0 is malformed");
@@ -138,20 +150,43 @@ fn errors_describe_the_corruption() {
     assert_error(3, HEADER_BYTES + 32 + 2001, &[1], "bucket a, page 3: key \\x01 is out of order");
     assert_error(6, HEADER_BYTES + 48 + 1, &[2], "bucket a, page 6: key \\x02 is out of order");
     // Corrupt a child pointer of the branch.
-    assert_error(6, HEADER_BYTES + 24, &[3], "bucket a, page 6: it refers to page 3, which is in use elsewhere");
-    assert_error(6, HEADER_BYTES + 24, &[6], "bucket a, page 6: it refers to page 6, which is in use elsewhere");
+    assert_error(
+        6,
+        HEADER_BYTES + 24,
+        &[3],
+        "bucket a, page 6: it refers to page 3, which is in use elsewhere",
+    );
+    assert_error(
+        6,
+        HEADER_BYTES + 24,
+        &[6],
+        "bucket a, page 6: it refers to page 6, which is in use elsewhere",
+    );
     assert_error(6, HEADER_BYTES + 24, &[0], "bucket a, page 6: it refers to page 0 of 9");
-    assert_error(6, HEADER_BYTES + 24, &[0xff; 8], "bucket a, page 6: it refers to page 18446744073709551615 of 9");
+    assert_error(
+        6,
+        HEADER_BYTES + 24,
+        &[0xff; 8],
+        "bucket a, page 6: it refers to page 18446744073709551615 of 9",
+    );
     // Clear the bucket flag of "b". Then point the root of "b" to a page of "a".
     assert_error(8, HEADER_BYTES + 16, &[0], "bucket (root), page 8: key b holds no bucket");
     let root_id_offset = HEADER_BYTES + 32 + 1 + 16 + 1;
-    assert_error(8, root_id_offset, &[3], "bucket b, page 8: it refers to page 3, which is in use elsewhere");
+    assert_error(
+        8,
+        root_id_offset,
+        &[3],
+        "bucket b, page 8: it refers to page 3, which is in use elsewhere",
+    );
 }
 
 #[test]
 fn a_snapshot_that_ends_inside_its_checksum_is_truncated() {
     let file = write_database(&[("a".to_owned(), vec![(vec![1], vec![2])])]);
     for missing_bytes in [1, CHECKSUM_BYTES - 1] {
-        assert!(matches!(read_all(&file[..file.len() - missing_bytes]), Err(Error::Truncated { .. })));
+        assert!(matches!(
+            read_all(&file[..file.len() - missing_bytes]),
+            Err(Error::Truncated { .. })
+        ));
     }
 }

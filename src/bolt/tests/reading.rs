@@ -1,11 +1,13 @@
-use quorate_wire::etcd::{AlarmMember, AlarmType, Lease, Permission, PermissionType, Role, User, UserAddOptions};
+use quorate_wire::etcd::{
+    AlarmMember, AlarmType, Lease, Permission, PermissionType, Role, User, UserAddOptions,
+};
 use quorate_wire::protobuf::Message;
 
 use super::records::*;
 use super::*;
 
-/// Pairs of revision and hash, as `etcdctl endpoint hashkv --rev` reported them when the file was saved. The newest revision
-/// comes first.
+/// Pairs of revision and hash, as `etcdctl endpoint hashkv --rev` reported them when the file was
+/// saved. The newest revision comes first.
 type Hashes = &'static [(u64, u32)];
 
 const FIXTURES: [(&[u8], Option<u64>, usize, Hashes); 4] = [
@@ -47,7 +49,12 @@ const FIXTURES: [(&[u8], Option<u64>, usize, Hashes); 4] = [
         &[(83, 4050069472), (66, 905749171), (67, 582180305), (70, 374604145), (80, 407922489)],
     ),
     // No key exists at revision 84.
-    (NO_KEYS_DB, Some(65), 0, &[(84, 2896536946), (81, 2294338894), (82, 4174472367), (83, 4050069472)]),
+    (
+        NO_KEYS_DB,
+        Some(65),
+        0,
+        &[(84, 2896536946), (81, 2294338894), (82, 4174472367), (83, 4050069472)],
+    ),
 ];
 
 #[test]
@@ -55,7 +62,10 @@ fn hashes_match_etcd() {
     for (file, compact_revision, _, hashes) in FIXTURES {
         let file = load_fixture(file);
         let mut database = Database::open(&file[..]).unwrap();
-        assert_eq!(hash_kv(&mut database, None).unwrap(), (hashes[0].1, hashes[0].0, compact_revision));
+        assert_eq!(
+            hash_kv(&mut database, None).unwrap(),
+            (hashes[0].1, hashes[0].0, compact_revision)
+        );
         for &(revision, hash) in hashes {
             let actual = hash_kv(&mut database, Some(revision)).unwrap();
             assert_eq!(actual, (hash, revision, compact_revision), "revision {revision}");
@@ -101,7 +111,8 @@ fn reencode(name: &str, pairs: &[Pair]) -> Result<Vec<Pair>, InvalidRecord> {
             AUTH_ROLES => out.push(Role::from_entry(key, value)?.to_entry()),
             ALARM => out.push((AlarmMember::decode(&key[..])?.encode_to_vec(), Vec::new())),
             MEMBERS => out.push(Member::decode(key, value)?.encode()),
-            MEMBERS_REMOVED => out.push((key.clone(), value.clone())), // This bucket has no record type.
+            // This bucket has no record type.
+            MEMBERS_REMOVED => out.push((key.clone(), value.clone())),
             AUTH => auth.read_entry(key, value)?,
             CLUSTER => cluster.read_entry(key, value)?,
             META => meta.read_entry(key, value)?,
@@ -128,7 +139,11 @@ fn records_are_written_as_etcd_writes_them() {
             }
         }
     }
-    assert_eq!(Vec::from_iter(non_empty_buckets), ALL_BUCKETS, "each bucket has entries in some file");
+    assert_eq!(
+        Vec::from_iter(non_empty_buckets),
+        ALL_BUCKETS,
+        "each bucket has entries in some file"
+    );
 }
 
 #[test]
@@ -138,9 +153,15 @@ fn users_and_leases_are_read_correctly() {
     let mut users = database.bucket(AUTH_USERS).unwrap().unwrap();
     let ann = users.next_record(User::from_entry).unwrap().unwrap();
     let options = Some(UserAddOptions { no_password: true });
-    assert_eq!(ann, User { name: "ann".into(), password: Vec::new(), roles: vec!["reader".into()], options });
+    assert_eq!(
+        ann,
+        User { name: "ann".into(), password: Vec::new(), roles: vec!["reader".into()], options }
+    );
     let bob = users.next_record(User::from_entry).unwrap().unwrap();
-    assert_eq!((bob.name, bob.roles), (b"bob".to_vec(), vec![b"reader".to_vec(), b"root".to_vec()]));
+    assert_eq!(
+        (bob.name, bob.roles),
+        (b"bob".to_vec(), vec![b"reader".to_vec(), b"root".to_vec()])
+    );
     assert!(bob.password.starts_with(b"$2a$10$"));
 
     let mut roles = database.bucket(AUTH_ROLES).unwrap().unwrap();
@@ -154,7 +175,10 @@ fn users_and_leases_are_read_correctly() {
         make_permission(PermissionType::Read, "/registry/a", "/registry/b"),
         make_permission(PermissionType::ReadWrite, "x", "y"),
     ];
-    assert_eq!((&reader_role.name[..], &reader_role.permissions[..]), (&b"reader"[..], &permissions[..]));
+    assert_eq!(
+        (&reader_role.name[..], &reader_role.permissions[..]),
+        (&b"reader"[..], &permissions[..])
+    );
 
     let mut ttls = Vec::new();
     let mut leases = database.bucket(LEASE).unwrap().unwrap();
@@ -168,7 +192,10 @@ fn users_and_leases_are_read_correctly() {
     assert_eq!(alarms.next_record(|key, _| Ok(AlarmMember::decode(key)?)).unwrap(), Some(alarm));
     let mut members = database.bucket(MEMBERS).unwrap().unwrap();
     let member = members.next_record(Member::decode).unwrap().unwrap();
-    assert_eq!((&member.name[..], &member.client_urls[..]), ("default", &["http://127.0.0.1:32379".into()][..]));
+    assert_eq!(
+        (&member.name[..], &member.client_urls[..]),
+        ("default", &["http://127.0.0.1:32379".into()][..])
+    );
 }
 
 /// The fixture has 1024-byte pages and nested buckets.
@@ -177,8 +204,8 @@ fn nested_buckets_are_read() {
     let file = load_fixture(NESTED_DB);
     let mut database = Database::open(&file[..]).unwrap();
     assert!(!database.verify_checksum().unwrap(), "the file has no checksum");
-    // There is one term for each bucket that has keys. The first bucket has 431: of its 500 keys 70 were deleted, and one with a
-    // long value was added.
+    // There is one term for each bucket that has keys. The first bucket has 431: of its 500 keys 70
+    // were deleted, and one with a long value was added.
     assert_eq!(database.validate().unwrap(), 431 + 1 + 60 + 1);
     assert!(database.bucket("empty").unwrap().unwrap().next().unwrap().is_none());
     assert!(database.bucket("nowhere").unwrap().is_none());
@@ -202,7 +229,13 @@ fn nested_buckets_are_read() {
     }
     assert_eq!(keys.len(), 11);
     let mut innermost_bucket = wide_bucket.enter_bucket().unwrap();
-    assert_eq!(innermost_bucket.next().unwrap(), Some(Entry { key: b"b", value: b"", is_bucket: false }));
+    assert_eq!(
+        innermost_bucket.next().unwrap(),
+        Some(Entry { key: b"b", value: b"", is_bucket: false })
+    );
     assert_eq!(innermost_bucket.next().unwrap(), None);
-    assert!(matches!(innermost_bucket.enter_bucket(), Err(Error::Corrupt { .. })), "it holds no bucket");
+    assert!(
+        matches!(innermost_bucket.enter_bucket(), Err(Error::Corrupt { .. })),
+        "it holds no bucket"
+    );
 }

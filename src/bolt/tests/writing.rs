@@ -46,7 +46,13 @@ fn trees_grow_level_by_level() {
 
 #[test]
 fn values_of_any_length_fit() {
-    let page_boundaries = [PAGE_BYTES - 49, PAGE_BYTES - 48, PAGE_BYTES - 47, 3 * PAGE_BYTES - 48, 3 * PAGE_BYTES - 47];
+    let page_boundaries = [
+        PAGE_BYTES - 49,
+        PAGE_BYTES - 48,
+        PAGE_BYTES - 47,
+        3 * PAGE_BYTES - 48,
+        3 * PAGE_BYTES - 47,
+    ];
     for length in [0, 1, PAGE_BYTES, 1_500_000].into_iter().chain(page_boundaries) {
         let pairs = (0..5u8).map(|n| (vec![n + 1; 16], vec![n; length]));
         assert_round_trip(vec![bucket("a", pairs)]);
@@ -58,12 +64,13 @@ fn values_of_any_length_fit() {
     assert_round_trip(vec![bucket("long keys", pairs)]);
 }
 
-/// Every branch page must have at least two children, because bbolt fails when it removes a key from a branch with only one. No
-/// branch page may need overflow pages.
+/// Every branch page must have at least two children, because bbolt fails when it removes a key
+/// from a branch with only one. No branch page may need overflow pages.
 #[test]
 fn branches_have_two_children_or_more() {
     for count in (1..40u32).chain(1_100..1_130) {
-        let pairs = (0..count).map(|n| ([&n.to_be_bytes()[..], &[0; 1000]].concat(), vec![0; 2500]));
+        let pairs =
+            (0..count).map(|n| ([&n.to_be_bytes()[..], &[0; 1000]].concat(), vec![0; 2500]));
         let file = write_database(&[bucket("a", pairs)]);
         for page in file.chunks_exact(PAGE_BYTES) {
             let header = format::Header::decode(page).unwrap();
@@ -84,11 +91,13 @@ fn writing_fails_if_the_data_differs_from_the_plan() {
     assert!(writer.finish().is_err());
 }
 
-/// Builds the buckets that an export of `key_count` keys would write. Every fifth key is put twice, every seventh is deleted, and
-/// two revisions hold many changes.
+/// Builds the buckets that an export of `key_count` keys would write. Every fifth key is put twice,
+/// every seventh is deleted, and two revisions hold many changes.
 fn sample_state(key_count: u64) -> Buckets {
     let mut changes = Vec::new();
-    let mut add_change = |revision: Revision, change: Change<'_>| changes.push(to_pair(&Change { revision, ..change }));
+    let mut add_change = |revision: Revision, change: Change<'_>| {
+        changes.push(to_pair(&Change { revision, ..change }))
+    };
     for n in 0..key_count {
         let main = if n < key_count / 2 { n + 2 } else { key_count / 2 + 2 };
         let revision = Revision { main, sub: n.saturating_sub(key_count / 2) };
@@ -97,7 +106,8 @@ fn sample_state(key_count: u64) -> Buckets {
         let lease = if n % 3 == 0 { 77 } else { 0 };
         let create_revision = main;
         let mod_revision = main;
-        let change = Change { key: name.as_bytes(), value: &value, version: 1, lease, ..Change::default() };
+        let change =
+            Change { key: name.as_bytes(), value: &value, version: 1, lease, ..Change::default() };
         add_change(revision, Change { create_revision, mod_revision, ..change });
     }
     let main = key_count / 2 + 3;
@@ -106,23 +116,44 @@ fn sample_state(key_count: u64) -> Buckets {
         let name = format!("/state/{n:08}");
         let change = Change { key: name.as_bytes(), ..Change::default() };
         let create_revision = (n + 2).min(key_count / 2 + 2);
-        let update = Change { create_revision, mod_revision: main, version: 2, value: b"again", ..change };
-        add_change(revision, if n % 7 == 0 { Change { is_deletion: true, ..change } } else { update });
+        let update =
+            Change { create_revision, mod_revision: main, version: 2, value: b"again", ..change };
+        add_change(
+            revision,
+            if n % 7 == 0 { Change { is_deletion: true, ..change } } else { update },
+        );
     }
     let value = vec![b'l'; 1_400_000];
     let main = main + 1;
     let key = b"/long";
     let large_put = Change { key, value: &value, version: 1, ..Change::default() };
-    add_change(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..large_put });
+    add_change(
+        Revision { main, sub: 0 },
+        Change { create_revision: main, mod_revision: main, ..large_put },
+    );
 
-    let meta = Meta { consistent_index: 9, term: 2, storage_version: "3.6.0".to_owned(), ..Meta::default() };
+    let meta = Meta {
+        consistent_index: 9,
+        term: 2,
+        storage_version: "3.6.0".to_owned(),
+        ..Meta::default()
+    };
     let lease = |id| Lease { id, ttl: 86_400, remaining_ttl: 0 }.to_entry();
-    let permission =
-        Permission { perm_type: PermissionType::ReadWrite.into(), key: "/state/".into(), range_end: "/state0".into() };
-    let user = User { name: "root".into(), password: "$2a$10$".into(), roles: vec!["root".into()], options: None };
+    let permission = Permission {
+        perm_type: PermissionType::ReadWrite.into(),
+        key: "/state/".into(),
+        range_end: "/state0".into(),
+    };
+    let user = User {
+        name: "root".into(),
+        password: "$2a$10$".into(),
+        roles: vec!["root".into()],
+        options: None,
+    };
     let encode_role = |name: &str, permissions| Role { name: name.into(), permissions }.to_entry();
     let peer_urls = vec!["http://127.0.0.1:2380".to_owned()];
-    let member = Member { id: 0x8e9e05c52164694d, peer_urls, name: "a".to_owned(), ..Member::default() };
+    let member =
+        Member { id: 0x8e9e05c52164694d, peer_urls, name: "a".to_owned(), ..Member::default() };
     let buckets = [
         (KEY, changes),
         (META, meta.encode()),

@@ -1,7 +1,8 @@
-//! Templates for the arguments, parameters and bodies that Consul's routes accept. `values` explains the notation.
+//! Templates for the arguments, parameters and bodies that Consul's routes accept. `values`
+//! explains the notation.
 
-/// The templates for all routes whose path starts with `/v1/` followed by `prefix`. `argument` is for the last segment of the
-/// path.
+/// The templates for all routes whose path starts with `/v1/` followed by `prefix`. `argument` is
+/// for the last segment of the path.
 pub struct RouteTemplate {
     pub prefix: &'static str,
     pub argument: &'static str,
@@ -21,7 +22,8 @@ const fn template(
 }
 
 /// Query parameters that every route accepts.
-pub const COMMON_PARAMS: Parameters = &[("stale", ""), ("consistent", ""), ("cached", ""), ("pretty", "")];
+pub const COMMON_PARAMS: Parameters =
+    &[("stale", ""), ("consistent", ""), ("cached", ""), ("pretty", "")];
 
 const KV_PARAMS: Parameters = &[
     ("recurse", ""),
@@ -56,7 +58,8 @@ const AGENT_PARAMS: Parameters = &[
     ("replace-existing-checks", "true"),
 ];
 
-const MAINTENANCE_PARAMS: Parameters = &[("enable", "true"), ("enable", "true|false"), ("reason", "<word>")];
+const MAINTENANCE_PARAMS: Parameters =
+    &[("enable", "true"), ("enable", "true|false"), ("reason", "<word>")];
 const EVENT_PARAMS: Parameters =
     &[("node", "<pattern>"), ("service", "<pattern>"), ("tag", "<pattern>"), ("name", "<word>")];
 const ACL_PARAMS: Parameters = &[("expanded", "true"), ("policy", "<id>"), ("role", "<id>")];
@@ -77,10 +80,20 @@ pub const TEMPLATES: &[RouteTemplate] = &[
     template("agent/maintenance", "", MAINTENANCE_PARAMS, ""),
     template("agent/token/", "default|agent", &[], "@secret"),
     template("agent/", "<word>", AGENT_PARAMS, "@local"),
-    template("query", "<id>|<id>|<id>/execute|<word>/execute|<word>/explain", LIST_PARAMS, "@query"),
+    template(
+        "query",
+        "<id>|<id>|<id>/execute|<word>/execute|<word>/explain",
+        LIST_PARAMS,
+        "@query",
+    ),
     template("event/", "<word>", EVENT_PARAMS, "<word>"),
     template("coordinate/", "<word>", &[("segment", "<word>")], "@coordinate"),
-    template("operator/", "", &[("id", "<id>|<number>"), ("address", "<word>"), ("cas", "<number>")], "@autopilot"),
+    template(
+        "operator/",
+        "",
+        &[("id", "<id>|<number>"), ("address", "<word>"), ("cas", "<number>")],
+        "@autopilot",
+    ),
     template("acl/token", "<id>|<id>|<id>/clone", ACL_PARAMS, "@token"),
     template("acl/polic", "<id>|<id>|name/<name>", &[], "@policy"),
     template("acl/role", "<id>|<id>|name/<name>", ACL_PARAMS, "@role"),

@@ -1,8 +1,10 @@
 //! Fills the request templates with random values.
 //!
-//! In a template string, `|` separates alternatives, `<kind>` is a placeholder (see `fill_placeholder`), `@name` refers to an
-//! entry of `BODIES`, `#` is a JSON number, and `%` is deeply nested JSON. In a JSON template, a field whose name ends with `?`
-//! is optional, the field `*` generates random map entries, and an array with one element generates a list of such elements.
+//! In a template string, `|` separates alternatives, `<kind>` is a placeholder (see
+//! `fill_placeholder`), `@name` refers to an entry of `BODIES`, `#` is a JSON number, and `%` is
+//! deeply nested JSON. In a JSON template, a field whose name ends with `?` is optional, the field
+//! `*` generates random map entries, and an array with one element generates a list of such
+//! elements.
 
 use std::sync::LazyLock;
 
@@ -12,7 +14,8 @@ use serde_json::{Map, Value};
 
 use crate::Dictionary;
 
-static BODIES: LazyLock<Value> = LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
+static BODIES: LazyLock<Value> =
+    LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
 
 /// The id of Consul's built-in policy `global-management`.
 const BUILT_IN_ID: &str = "00000000-0000-0000-0000-000000000001";
@@ -24,7 +27,9 @@ pub fn random_value(template: &str, rng: &mut Rng, dict: &Dictionary) -> Value {
             let list = dict.list(rng, 2, |rng, dict| random_value("#|<word>", rng, dict)).into();
             (0..dict.depth).fold(list, |inner, _| Map::from_iter([("a".to_owned(), inner)]).into())
         }
-        name if name.starts_with('@') => fill_json_template(BODIES.get(&name[1..]).expect("a known body"), rng, dict),
+        name if name.starts_with('@') => {
+            fill_json_template(BODIES.get(&name[1..]).expect("a known body"), rng, dict)
+        }
         template => random_text(template, rng, dict).into(),
     }
 }
@@ -59,7 +64,10 @@ fn fill_json_template(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Val
                     });
                     out.extend(entries);
                 } else if !name.ends_with('?') || rng.chance(dict.list_group.map_or(0.4, |_| 0.6)) {
-                    out.insert(name.trim_end_matches('?').into(), fill_json_template(field, rng, dict));
+                    out.insert(
+                        name.trim_end_matches('?').into(),
+                        fill_json_template(field, rng, dict),
+                    );
                 }
             }
             out.into()
@@ -80,7 +88,8 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         "word" => return pick_word(false, rng, dict).unwrap_or_default(),
         "id" => return pick_word(true, rng, dict).unwrap_or(BUILT_IN_ID.into()),
         "name" => {
-            return random_text("<word>", rng, dict).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+            return random_text("<word>", rng, dict)
+                .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
         }
         "number" => return dict.number(rng).to_string(),
         "base64" => return BASE64_STANDARD.encode(dict.text(rng)),
@@ -88,28 +97,42 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         "pattern" => return join_random_parts("<atom><repeat>", *rng.pick(&["", "|"]), rng),
         "rules" => return join_random_parts("<rule>", "\n", rng),
         "template" => {
-            return join_random_parts("<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}", "", rng);
+            return join_random_parts(
+                "<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}",
+                "",
+                rng,
+            );
         }
         "span" => "10s|30s|1h",
         "status" => "passing|passing|warning|critical",
         "verb" => "get|set|set|cas|delete|delete-cas",
         "resource" => "key|service|node|session|query|event|agent",
-        "rule" => r#"<resource> "<word>" { policy = "<access>" }|<resource>_prefix "<word>" { policy = "<access>" }"#,
+        "rule" => {
+            r#"<resource> "<word>" { policy = "<access>" }|<resource>_prefix "<word>" { policy = "<access>" }"#
+        }
         "access" => "read|write|deny",
-        "test" => "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|`<word>` in <collection>",
+        "test" => {
+            "<field> == `<word>`|<field> != `<word>`|<field> matches `<pattern>`|`<word>` in \
+             <collection>"
+        }
         "field" => "Node|Node|ID|Name|Output|Service|ServiceName|Service.ID|Checks.Name",
         "collection" => "Tags|Meta|ServiceTags|Service.Tags",
-        "atom" => r"<name>|.|\w|\d|\S|\pL|[a-z]|[^b]|\b|(?i)a|(<atom><repeat>)|(<atom><repeat><atom>)",
+        "atom" => {
+            r"<name>|.|\w|\d|\S|\pL|[a-z]|[^b]|\b|(?i)a|(<atom><repeat>)|(<atom><repeat><atom>)"
+        }
         "repeat" => "|*|+|?|{<number>}|{1,<number>}",
         _ => panic!("a template has the unknown placeholder <{kind}>"),
     };
     random_text(template, rng, dict)
 }
 
-/// Picks a random text from the dictionary: a UUID if `is_id` is true, and otherwise one that is not a UUID. Returns `None` if
-/// there is none.
+/// Picks a random text from the dictionary: a UUID if `is_id` is true, and otherwise one that is
+/// not a UUID. Returns `None` if there is none.
 fn pick_word(is_id: bool, rng: &mut Rng, dict: &Dictionary) -> Option<String> {
-    let mut candidates = dict.texts.iter().filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
+    let mut candidates = dict
+        .texts
+        .iter()
+        .filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
     let index = rng.below(candidates.clone().count().max(1) as u64);
     candidates.nth(index as usize).map(|text| String::from_utf8_lossy(text).into_owned())
 }

@@ -1,4 +1,5 @@
-//! Leases, locks and elections with blocking calls. These values do not borrow their client, and can move to other threads.
+//! Leases, locks and elections with blocking calls. These values do not borrow their client, and
+//! can move to other threads.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use super::Client;
 use crate::config::deadline_after;
 use crate::lock::Claim;
 use crate::{
-    AsyncClient, AsyncElection, AsyncKeptLease, AsyncLock, AsyncObserver, Compare, Config, Error, Kv, Loss, election,
+    AsyncClient, AsyncElection, AsyncKeptLease, AsyncLock, AsyncObserver, Compare, Config, Error,
+    Kv, Loss, election,
 };
 
 /// How long a dropped client waits for the revocation of its dropped leases.
@@ -37,7 +39,8 @@ pub struct Leadership(Lock);
 pub struct Observer(AsyncObserver);
 
 impl Client {
-    /// See [`AsyncClient::keep_lease`]. The first lease, lock or election opens a second connection, which has its own threads.
+    /// See [`AsyncClient::keep_lease`]. The first lease, lock or election opens a second
+    /// connection, which has its own threads.
     pub fn keep_lease(&mut self, ttl: Duration) -> Result<KeptLease, Error> {
         block_on(self.lease_client()?.keep_lease(ttl)).map(KeptLease)
     }
@@ -48,7 +51,12 @@ impl Client {
     }
 
     /// See [`AsyncClient::try_lock`].
-    pub fn try_lock(&mut self, name: &[u8], ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
+    pub fn try_lock(
+        &mut self,
+        name: &[u8],
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lock>, Error> {
         Ok(block_on(self.lease_client()?.try_lock(name, ttl, wait))?.map(Lock::new))
     }
 
@@ -61,7 +69,8 @@ impl Client {
         let client = match self.lease_client.take() {
             Some(client) => client,
             None => {
-                let mut config = Config { session: None, busy_poll: Duration::ZERO, ..self.pipe.config.clone() };
+                let mut config =
+                    Config { session: None, busy_poll: Duration::ZERO, ..self.pipe.config.clone() };
                 config.servers.rotate_left(self.pipe.server_index % self.pipe.config.servers.len());
                 block_on(AsyncClient::connect(config))?
             }
@@ -170,7 +179,12 @@ impl Election {
     }
 
     /// See [`AsyncElection::try_campaign`].
-    pub fn try_campaign(&self, value: &[u8], ttl: Duration, wait: Duration) -> Result<Option<Leadership>, Error> {
+    pub fn try_campaign(
+        &self,
+        value: &[u8],
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Leadership>, Error> {
         let leadership = block_on(self.0.try_campaign(value, ttl, wait))?;
         Ok(leadership.map(|leadership| Leadership(Lock::new(leadership.lock))))
     }
@@ -209,9 +223,11 @@ impl Observer {
         block_on(self.0.changed())
     }
 
-    /// Like [`Observer::changed`], but fails with [`Error::TimedOut`] if nothing changes within `timeout`.
+    /// Like [`Observer::changed`], but fails with [`Error::TimedOut`] if nothing changes within
+    /// `timeout`.
     pub fn changed_within(&mut self, timeout: Duration) -> Result<Option<Kv>, Error> {
         let background = self.0.recipes.background.clone();
-        block_on(background.until(deadline_after(timeout), self.0.changed())).ok_or(Error::TimedOut(timeout))?
+        block_on(background.until(deadline_after(timeout), self.0.changed()))
+            .ok_or(Error::TimedOut(timeout))?
     }
 }

@@ -1,6 +1,8 @@
-//! Takes and releases locks until it is killed, and prints each step. The lock test in `tests/interop/locks` runs it.
+//! Takes and releases locks until it is killed, and prints each step. The lock test in
+//! `tests/interop/locks` runs it.
 //!
-//! Usage: `contender ENDPOINTS TTL_SECONDS HOLD_MS LOCK...`. Each LOCK starts one thread with a client of its own.
+//! Usage: `contender ENDPOINTS TTL_SECONDS HOLD_MS LOCK...`. Each LOCK starts one thread with a
+//! client of its own.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -9,7 +9,8 @@ use super::search::{Found, Goal, Search};
 use super::{Pipe, Retry, SESSIONLESS_ID_BASE};
 use crate::Error;
 
-/// How often `ensure_connected` looks at the first attempts that are still running after its deadline.
+/// How often `ensure_connected` looks at the first attempts that are still running after its
+/// deadline.
 const OVERTIME_STEP: Duration = Duration::from_millis(10);
 
 impl Pipe {
@@ -21,7 +22,8 @@ impl Pipe {
         Ok(())
     }
 
-    /// Like `ensure_connected`, but returns false at the deadline if some servers have not been tried yet.
+    /// Like `ensure_connected`, but returns false at the deadline if some servers have not been
+    /// tried yet.
     pub(crate) fn reconnect(&mut self, deadline: Instant) -> Result<bool, Error> {
         if self.conn.is_some() {
             return Ok(true);
@@ -29,8 +31,9 @@ impl Pipe {
 
         let goal = Goal::Handshake(self.hello());
         let config = &self.config;
-        let search =
-            self.search.get_or_insert_with(|| Search::new(goal, config, self.server_index, config.servers.len()));
+        let search = self.search.get_or_insert_with(|| {
+            Search::new(goal, config, self.server_index, config.servers.len())
+        });
         let deadline = if config.servers.is_empty() { Instant::now() } else { deadline };
         let Some(found) = search.run(config, deadline) else {
             return search.failure(config).map_or(Ok(false), Err);
@@ -42,7 +45,8 @@ impl Pipe {
     }
 
     fn hello(&self) -> Hello {
-        let (session, ttl_ms) = self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
+        let (session, ttl_ms) =
+            self.session.as_ref().map_or((0, 0), |session| (session.id, session.ttl_ms));
         Hello { session, ttl_ms, last_seen_revision: self.seen_revision }
     }
 
@@ -68,11 +72,15 @@ impl Pipe {
     /// Pings the server, and leaves it if it has failed.
     pub(crate) fn check_health(&mut self) {
         let now = Instant::now();
-        let Some(conn) = self.conn.as_mut().filter(|_| now >= self.health.next_check_at) else { return };
+        let Some(conn) = self.conn.as_mut().filter(|_| now >= self.health.next_check_at) else {
+            return;
+        };
 
-        // The server may only be slow to accept this connection's writes, and a new connection would lose their outcomes.
+        // The server may only be slow to accept this connection's writes, and a new connection
+        // would lose their outcomes.
         let may_rejoin = self.pending_requests.values().all(|pending| pending.retry == Retry::Yes);
-        let situation = Situation { config: &self.config, server_index: self.server_index, may_rejoin };
+        let situation =
+            Situation { config: &self.config, server_index: self.server_index, may_rejoin };
         if let Some(server_index) = self.health.check(conn, &situation, now) {
             self.disconnect();
             self.server_index = server_index;
@@ -85,7 +93,8 @@ impl Pipe {
         (!is_idle).then_some(self.health.next_check_at)
     }
 
-    /// Handles the response to a ping. `progress` is the revision up to which the server has served all watches, if it says so.
+    /// Handles the response to a ping. `progress` is the revision up to which the server has served
+    /// all watches, if it says so.
     pub(super) fn on_ping_response(&mut self, has_quorum: bool, progress: Option<u64>) {
         self.health.on_ping_ended();
         if has_quorum {
@@ -96,10 +105,14 @@ impl Pipe {
         }
     }
 
-    /// Disconnects if the server has sent nothing for a full timeout. Such a server is hung or partitioned, even if the
-    /// connection is still open.
+    /// Disconnects if the server has sent nothing for a full timeout. Such a server is hung or
+    /// partitioned, even if the connection is still open.
     pub(crate) fn disconnect_if_silent(&mut self) {
-        if self.conn.as_ref().is_some_and(|conn| conn.last_received.elapsed() >= self.config.timeout) {
+        if self
+            .conn
+            .as_ref()
+            .is_some_and(|conn| conn.last_received.elapsed() >= self.config.timeout)
+        {
             self.disconnect();
         }
     }
@@ -109,11 +122,16 @@ impl Pipe {
         self.server_index += 1;
 
         // An abandoned write of the session must still complete, to free its place in the window.
-        self.pending_requests.retain(|id, pending| !pending.is_abandoned || *id < SESSIONLESS_ID_BASE);
+        self.pending_requests
+            .retain(|id, pending| !pending.is_abandoned || *id < SESSIONLESS_ID_BASE);
 
         // Fail the requests that are not safe to resend. Their outcome is unknown.
-        let lost_ids: Vec<u64> =
-            self.pending_requests.iter().filter(|(_, pending)| pending.retry == Retry::No).map(|(n, _)| *n).collect();
+        let lost_ids: Vec<u64> = self
+            .pending_requests
+            .iter()
+            .filter(|(_, pending)| pending.retry == Retry::No)
+            .map(|(n, _)| *n)
+            .collect();
         for id in lost_ids {
             self.complete(id, Err(Error::Unknown));
         }

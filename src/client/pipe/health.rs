@@ -1,8 +1,8 @@
 //! Notices that the connected server has vanished or has lost its peers.
 //!
-//! The client pings with a linearizable read, which needs both the server and a quorum. If the response is late, the client asks
-//! the other servers. It leaves only when one of them responds, so it stays through an election or an overload of the whole
-//! cluster.
+//! The client pings with a linearizable read, which needs both the server and a quorum. If the
+//! response is late, the client asks the other servers. It leaves only when one of them responds,
+//! so it stays through an election or an overload of the whole cluster.
 
 use std::time::{Duration, Instant};
 
@@ -23,15 +23,16 @@ pub(super) struct Health {
     /// Since when the client has waited for any response that needs a quorum.
     waiting_since: Option<Instant>,
     alternative: Alternative,
-    /// The number of servers that the client has left since the last such response. Each doubles the wait, so that a large
-    /// request can still complete on a slow link.
+    /// The number of servers that the client has left since the last such response. Each doubles
+    /// the wait, so that a large request can still complete on a slow link.
     leave_count: u32,
 }
 
 enum Alternative {
     None,
     Searching(Box<Search>),
-    /// Another server has responded. The connected one gets a little more time, because an election may just have ended.
+    /// Another server has responded. The connected one gets a little more time, because an election
+    /// may just have ended.
     Found {
         server_index: usize,
         leave_at: Instant,
@@ -74,8 +75,14 @@ impl Health {
         self.is_ping_pending = false;
     }
 
-    /// Buffers a ping if one is due. If the client must close the connection, returns the server to try first.
-    pub fn check(&mut self, conn: &mut Connection, situation: &Situation<'_>, now: Instant) -> Option<usize> {
+    /// Buffers a ping if one is due. If the client must close the connection, returns the server to
+    /// try first.
+    pub fn check(
+        &mut self,
+        conn: &mut Connection,
+        situation: &Situation<'_>,
+        now: Instant,
+    ) -> Option<usize> {
         let config = situation.config;
         let interval = config.failover_part(2);
         if !self.is_ping_pending && now >= self.last_ping_at + interval {
@@ -118,7 +125,8 @@ impl Health {
         match &mut self.alternative {
             Alternative::Searching(search) => {
                 let server_index = search.run(config, now)?.server_index;
-                self.alternative = Alternative::Found { server_index, leave_at: now + config.failover_part(10) };
+                self.alternative =
+                    Alternative::Found { server_index, leave_at: now + config.failover_part(10) };
                 None
             }
             Alternative::Found { server_index, leave_at } if now >= *leave_at => {

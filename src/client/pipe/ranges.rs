@@ -12,8 +12,8 @@ use crate::responses::{self, MALFORMED_REPLY};
 const SPARE_BUFFER_BYTES_MAX: usize = 1 << 10;
 
 impl Pipe {
-    /// Starts reading one key. If `local` is true, the server reads its own state, which may be stale. Get the result from
-    /// [`Pipe::finish_ref`].
+    /// Starts reading one key. If `local` is true, the server reads its own state, which may be
+    /// stale. Get the result from [`Pipe::finish_ref`].
     pub fn start_get(&mut self, key: &[u8], local: bool) -> Result<RequestId, Error> {
         let mut query = self.spare_buffers.pop().unwrap_or_default();
         ops::write_range(&mut query, key, &[], &RangeParams::default());
@@ -33,9 +33,11 @@ impl Pipe {
         self.start(kind, wire::ARCHIVED, self.last_sessionless_id, query, Retry::Yes)
     }
 
-    /// Waits for a read from [`Pipe::start_get`] or [`Pipe::start_range`], and lends its result from the receive buffer.
+    /// Waits for a read from [`Pipe::start_get`] or [`Pipe::start_range`], and lends its result
+    /// from the receive buffer.
     ///
-    /// Finish reads in the order in which you started them. A response that arrives while the pipe waits for another one is copied.
+    /// Finish reads in the order in which you started them. A response that arrives while the pipe
+    /// waits for another one is copied.
     pub fn finish_ref(&mut self, request_id: RequestId) -> Result<&ArchivedFound, Error> {
         self.awaited_read = Some(request_id.0);
         let result = self.finish(request_id);
@@ -55,9 +57,11 @@ impl Pipe {
         }
     }
 
-    /// Converts the `Reply` to a request that has asked for an archive. It is an error, or comes from a server up to 0.3.
+    /// Converts the `Reply` to a request that has asked for an archive. It is an error, or comes
+    /// from a server up to 0.3.
     pub(super) fn convert_reply(&self, id: u64, reply: Vec<u8>) -> Result<Vec<u8>, Error> {
-        if self.pending_requests.get(&id).is_none_or(|pending| pending.flags & wire::ARCHIVED == 0) {
+        if self.pending_requests.get(&id).is_none_or(|pending| pending.flags & wire::ARCHIVED == 0)
+        {
             return Ok(reply);
         }
         responses::parse_single(&reply)?;

@@ -1,5 +1,5 @@
-//! Looks for a usable server. Each attempt has its own thread, so a server that does not respond delays neither the other
-//! attempts nor the caller.
+//! Looks for a usable server. Each attempt has its own thread, so a server that does not respond
+//! delays neither the other attempts nor the caller.
 
 use std::io;
 use std::sync::mpsc;
@@ -61,8 +61,11 @@ impl Search {
     pub fn new(goal: Goal, config: &Config, first_index: usize, count: usize) -> Search {
         let now = Instant::now();
         let (sender, finished_attempts) = mpsc::channel();
-        let candidate =
-            |index| Candidate { server_index: index % config.servers.len(), due_at: now, backoff: Duration::ZERO };
+        let candidate = |index| Candidate {
+            server_index: index % config.servers.len(),
+            due_at: now,
+            backoff: Duration::ZERO,
+        };
         Search {
             goal,
             candidates: (first_index..first_index + count).map(candidate).collect(),
@@ -78,15 +81,21 @@ impl Search {
     /// Continues the search until it succeeds or `deadline` passes.
     pub fn run(&mut self, config: &Config, deadline: Instant) -> Option<Found> {
         loop {
-            let start_at = self.candidates.first().map(|candidate| candidate.due_at.max(self.next_start_at));
+            let start_at =
+                self.candidates.first().map(|candidate| candidate.due_at.max(self.next_start_at));
             let wake_at = start_at.map_or(deadline, |start_at| start_at.min(deadline));
 
-            match self.finished_attempts.recv_timeout(wake_at.saturating_duration_since(Instant::now())) {
+            match self
+                .finished_attempts
+                .recv_timeout(wake_at.saturating_duration_since(Instant::now()))
+            {
                 Ok(Attempt { candidate, result: Ok(conn) }) => {
                     return Some(Found { server_index: candidate.server_index, conn });
                 }
                 Ok(Attempt { candidate, result: Err(error) }) => self.on_failure(candidate, &error),
-                Err(_) if start_at.is_some_and(|start_at| start_at <= Instant::now()) => self.start_attempt(config),
+                Err(_) if start_at.is_some_and(|start_at| start_at <= Instant::now()) => {
+                    self.start_attempt(config)
+                }
                 Err(_) => return None,
             }
         }
@@ -112,7 +121,9 @@ impl Search {
             let result = try_server(&config, candidate.server_index, goal);
             let _ = sender.send(Attempt { candidate, result }); // The search may have ended.
         };
-        if let Err(error) = std::thread::Builder::new().name("quorate-connect".into()).spawn(attempt) {
+        if let Err(error) =
+            std::thread::Builder::new().name("quorate-connect".into()).spawn(attempt)
+        {
             self.on_failure(candidate, &error);
         }
     }
@@ -131,7 +142,9 @@ impl Search {
 
 fn try_server(config: &Config, server_index: usize, goal: Goal) -> io::Result<Connection> {
     let tls = config.tls.as_ref().map(|tls| &tls.0);
-    let connect = |hello| Connection::connect(&config.servers[server_index], tls, hello, config.connect_timeout);
+    let connect = |hello| {
+        Connection::connect(&config.servers[server_index], tls, hello, config.connect_timeout)
+    };
     match goal {
         Goal::Handshake(hello) => connect(hello),
         Goal::Quorum => {

@@ -10,9 +10,9 @@ use crate::config::deadline_after;
 use crate::{Changes, Error, WatchId};
 
 impl Pipe {
-    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future changes are reported. After a
-    /// reconnect, the watch resumes without a gap or a repetition. If a compaction makes that impossible, it ends with
-    /// `Status::Compacted`.
+    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future
+    /// changes are reported. After a reconnect, the watch resumes without a gap or a repetition. If
+    /// a compaction makes that impossible, it ends with `Status::Compacted`.
     pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
         self.last_sessionless_id += 1;
         let watch = WatchId(self.last_sessionless_id);
@@ -22,7 +22,11 @@ impl Pipe {
         Ok(watch)
     }
 
-    pub(crate) fn enqueue_watch(&mut self, watch: WatchId, query: HistoryQuery) -> Result<RequestId, Error> {
+    pub(crate) fn enqueue_watch(
+        &mut self,
+        watch: WatchId,
+        query: HistoryQuery,
+    ) -> Result<RequestId, Error> {
         let body = query.encode();
         self.check_length(&body)?;
         self.watches.open(watch.0, query);
@@ -36,7 +40,8 @@ impl Pipe {
         Ok(())
     }
 
-    /// Forgets a watch, and tells the server if it has one. The pipe ignores later frames with the watch's id.
+    /// Forgets a watch, and tells the server if it has one. The pipe ignores later frames with the
+    /// watch's id.
     pub(crate) fn enqueue_cancellation(&mut self, WatchId(id): WatchId) {
         if let Some(conn) = self.conn.as_mut().filter(|_| self.watches.is_live(id)) {
             conn.buffer_frame(RequestKind::CancelWatch, id, &id.to_le_bytes());
@@ -46,7 +51,11 @@ impl Pipe {
     }
 
     /// Returns the next changes of a watch, or `None` if none arrive within `timeout`.
-    pub fn next_changes(&mut self, watch: WatchId, timeout: Duration) -> Result<Option<Changes>, Error> {
+    pub fn next_changes(
+        &mut self,
+        watch: WatchId,
+        timeout: Duration,
+    ) -> Result<Option<Changes>, Error> {
         let deadline = deadline_after(timeout);
         loop {
             if let Some(result) = self.take_changes(watch) {
@@ -66,7 +75,8 @@ impl Pipe {
             return Some(result);
         }
 
-        // The server ended the watch because this client read too slowly. All buffered changes have now been consumed.
+        // The server ended the watch because this client read too slowly. All buffered changes have
+        // now been consumed.
         let query = self.watches.reopen(id)?;
         self.conn.as_mut()?.buffer_frame(RequestKind::Watch, id, &query.encode());
         None

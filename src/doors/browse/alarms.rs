@@ -24,18 +24,19 @@ impl Alarms {
         let describe = |Alarm { kind, member }: &Alarm| match *kind {
             alarm::NO_SPACE => (
                 format!(
-                    "Alarm NOSPACE: the keys take {} KiB of their quota of {}, so writes that add data are rejected.",
+                    "Alarm NOSPACE: the keys take {} KiB of their quota of {}, so writes that add \
+                     data are rejected.",
                     bytes >> 10,
                     quota >> 10
                 ),
-                "Delete keys or compact their history (etcdctl compact REVISION), or start a node with a larger \
-                 --etcd-quota; then etcdctl alarm disarm."
+                "Delete keys or compact their history (etcdctl compact REVISION), or start a node \
+                 with a larger --etcd-quota; then etcdctl alarm disarm."
                     .to_owned(),
             ),
             _ => (
                 format!("Alarm CORRUPT of member {member:x}: all writes to keys are rejected."),
-                "Compare the members (etcdctl endpoint hashkv --cluster), replace the one that differs, then etcdctl \
-                 alarm disarm."
+                "Compare the members (etcdctl endpoint hashkv --cluster), replace the one that \
+                 differs, then etcdctl alarm disarm."
                     .to_owned(),
             ),
         };

@@ -1,4 +1,5 @@
-//! Pages for the Consul catalog: services with their instances and checks, and Consul's key-value store.
+//! Pages for the Consul catalog: services with their instances and checks, and Consul's key-value
+//! store.
 
 use std::ops::Bound;
 
@@ -11,8 +12,8 @@ use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 
 /// The maximum number of instances that are counted for one service.
 const INSTANCES_COUNTED_MAX: usize = 1_000;
-/// The maximum number of checks shown per service instance. It is small because the checks of a node appear in each of its
-/// instances.
+/// The maximum number of checks shown per service instance. It is small because the checks of a
+/// node appear in each of its instances.
 const CHECKS_MAX: usize = 32;
 
 fn truncate(text: &str) -> &str {
@@ -25,9 +26,10 @@ pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) ->
     let mut last_key = after.clone();
     let mut has_more = false;
     loop {
-        // An instance's key starts with its service's name and a zero byte, so appending `\x01` to the name skips to the next
-        // service.
-        let start_key = if last_key.is_empty() { target.clone() } else { [&last_key[..], b"\x01"].concat() };
+        // An instance's key starts with its service's name and a zero byte, so appending `\x01` to
+        // the name skips to the next service.
+        let start_key =
+            if last_key.is_empty() { target.clone() } else { [&last_key[..], b"\x01"].concat() };
         let mut records = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key));
         let Some((row_key, _)) = records.next() else { break };
         let row_key = row_key.to_vec();
@@ -49,21 +51,29 @@ fn service_row(catalog: &State, name: &str) -> Option<Value> {
     for (node, service) in catalog.instances(name).take(INSTANCES_COUNTED_MAX) {
         display_name.get_or_insert(service.name);
         instance_count += 1;
-        failing_count += usize::from(checks(catalog, &node, &service).any(|check| check.status != PASSING));
+        failing_count +=
+            usize::from(checks(catalog, &node, &service).any(|check| check.status != PASSING));
     }
     let has_more = instance_count == INSTANCES_COUNTED_MAX;
-    Some(json!({ "name": display_name?, "instances": instance_count, "failing": failing_count, "more": has_more }))
+    Some(
+        json!({ "name": display_name?, "instances": instance_count, "failing": failing_count, "more": has_more }),
+    )
 }
 
 /// The checks of a service instance and of its node.
-fn checks<'a>(catalog: &'a State, node: &Node<'a>, service: &Service<'a>) -> impl Iterator<Item = Check<'a>> {
+fn checks<'a>(
+    catalog: &'a State,
+    node: &Node<'a>,
+    service: &Service<'a>,
+) -> impl Iterator<Item = Check<'a>> {
     catalog.service_checks(node.name, service.id).chain(catalog.service_checks(node.name, ""))
 }
 
 pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
     let name = std::str::from_utf8(target).ok()?;
     let prefix = key(&[name, ""]);
-    let start_key = if after.is_empty() { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
+    let start_key =
+        if after.is_empty() { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
     let mut rows = Vec::new();
     let mut last_key = Vec::new();
     let mut has_more = false;

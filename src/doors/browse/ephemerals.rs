@@ -1,4 +1,5 @@
-//! Scans the ephemeral znodes to count them per session and to find lock queues. The scan runs on request, one slice per turn.
+//! Scans the ephemeral znodes to count them per session and to find lock queues. The scan runs on
+//! request, one slice per turn.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,8 +16,8 @@ const ZNODES_MAX: usize = 200_000;
 /// The maximum number of lock queues that a scan records.
 const QUEUES_MAX: usize = 10_000;
 
-/// The queue of one lock. `holder` is the id of the session or lease that holds the lock because it has the lowest sequence
-/// number.
+/// The queue of one lock. `holder` is the id of the session or lease that holds the lock because it
+/// has the lowest sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockQueue {
     pub contender_count: u64,
@@ -35,7 +36,10 @@ pub fn add_contender(queues: &mut LockQueues, name: &[u8], sequence: u64, owner:
             queue.holder = owner;
         }
     } else if queues.len() < QUEUES_MAX {
-        queues.insert(name.to_vec(), LockQueue { contender_count: 1, min_sequence: sequence, holder: owner });
+        queues.insert(
+            name.to_vec(),
+            LockQueue { contender_count: 1, min_sequence: sequence, holder: owner },
+        );
     }
 }
 
@@ -72,7 +76,8 @@ impl EphemeralScanner {
         if !scan.step(tree) {
             return false;
         }
-        *self.result.lock().expect("the lock is not poisoned") = Some(Arc::new(std::mem::take(&mut *scan)));
+        *self.result.lock().expect("the lock is not poisoned") =
+            Some(Arc::new(std::mem::take(&mut *scan)));
         self.is_requested.store(false, Ordering::Release);
         true
     }
@@ -119,14 +124,16 @@ impl EphemeralScan {
     }
 }
 
-/// If the path looks like part of a lock or election recipe, returns the lock's path and the znode's sequence number. The path
-/// must contain a word such as `lock`, because other sequential ephemeral znodes usually mark group members, not waiters.
+/// If the path looks like part of a lock or election recipe, returns the lock's path and the
+/// znode's sequence number. The path must contain a word such as `lock`, because other sequential
+/// ephemeral znodes usually mark group members, not waiters.
 pub fn parse_lock_path(path: &[u8]) -> Option<(&[u8], u64)> {
     const KEYWORDS: [&[u8]; 5] = [b"lock", b"latch", b"lease", b"elect", b"leader"];
     let (parent, name) = paths::split(path);
     let digits = name.last_chunk::<10>().filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
     let lowercase_path = path.to_ascii_lowercase();
-    let is_lock = KEYWORDS.iter().any(|word| lowercase_path.windows(word.len()).any(|part| part == *word));
+    let is_lock =
+        KEYWORDS.iter().any(|word| lowercase_path.windows(word.len()).any(|part| part == *word));
     let sequence = std::str::from_utf8(digits).ok()?.parse().ok()?;
     is_lock.then_some((parent, sequence))
 }

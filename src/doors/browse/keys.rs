@@ -6,11 +6,12 @@ use serde_json::{Value, json};
 
 use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
 
-/// The maximum number of records that one page may scan, including deleted keys that are not compacted yet.
+/// The maximum number of records that one page may scan, including deleted keys that are not
+/// compacted yet.
 const VISITS_MAX: usize = 100_000;
 
-/// Lists the keys that start with `target`. Unlike in other lists, the cursor `after` is inclusive: it is the first key that the
-/// previous page did not cover.
+/// Lists the keys that start with `target`. Unlike in other lists, the cursor `after` is inclusive:
+/// it is the first key that the previous page did not cover.
 pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let start_key = if after.is_empty() { target } else { after };
     let mut rows = Vec::new();
@@ -46,10 +47,11 @@ pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
     result
 }
 
-/// Lists a key's versions, newest first. The cursor `after` identifies the last version on the previous page by its change
-/// number.
+/// Lists a key's versions, newest first. The cursor `after` identifies the last version on the
+/// previous page by its change number.
 pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
-    let cursor = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
+    let cursor =
+        if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
     let mut rows = Vec::new();
     let mut last_change = 0;
     let mut has_more = false;
@@ -59,7 +61,8 @@ pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> 
             return false;
         }
         last_change = change;
-        let version = record.map(|record| json!({ "version": record.version, "length": record.value.len() }));
+        let version =
+            record.map(|record| json!({ "version": record.version, "length": record.value.len() }));
         rows.push(json!({ "revision": revision, "put": version }));
         true
     });

@@ -1,4 +1,5 @@
-//! Recognizes Kubernetes objects as the API server stores them in etcd: `k8s\0`, followed by a `runtime.Unknown` message.
+//! Recognizes Kubernetes objects as the API server stores them in etcd: `k8s\0`, followed by a
+//! `runtime.Unknown` message.
 
 use quorate_wire::protobuf::bytes_field;
 use serde_json::{Value, json};
@@ -7,7 +8,8 @@ const MAGIC: &[u8] = b"k8s\0";
 /// The maximum length in bytes of an object's name, namespace, kind and API version.
 const NAME_MAX: usize = 1024;
 
-/// The protobuf field numbers in Kubernetes' messages. Every kind of object has its `ObjectMeta` in the same field.
+/// The protobuf field numbers in Kubernetes' messages. Every kind of object has its `ObjectMeta` in
+/// the same field.
 const UNKNOWN_TYPE_META: u64 = 1;
 const UNKNOWN_RAW: u64 = 2;
 const TYPE_API_VERSION: u64 = 1;
@@ -16,7 +18,8 @@ const OBJECT_METADATA: u64 = 1;
 const METADATA_NAME: u64 = 1;
 const METADATA_NAMESPACE: u64 = 3;
 
-/// The type and name of the object in `value`. Returns `None` for other values, including objects stored as JSON.
+/// The type and name of the object in `value`. Returns `None` for other values, including objects
+/// stored as JSON.
 pub fn describe_object(value: &[u8]) -> Option<Value> {
     let envelope = value.strip_prefix(MAGIC)?;
     let text_field = |message: &[u8], field: u64| {
@@ -45,7 +48,10 @@ mod tests {
         let value = [MAGIC, type_meta, object].concat();
         let pod = json!({ "version": "v1", "kind": "Pod", "name": "web-0", "namespace": "shop" });
         assert_eq!(describe_object(&value), Some(pod));
-        assert_eq!((describe_object(b"{}"), describe_object(MAGIC), describe_object(b"")), (None, None, None));
+        assert_eq!(
+            (describe_object(b"{}"), describe_object(MAGIC), describe_object(b"")),
+            (None, None, None)
+        );
         // Truncated or corrupted input must not cause a panic.
         (0..value.len()).for_each(|end| drop(describe_object(&value[..end])));
         for index in 0..value.len() {

@@ -1,4 +1,5 @@
-//! Sessions and leases that an operator can close. The server closes them with the same command that their client would send.
+//! Sessions and leases that an operator can close. The server closes them with the same command
+//! that their client would send.
 
 use quorate_realms::catalog::ops::Op as CatalogOp;
 use quorate_realms::catalog::permissions::Caller;
@@ -23,7 +24,9 @@ impl SessionRef {
     pub fn parse_session(id: &str) -> Option<SessionRef> {
         let digits: String = id.chars().filter(|c| *c != '-').collect();
         match id.len() {
-            36 => u128::from_str_radix(&digits, 16).ok().map(|id| SessionRef::ConsulSession(id.to_be_bytes())),
+            36 => u128::from_str_radix(&digits, 16)
+                .ok()
+                .map(|id| SessionRef::ConsulSession(id.to_be_bytes())),
             _ => u64::from_str_radix(id, 16).ok().map(SessionRef::ZkSession),
         }
     }
@@ -35,11 +38,18 @@ impl SessionRef {
     /// Returns the header and the payload of the command that ends this session or lease.
     pub fn close_command(&self) -> (WriteHeader, Vec<u8>) {
         match *self {
-            SessionRef::ZkSession(session) => {
-                (WriteHeader { session, ..WriteHeader::new(RealmId::Tree, tree::ops::kind::CLOSE_SESSION) }, Vec::new())
-            }
+            SessionRef::ZkSession(session) => (
+                WriteHeader {
+                    session,
+                    ..WriteHeader::new(RealmId::Tree, tree::ops::kind::CLOSE_SESSION)
+                },
+                Vec::new(),
+            ),
             SessionRef::Lease(lease) => {
-                let header = WriteHeader { principal: ops::INTERNAL_USER, ..WriteHeader::new(RealmId::Kv, ops::WRITE) };
+                let header = WriteHeader {
+                    principal: ops::INTERNAL_USER,
+                    ..WriteHeader::new(RealmId::Kv, ops::WRITE)
+                };
                 (header, Op::Revoke { lease }.encode())
             }
             SessionRef::ConsulSession(id) => {

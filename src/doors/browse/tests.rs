@@ -16,7 +16,13 @@ use crate::ClusterView;
 /// Creates a state machine at the oldest feature level that this release supports.
 fn new_machine() -> Machine {
     let mut machine = Machine::new();
-    apply_as(&mut machine, RealmId::Core, core::RAISE_LEVEL, 0, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
+    apply_as(
+        &mut machine,
+        RealmId::Core,
+        core::RAISE_LEVEL,
+        0,
+        &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes(),
+    );
     machine
 }
 
@@ -24,7 +30,8 @@ fn apply_kv(machine: &mut Machine, op: Op) {
     apply_as(machine, RealmId::Kv, ops::WRITE, 0, &op.encode());
 }
 
-/// Applies one catalog command, which registers the node `n1` and then runs the operations that `write` appends.
+/// Applies one catalog command, which registers the node `n1` and then runs the operations that
+/// `write` appends.
 fn apply_catalog(machine: &mut Machine, write: impl FnOnce(&mut Vec<u8>)) {
     let mut payload = vec![0];
     Caller::write(None, &mut payload);
@@ -35,11 +42,19 @@ fn apply_catalog(machine: &mut Machine, write: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// Applies a command on behalf of a session and returns the reply.
-fn apply_as(machine: &mut Machine, realm: RealmId, kind: u8, session: u64, payload: &[u8]) -> Vec<u8> {
+fn apply_as(
+    machine: &mut Machine,
+    realm: RealmId,
+    kind: u8,
+    session: u64,
+    payload: &[u8],
+) -> Vec<u8> {
     let envelope = Envelope { realm: realm as u8, kind, session, ..Envelope::default() };
     let command = Command { envelope, payload };
     let mut effects = Effects::new(true);
-    while machine.apply(&ApplyContext::default(), &command, true, &mut effects) != Ok(ApplyResult::Done) {}
+    while machine.apply(&ApplyContext::default(), &command, true, &mut effects)
+        != Ok(ApplyResult::Done)
+    {}
     effects.reply
 }
 
@@ -63,14 +78,18 @@ fn observe(browser: &Browser, machine: &Machine) {
     browser.observe(&NodeState { now: Nanos(0), cluster_view: &cluster_view, machine });
 }
 
-/// Follows the cursors through all pages of the list `name`, and returns the value of `field` in each row.
+/// Follows the cursors through all pages of the list `name`, and returns the value of `field` in
+/// each row.
 fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<String> {
     let mut rows = Vec::new();
     let mut after = String::new();
     loop {
         let page = view.render(name, &format!("at={target}&after={after}")).unwrap();
         let page_rows = page["rows"].as_array().unwrap();
-        assert!(page_rows.len() <= ROWS_MAX && !(page_rows.is_empty() && rows.is_empty()), "{name}: {page}");
+        assert!(
+            page_rows.len() <= ROWS_MAX && !(page_rows.is_empty() && rows.is_empty()),
+            "{name}: {page}"
+        );
         rows.extend(page_rows.iter().map(|item| item[field].as_str().unwrap().to_owned()));
         let Some(next) = page["next"].as_str() else { return rows };
         after = next.chars().map(|c| format!("%{:02x}", c as u32)).collect();
@@ -81,15 +100,20 @@ fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<
 fn pagination_visits_every_item_once() {
     let mut machine = new_machine();
     for index in 0..2 * ROWS_MAX + 50 {
-        let key = if index == 7 { b"k/\xff\0".to_vec() } else { format!("k/{index:04}").into_bytes() };
-        apply_kv(&mut machine, Op::Put(Put { key, value: index.to_string().into(), ..Put::default() }));
+        let key =
+            if index == 7 { b"k/\xff\0".to_vec() } else { format!("k/{index:04}").into_bytes() };
+        apply_kv(
+            &mut machine,
+            Op::Put(Put { key, value: index.to_string().into(), ..Put::default() }),
+        );
     }
     apply_catalog(&mut machine, |payload| {
         for index in 0..ROWS_MAX + 10 {
             let id = format!("{index:04}");
             let name = format!("Web-{:03}", index / 2);
             let key = format!("a/{index:04}");
-            let service = records::Service { id: &id, name: &name, tags: "[]", ..Default::default() };
+            let service =
+                records::Service { id: &id, name: &name, tags: "[]", ..Default::default() };
             CatalogOp::Service(Verb::Set, "n1", service).write(payload);
             CatalogOp::Key(Verb::Set, key.as_bytes(), Default::default()).write(payload);
         }
@@ -104,7 +128,10 @@ fn pagination_visits_every_item_once() {
     assert!(browser.take_view("", &mut request_id).is_some());
 
     let keys = collect_rows(&view, "keys", "k/", "key");
-    assert_eq!((keys.len(), &keys[0][..], &keys[2 * ROWS_MAX + 49][..]), (2 * ROWS_MAX + 50, "k/0000", "k/\u{ff}\0"));
+    assert_eq!(
+        (keys.len(), &keys[0][..], &keys[2 * ROWS_MAX + 49][..]),
+        (2 * ROWS_MAX + 50, "k/0000", "k/\u{ff}\0")
+    );
     assert!(keys.is_sorted() && collect_rows(&view, "keys", "k/01", "key").len() == 100);
     let item = view.render("key", "at=k%2f%FF%00").unwrap();
     assert_eq!((item["value"]["bytes"].as_str(), item["version"].as_u64()), (Some("7"), Some(1)));
@@ -137,7 +164,12 @@ const EPHEMERAL_SEQUENTIAL: i32 = 3;
 /// The named fields of each row of a page.
 fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
     let to_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    page["rows"].as_array().unwrap().iter().map(|row| names.map(|name| to_text(&row[name]))).collect()
+    page["rows"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| names.map(|name| to_text(&row[name])))
+        .collect()
 }
 
 #[test]
@@ -149,12 +181,15 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
         let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
         u64::from_be_bytes(reply[12..20].try_into().unwrap())
     };
-    let [idle_session, first_session, second_session] = [open_session(), open_session(), open_session()];
+    let [idle_session, first_session, second_session] =
+        [open_session(), open_session(), open_session()];
     create_znode(&mut machine, idle_session, "/jobs", 0);
     create_znode(&mut machine, first_session, "/jobs/a-lock-", EPHEMERAL_SEQUENTIAL);
     create_znode(&mut machine, second_session, "/jobs/b-lock-", EPHEMERAL_SEQUENTIAL);
     // Create more znodes than one turn can scan, so that the scan must resume.
-    (0..2_500).for_each(|index| create_znode(&mut machine, second_session, &format!("/own-{index}"), EPHEMERAL));
+    (0..2_500).for_each(|index| {
+        create_znode(&mut machine, second_session, &format!("/own-{index}"), EPHEMERAL)
+    });
     for lease in [0x1f, 0x2f] {
         apply_kv(&mut machine, Op::Grant(ops::Grant { lease, ttl_s: 60 }));
     }
@@ -162,7 +197,9 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
         apply_kv(&mut machine, Op::Put(Put { key: key.into(), lease, ..Put::default() }));
     }
     let session = records::Session { node: "n1", ..Default::default() };
-    apply_catalog(&mut machine, |payload| CatalogOp::CreateSession([7; 16], session).write(payload));
+    apply_catalog(&mut machine, |payload| {
+        CatalogOp::CreateSession([7; 16], session).write(payload)
+    });
 
     let to_hex = |id: u64| format!("{id:x}");
     let page = render_page(&browser, &machine, "sessions", "");
@@ -195,7 +232,10 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
         assert!(!take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
     }
     let page = render_page(&browser, &machine, "locks", "");
-    assert_eq!(rows(&page, ["name", "holder"]), [["/jobs", &to_hex(second_session)], ["jobs", "2f"]]);
+    assert_eq!(
+        rows(&page, ["name", "holder"]),
+        [["/jobs", &to_hex(second_session)], ["jobs", "2f"]]
+    );
 }
 
 #[test]
@@ -205,19 +245,31 @@ fn the_readable_history_of_a_key_is_paginated() {
     for value in (0..ROWS_MAX + 20).map(|index| index.to_string().into()) {
         apply_kv(&mut machine, Op::Put(Put { key: b"k".to_vec(), value, ..Put::default() }));
     }
-    apply_kv(&mut machine, Op::Delete(ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() }));
+    apply_kv(
+        &mut machine,
+        Op::Delete(ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() }),
+    );
     let page = render_page(&browser, &machine, "history", "at=k");
     // The first write has revision 2, so the deletion after `ROWS_MAX + 20` puts has this revision.
     let newest_revision = ROWS_MAX + 22;
     let versions = rows(&page, ["revision", "put"]);
-    assert_eq!((versions.len(), &versions[0]), (ROWS_MAX, &[newest_revision.to_string(), "null".into()]));
+    assert_eq!(
+        (versions.len(), &versions[0]),
+        (ROWS_MAX, &[newest_revision.to_string(), "null".into()])
+    );
     assert!(versions[1][1].contains(&format!("\"version\":{}", ROWS_MAX + 20)), "{versions:?}");
     let next_query = format!("at=k&after={}", page["next"].as_str().unwrap());
     let second_page = render_page(&browser, &machine, "history", &next_query);
     let versions = rows(&second_page, ["revision"]);
-    assert_eq!((versions.len(), &versions[20][0][..], &second_page["next"]), (21, "2", &Value::Null));
+    assert_eq!(
+        (versions.len(), &versions[20][0][..], &second_page["next"]),
+        (21, "2", &Value::Null)
+    );
     let old_version = render_page(&browser, &machine, "key", "at=k&revision=9");
-    assert_eq!((old_version["value"]["bytes"].as_str(), old_version["modified"].as_u64()), (Some("7"), Some(9)));
+    assert_eq!(
+        (old_version["value"]["bytes"].as_str(), old_version["modified"].as_u64()),
+        (Some("7"), Some(9))
+    );
     assert_eq!(render_page(&browser, &machine, "key", "at=k"), Value::Null, "the key is deleted");
 
     apply_kv(&mut machine, Op::Compact { revision: 100 });
@@ -227,13 +279,16 @@ fn the_readable_history_of_a_key_is_paginated() {
     assert_eq!(render_page(&browser, &machine, "history", "at=nosuch"), Value::Null);
 }
 
-/// No page shows a password hash or a token's secret, because anyone who reads these could impersonate their owner.
+/// No page shows a password hash or a token's secret, because anyone who reads these could
+/// impersonate their owner.
 #[test]
 fn passwords_and_tokens_are_never_shown() {
     let mut machine = new_machine();
     let browser = Browser::default();
     let token = records::Grant { name: "SECRET-TOKEN", ..Default::default() };
-    apply_catalog(&mut machine, |payload| CatalogOp::Grant(Verb::Cas, AclKind::Token, [7; 16], token).write(payload));
+    apply_catalog(&mut machine, |payload| {
+        CatalogOp::Grant(Verb::Cas, AclKind::Token, [7; 16], token).write(payload)
+    });
     let root = || b"root".to_vec();
     for op in [
         AuthOp::UserAdd { name: root(), hash: b"SECRET-PASSWORD".to_vec() },
@@ -257,7 +312,12 @@ fn a_page_shortens_the_checks_of_an_instance() {
         let service = records::Service { id: "web", name: "web", tags: "[]", ..Default::default() };
         CatalogOp::Service(Verb::Set, "n1", service).write(payload);
         for id in (0..50).map(|index| index.to_string()) {
-            let check = records::Check { id: &id, status: "passing", output: &output, ..Default::default() };
+            let check = records::Check {
+                id: &id,
+                status: "passing",
+                output: &output,
+                ..Default::default()
+            };
             CatalogOp::Check(Verb::Set, "n1", check).write(payload);
         }
     });

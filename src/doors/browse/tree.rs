@@ -58,15 +58,27 @@ fn kind_name(kind: NodeKind) -> String {
     }
 }
 
-/// Formats an ACL entry. For the `digest` scheme, omits the password hash, because it would allow offline password guessing.
+/// Formats an ACL entry. For the `digest` scheme, omits the password hash, because it would allow
+/// offline password guessing.
 fn acl_entry_json(entry: AclEntry<'_>) -> Value {
-    let to_text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let to_text =
+        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let scheme = to_text(entry.scheme);
     let mut id = to_text(entry.id);
     if scheme == "digest" {
         id.truncate(id.find(':').unwrap_or(id.len()));
     }
-    let perms = [(perm::CREATE, 'c'), (perm::DELETE, 'd'), (perm::READ, 'r'), (perm::WRITE, 'w'), (perm::ADMIN, 'a')];
-    let perms: String = perms.iter().filter(|(perm, _)| entry.perms & perm != 0).map(|(_, letter)| letter).collect();
+    let perms = [
+        (perm::CREATE, 'c'),
+        (perm::DELETE, 'd'),
+        (perm::READ, 'r'),
+        (perm::WRITE, 'w'),
+        (perm::ADMIN, 'a'),
+    ];
+    let perms: String = perms
+        .iter()
+        .filter(|(perm, _)| entry.perms & perm != 0)
+        .map(|(_, letter)| letter)
+        .collect();
     json!({ "scheme": scheme, "id": id, "perms": perms })
 }

@@ -1,13 +1,16 @@
-//! Limits the memory that the node holds for clients but cannot attribute to one connection, such as forwarded requests.
+//! Limits the memory that the node holds for clients but cannot attribute to one connection, such
+//! as forwarded requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The size in bytes up to which a charge counts as small. The last eighth of a `Budget` is reserved for small charges, so that
-/// large charges cannot starve them. A large charge may use this reserve only while it is the only charge.
+/// The size in bytes up to which a charge counts as small. The last eighth of a `Budget` is
+/// reserved for small charges, so that large charges cannot starve them. A large charge may use
+/// this reserve only while it is the only charge.
 const SMALL_CHARGE_MAX: usize = 64 << 10;
 
-/// A memory limit in bytes that several threads share. All clones count against the same limit. The default budget is unlimited.
+/// A memory limit in bytes that several threads share. All clones count against the same limit. The
+/// default budget is unlimited.
 #[derive(Clone, Debug)]
 pub struct Budget {
     limit_bytes: usize,
@@ -47,16 +50,22 @@ impl Budget {
 }
 
 impl Charge {
-    /// Raises this charge to `bytes` in total. Returns false, and changes nothing, if the budget has too little left.
+    /// Raises this charge to `bytes` in total. Returns false, and changes nothing, if the budget
+    /// has too little left.
     #[must_use]
     pub fn grow_to(&mut self, bytes: usize) -> bool {
         let Budget { limit_bytes, used_bytes } = &self.budget;
         let extra_bytes = bytes.saturating_sub(self.bytes);
         let try_add = |used_bytes: usize| {
-            let reserve = if bytes > SMALL_CHARGE_MAX && used_bytes > self.bytes { limit_bytes / 8 } else { 0 };
+            let reserve = if bytes > SMALL_CHARGE_MAX && used_bytes > self.bytes {
+                limit_bytes / 8
+            } else {
+                0
+            };
             Some(used_bytes + extra_bytes).filter(|sum| *sum <= limit_bytes - reserve)
         };
-        let fits = extra_bytes == 0 || used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
+        let fits = extra_bytes == 0
+            || used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
         if fits {
             self.bytes += extra_bytes;
         }

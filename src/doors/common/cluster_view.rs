@@ -6,7 +6,8 @@ use quorate_base::{ClusterId, Epoch, Nanos, NodeId};
 use quorate_observe::Counter;
 use quorate_realms::{Machine, Member};
 
-/// The cluster's leader, epoch and members as this node sees them. A copy is sent to every edge whenever a field changes.
+/// The cluster's leader, epoch and members as this node sees them. A copy is sent to every edge
+/// whenever a field changes.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
     pub cluster: ClusterId,
@@ -20,14 +21,16 @@ pub struct ClusterView {
     pub live: Arc<LiveStatus>,
 }
 
-/// Status values that change too often to send in each `ClusterView`. The edges read them from shared memory instead.
+/// Status values that change too often to send in each `ClusterView`. The edges read them from
+/// shared memory instead.
 #[derive(Debug, Default)]
 pub struct LiveStatus {
     /// When this node last received a message from a leader.
     pub leader_contact_at: Counter,
     /// On the leader, the number of members that are in contact with it.
     pub followers: Counter,
-    /// The revision of users and roles in the applied state, or 0 if authentication of the `kv` realm is off.
+    /// The revision of users and roles in the applied state, or 0 if authentication of the `kv`
+    /// realm is off.
     pub auth_revision: Counter,
     /// 1 if `Tree::has_acls` is true for the applied state, and 0 otherwise.
     pub has_acls: Counter,
@@ -36,16 +39,17 @@ pub struct LiveStatus {
 }
 
 impl LiveStatus {
-    /// Makes the doors check the permission for each write before it is logged. This applies while the node has not yet recovered
-    /// its users and roles.
+    /// Makes the doors check the permission for each write before it is logged. This applies while
+    /// the node has not yet recovered its users and roles.
     pub fn assume_authentication(&self) {
         self.auth_revision.set(u64::MAX);
     }
 
-    /// Updates the values that describe the applied state. Unchanged values are not written again, because the doors
-    /// read them for every request.
+    /// Updates the values that describe the applied state. Unchanged values are not written again,
+    /// because the doors read them for every request.
     pub fn publish(&self, machine: &Machine) {
-        let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
+        let revision =
+            if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
         for (counter, value) in [
             (&self.auth_revision, revision),
             (&self.has_acls, machine.tree().has_acls().into()),
@@ -73,8 +77,13 @@ impl ClusterView {
         self.live.auth_revision.read() != 0
     }
 
-    /// The time since the last contact with a leader, which indicates how stale this node's state may be.
+    /// The time since the last contact with a leader, which indicates how stale this node's state
+    /// may be.
     pub fn time_since_leader_contact(&self, now: Nanos) -> Nanos {
-        if self.is_leader() { Nanos(0) } else { now.since(Nanos(self.live.leader_contact_at.read())) }
+        if self.is_leader() {
+            Nanos(0)
+        } else {
+            now.since(Nanos(self.live.leader_contact_at.read()))
+        }
     }
 }

@@ -1,7 +1,8 @@
-//! The queues between a node's edges and its mover, the thread that communicates with the source cluster during a move.
+//! The queues between a node's edges and its mover, the thread that communicates with the source
+//! cluster during a move.
 //!
-//! An edge sends the mover the client requests that the `kv` realm wants forwarded to the source cluster. The mover cannot
-//! propose commands itself, so edge 0 proposes them on its behalf.
+//! An edge sends the mover the client requests that the `kv` realm wants forwarded to the source
+//! cluster. The mover cannot propose commands itself, so edge 0 proposes them on its behalf.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,13 +38,15 @@ pub struct AppliedState {
 
 #[derive(Debug)]
 pub enum ToMover {
-    /// A client's request that the mover must forward to the source cluster, encoded as a `ForwardedRequest`.
+    /// A client's request that the mover must forward to the source cluster, encoded as a
+    /// `ForwardedRequest`.
     Relay {
         edge_index: u8,
         request_id: u64,
         request: Vec<u8>,
     },
-    /// The reply to `ToEdge::Write` or `ToEdge::ReadView`. `reply` is `None` if the outcome is unknown.
+    /// The reply to `ToEdge::Write` or `ToEdge::ReadView`. `reply` is `None` if the outcome is
+    /// unknown.
     Outcome {
         id: u32,
         reply: Option<Vec<u8>>,
@@ -52,7 +55,8 @@ pub enum ToMover {
         id: u32,
         view: Arc<ReadView>,
     },
-    /// A client's read and this node's response, both in the door's wire format, for comparison with the source cluster.
+    /// A client's read and this node's response, both in the door's wire format, for comparison
+    /// with the source cluster.
     Sample {
         request: Vec<u8>,
         response: Vec<u8>,
@@ -82,9 +86,11 @@ pub enum RelayResult {
     Reply(Vec<u8>),
     /// The source may or may not have executed the write.
     Unknown,
-    /// The request was not executed, and this cluster is now the primary. The edge must issue it again.
+    /// The request was not executed, and this cluster is now the primary. The edge must issue it
+    /// again.
     Retry,
-    /// This node has applied everything that the source had acknowledged when the read began, so a local read is linearizable.
+    /// This node has applied everything that the source had acknowledged when the read began, so a
+    /// local read is linearizable.
     CaughtUp,
 }
 
@@ -94,13 +100,14 @@ struct Mailbox {
     has_messages: AtomicBool,
 }
 
-/// The message queues between the mover and each edge, and the state that the node publishes for the mover.
+/// The message queues between the mover and each edge, and the state that the node publishes for
+/// the mover.
 pub struct MoverChannels {
     edges: Vec<Mailbox>,
     inbox: Mutex<Vec<ToMover>>,
     state: Mutex<AppliedState>,
-    /// Whether writes can be forwarded to the source cluster without going through the log. This is the case while the source is
-    /// the primary and authentication is off.
+    /// Whether writes can be forwarded to the source cluster without going through the log. This is
+    /// the case while the source is the primary and authentication is off.
     is_direct: AtomicBool,
     sample_interval: AtomicU32,
     wake_mover: Box<dyn Fn() + Send + Sync>,
@@ -114,10 +121,18 @@ impl MoverChannels {
     pub fn new(edge_count: usize, wake_mover: impl Fn() + Send + Sync + 'static) -> MoverChannels {
         let (inbox, state, is_direct, sample_interval) = Default::default();
         let edges = (0..edge_count).map(|_| Mailbox::default()).collect();
-        MoverChannels { edges, inbox, state, is_direct, sample_interval, wake_mover: Box::new(wake_mover) }
+        MoverChannels {
+            edges,
+            inbox,
+            state,
+            is_direct,
+            sample_interval,
+            wake_mover: Box::new(wake_mover),
+        }
     }
 
-    /// Refreshes the `AppliedState`, and wakes the mover after a relevant change. Called after each turn of the apply stage.
+    /// Refreshes the `AppliedState`, and wakes the mover after a relevant change. Called after each
+    /// turn of the apply stage.
     pub fn observe(&self, node: &NodeState<'_>) {
         let kv = node.machine.kv();
         let cluster_view = node.cluster_view;
@@ -126,7 +141,8 @@ impl MoverChannels {
         let leader_epoch = cluster_view.is_leader().then_some(cluster_view.epoch);
         let has_move_or_epoch_changed =
             state.move_state.version != move_state.version || state.leader_epoch != leader_epoch;
-        let has_advanced = (state.revision, state.compacted) != (kv.revision(), kv.compact_revision());
+        let has_advanced =
+            (state.revision, state.compacted) != (kv.revision(), kv.compact_revision());
         if has_move_or_epoch_changed {
             state.move_state = move_state.clone();
             state.comparison = kv.comparison();
@@ -141,9 +157,13 @@ impl MoverChannels {
         (state.keys, state.leases) = kv.counts();
         state.is_nearly_full = kv.is_nearly_full();
         drop(state);
-        self.is_direct.store(move_state.phase == Phase::Following && !kv.is_auth_enabled(), Ordering::Relaxed);
+        self.is_direct.store(
+            move_state.phase == Phase::Following && !kv.is_auth_enabled(),
+            Ordering::Relaxed,
+        );
         self.sample_interval.store(move_state.sample_interval, Ordering::Relaxed);
-        let is_replicating = move_state.is_following() || move_state.is_reverse_replicating() && leader_epoch.is_some();
+        let is_replicating = move_state.is_following()
+            || move_state.is_reverse_replicating() && leader_epoch.is_some();
         if has_move_or_epoch_changed || has_advanced && is_replicating {
             (self.wake_mover)();
         }
@@ -172,8 +192,8 @@ impl MoverChannels {
         std::mem::take(&mut lock(&self.inbox))
     }
 
-    /// Queues a message without waking the edge. The code that runs the mover must wake each edge for which `has_messages` is
-    /// true.
+    /// Queues a message without waking the edge. The code that runs the mover must wake each edge
+    /// for which `has_messages` is true.
     pub fn send_to_edge(&self, edge_index: u8, message: ToEdge) {
         let mailbox = &self.edges[usize::from(edge_index)];
         let mut messages = lock(&mailbox.messages);

@@ -1,4 +1,5 @@
-//! Parses JSON Web Tokens (RFC 7519) and verifies signatures with public keys, for the etcd and Consul doors.
+//! Parses JSON Web Tokens (RFC 7519) and verifies signatures with public keys, for the etcd and
+//! Consul doors.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -29,10 +30,13 @@ pub fn public_key(key_info: &[u8]) -> Option<Vec<u8>> {
     key.ok().map(|(bytes, _)| bytes)
 }
 
-/// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to `width` bytes.
+/// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to `width`
+/// bytes.
 pub fn fixed_width_signature(der: &[u8], width: usize) -> Option<Vec<u8>> {
-    let integers =
-        yasna::parse_der(der, |reader| reader.collect_sequence_of(|number| number.read_bigint_bytes())).ok()?;
+    let integers = yasna::parse_der(der, |reader| {
+        reader.collect_sequence_of(|number| number.read_bigint_bytes())
+    })
+    .ok()?;
     let mut out = Vec::new();
     for (number, _) in &integers {
         let number = &number[number.len().saturating_sub(width)..]; // Strip DER's leading zero.
@@ -44,7 +48,8 @@ pub fn fixed_width_signature(der: &[u8], width: usize) -> Option<Vec<u8>> {
 
 /// A parsed JSON Web Token whose signature has not been verified.
 pub struct Token<'a> {
-    /// The `alg` field of the header. The field is untrusted, so the caller must check that it names an expected algorithm.
+    /// The `alg` field of the header. The field is untrusted, so the caller must check that it
+    /// names an expected algorithm.
     pub algorithm: String,
     pub claims: Value,
     /// The part of the token that the signature covers.
@@ -56,7 +61,8 @@ impl Token<'_> {
     pub fn parse(bytes: &[u8]) -> Option<Token<'_>> {
         let (signing_input, signature) = std::str::from_utf8(bytes).ok()?.rsplit_once('.')?;
         let (header, claims) = signing_input.split_once('.')?;
-        let decode_json = |text| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(text).ok()?).ok();
+        let decode_json =
+            |text| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(text).ok()?).ok();
         Some(Token {
             algorithm: decode_json(header)?["alg"].as_str()?.into(),
             claims: decode_json(claims)?,
@@ -69,7 +75,9 @@ impl Token<'_> {
     pub fn is_signed_by(&self, key: &[u8]) -> bool {
         let algorithm = ALGORITHMS.iter().find(|(name, _)| *name == self.algorithm);
         algorithm.is_some_and(|(_, algorithm)| {
-            UnparsedPublicKey::new(*algorithm, key).verify(self.signing_input, &self.signature).is_ok()
+            UnparsedPublicKey::new(*algorithm, key)
+                .verify(self.signing_input, &self.signature)
+                .is_ok()
         })
     }
 }

@@ -1,25 +1,32 @@
 //! The interface between the edge stage and the doors. Each door implements one wire protocol.
 //!
-//! Start with [`Door`], which holds the state that one protocol's sessions share on one edge, such as watch tables.
-//! A *session* here is the state of one connection. Doors and sessions have no access to sockets, threads, clocks or channels.
-//! The edge stage calls them, and they act through [`Cx`]. [`Server`] is the node-wide part of a door.
+//! Start with [`Door`], which holds the state that one protocol's sessions share on one edge, such
+//! as watch tables. A *session* here is the state of one connection. Doors and sessions have no
+//! access to sockets, threads, clocks or channels. The edge stage calls them, and they act through
+//! [`Cx`]. [`Server`] is the node-wide part of a door.
 //!
-//! - **Writes** go into the log. `Cx::write` appends an envelope and the door's payload directly to the buffer for the order
-//!   stage. `on_outcome` later receives the result with a token that the door chose. Outcomes arrive in the order of the writes,
-//!   each after `on_changes` has delivered the changes of that write and all earlier ones.
-//! - **Reads** are queries in the realm's own encoding. A local read uses this node's current state, and a linearizable read
-//!   first waits for a quorum check. Results arrive in order within each consistency level, but not across levels. A local read
-//!   never observes a later write from the same edge. It waits for an earlier write only if that write is passed to
-//!   `Cx::read_after`, and its result then arrives between that write's outcome and the next. A session that must keep FIFO
-//!   order, as in ZooKeeper, can therefore issue reads and writes as they arrive.
-//! - **Permissions**: before a door logs a write, it checks the client's permission with a linearizable read. It skips this check
-//!   if the connection has already shown that it may write. See `Cx::precheck`.
+//! - **Writes** go into the log. `Cx::write` appends an envelope and the door's payload directly to
+//!   the buffer for the order stage. `on_outcome` later receives the result with a token that the
+//!   door chose. Outcomes arrive in the order of the writes, each after `on_changes` has delivered
+//!   the changes of that write and all earlier ones.
+//! - **Reads** are queries in the realm's own encoding. A local read uses this node's current
+//!   state, and a linearizable read first waits for a quorum check. Results arrive in order within
+//!   each consistency level, but not across levels. A local read never observes a later write from
+//!   the same edge. It waits for an earlier write only if that write is passed to `Cx::read_after`,
+//!   and its result then arrives between that write's outcome and the next. A session that must
+//!   keep FIFO order, as in ZooKeeper, can therefore issue reads and writes as they arrive.
+//! - **Permissions**: before a door logs a write, it checks the client's permission with a
+//!   linearizable read. It skips this check if the connection has already shown that it may write.
+//!   See `Cx::precheck`.
 //! - **Responses** are bytes appended to `Cx::out`. They are sent together at the end of the turn.
-//! - **Back-pressure**: an edge limits its pending requests, and a *permit* allows one more. If `Cx::can_admit` returns
-//!   false, `on_bytes` leaves the frame unread and returns `StopReason::NoPermits`. When permits are free again, the edge offers
-//!   the waiting frames, oldest connection first. A request that a session has already admitted and queued needs no second check.
-//! - **Memory**: the edge tracks each session's memory through `Door::memory_usage`, and closes the largest connections when the
-//!   node is short of memory. A door therefore needs no memory limit of its own.
+//! - **Back-pressure**: an edge limits its pending requests, and a *permit* allows one more. If
+//!   `Cx::can_admit` returns false, `on_bytes` leaves the frame unread and returns
+//!   `StopReason::NoPermits`. When permits are free again, the edge offers the waiting frames,
+//!   oldest connection first. A request that a session has already admitted and queued needs no
+//!   second check.
+//! - **Memory**: the edge tracks each session's memory through `Door::memory_usage`, and closes the
+//!   largest connections when the node is short of memory. A door therefore needs no memory limit
+//!   of its own.
 
 mod addresses;
 mod budget;
@@ -54,12 +61,16 @@ use quorate_realms::reply::Reply;
 use quorate_realms::{catalog, tree};
 use quorate_state::RealmId;
 pub use revoked::{RevokedViews, WeakView};
-pub use server::{Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic, Worker};
+pub use server::{
+    Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic,
+    Worker,
+};
 pub use usage::Usage;
 pub use window::ReadWindow;
 
-/// The maximum number of pending list requests (such as key ranges) per connection. At this limit the door stops reading from the
-/// connection, because each such request can take a millisecond and produce a large response that the client may not read.
+/// The maximum number of pending list requests (such as key ranges) per connection. At this limit
+/// the door stops reading from the connection, because each such request can take a millisecond and
+/// produce a large response that the client may not read.
 pub const PENDING_LISTS_MAX: usize = 4;
 
 /// How fresh a read must be.
@@ -76,13 +87,14 @@ pub enum Consistency {
 pub enum Outcome<'a> {
     /// The write was applied in the batch at `index`. `reply` is in the realm's encoding.
     Done { index: Index, reply: &'a [u8] },
-    /// This node cannot determine whether the write was applied. Respond with the protocol's timeout or connection-loss error, or
-    /// close the connection. Never report a definite failure.
+    /// This node cannot determine whether the write was applied. Respond with the protocol's
+    /// timeout or connection-loss error, or close the connection. Never report a definite failure.
     Unknown,
 }
 
 impl<'a> Outcome<'a> {
-    /// Decodes the realm's reply. Returns `None` if the outcome is unknown or the reply is malformed.
+    /// Decodes the realm's reply. Returns `None` if the outcome is unknown or the reply is
+    /// malformed.
     pub fn reply(self) -> Option<Reply<'a>> {
         let Outcome::Done { mut reply, .. } = self else { return None };
         Reply::decode(&mut reply)
@@ -93,11 +105,13 @@ impl<'a> Outcome<'a> {
 #[derive(Clone, Copy)]
 pub enum ReadResult<'a> {
     Reply(&'a [u8]),
-    /// The result of a successful `Cx::read_range`, with the page that holds its value if it was not copied.
+    /// The result of a successful `Cx::read_range`, with the page that holds its value if it was
+    /// not copied.
     Found(&'a FoundRef<'a>, Option<&'a SharedBytes>),
     /// A view of all keys, which the door can read over several turns. See `ops::READ_VIEW`.
     KvView(&'a Arc<ReadView>),
-    /// A view of the tree, together with a query that takes more than one turn. The door runs the query on the view.
+    /// A view of the tree, together with a query that takes more than one turn. The door runs the
+    /// query on the view.
     TreeView(&'a Arc<tree::ReadView>, &'a [u8]),
     /// A view of the catalog. Every catalog query has this result.
     CatalogView(&'a Arc<catalog::State>),
@@ -110,34 +124,39 @@ pub enum ReadResult<'a> {
 /// Why `on_bytes` stopped consuming input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The next frame is incomplete. The value is the minimum number of bytes that it needs in total, and must exceed the number
-    /// available. `on_bytes` is not called again until that many bytes have arrived.
+    /// The next frame is incomplete. The value is the minimum number of bytes that it needs in
+    /// total, and must exceed the number available. `on_bytes` is not called again until that many
+    /// bytes have arrived.
     NeedBytes(usize),
     /// A complete frame is waiting, but `Cx::can_admit` returned false.
     NoPermits,
-    /// The session cannot accept a request now, for example because its handshake or too many of its requests are pending. The
-    /// edge offers the input again after the session's next outcome, read result or `SessionAccess::with_session`.
+    /// The session cannot accept a request now, for example because its handshake or too many of
+    /// its requests are pending. The edge offers the input again after the session's next outcome,
+    /// read result or `SessionAccess::with_session`.
     SessionBusy,
 }
 
-/// What the admin pages show about a connection: its number of watches, and its protocol's session id or 0.
+/// What the admin pages show about a connection: its number of watches, and its protocol's session
+/// id or 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientInfo {
     pub watches: usize,
     pub session: u64,
 }
 
-/// Gives a door access to its sessions while it handles an event that belongs to no single connection.
+/// Gives a door access to its sessions while it handles an event that belongs to no single
+/// connection.
 pub trait SessionAccess<S> {
-    /// Calls `f` with the session of `conn`. Returns false if the connection is closed or belongs to another door.
+    /// Calls `f` with the session of `conn`. Returns false if the connection is closed or belongs
+    /// to another door.
     fn with_session(&mut self, conn: ConnId, f: impl FnOnce(&mut S, &mut Cx<'_>)) -> bool;
 
-    /// Calls `f` with a context for the door's own requests. Output written to that context is discarded. Results arrive
-    /// through `Door::on_internal_outcome` and `Door::on_internal_read`.
+    /// Calls `f` with a context for the door's own requests. Output written to that context is
+    /// discarded. Results arrive through `Door::on_internal_outcome` and `Door::on_internal_read`.
     fn with_door_context(&mut self, f: impl FnOnce(&mut Cx<'_>));
 
-    /// Charges one step, plus the cost of writing `bytes` bytes, to the work budget of this turn. Returns false if the step must
-    /// wait for the next turn.
+    /// Charges one step, plus the cost of writing `bytes` bytes, to the work budget of this turn.
+    /// Returns false if the step must wait for the next turn.
     fn has_budget(&mut self, bytes: usize) -> bool;
 }
 
@@ -148,20 +167,22 @@ pub enum TlsMode {
     Off,
     /// TLS provides encryption. Clients can authenticate within the protocol.
     EncryptOnly,
-    /// TLS also authenticates clients. The listener may be reachable from other hosts only if client certificates are required.
+    /// TLS also authenticates clients. The listener may be reachable from other hosts only if
+    /// client certificates are required.
     ClientAuth,
 }
 
 /// The static description of one of a door's listeners.
 #[derive(Debug)]
 pub struct ListenerSpec {
-    /// The name of the flag that sets the listener's address. Log and error messages use the same name, and `cluster.json` uses
-    /// it with `_` in place of `-`.
+    /// The name of the flag that sets the listener's address. Log and error messages use the same
+    /// name, and `cluster.json` uses it with `_` in place of `-`.
     pub name: &'static str,
     pub tls: TlsMode,
     /// Whether the TLS handshake offers HTTP/2.
     pub http2: bool,
-    /// The listener's port on the first node of `quorate dev`, or `None` if that command does not open this listener.
+    /// The listener's port on the first node of `quorate dev`, or `None` if that command does not
+    /// open this listener.
     pub dev_port: Option<u16>,
     /// Whether the listener also receives UDP datagrams on the same port.
     pub datagrams: bool,
@@ -176,7 +197,8 @@ pub trait Door {
     /// The door's listeners, indexed by `ports::Listener::index`.
     const LISTENERS: &'static [ListenerSpec];
 
-    /// Creates the session for an accepted connection. `identity` is the identity in the client's certificate, if it sent one.
+    /// Creates the session for an accepted connection. `identity` is the identity in the client's
+    /// certificate, if it sent one.
     fn open(
         &mut self,
         cx: &mut Cx<'_>,
@@ -185,13 +207,13 @@ pub trait Door {
         identity: Option<&Identity>,
     ) -> Self::Session;
 
-    /// Consumes complete frames from `bytes`, which always starts at a frame boundary. The edge keeps the rest and offers it
-    /// again with later input. For malformed input, respond with the protocol's error if the end of the frame is known, and call
-    /// `Cx::close` otherwise.
+    /// Consumes complete frames from `bytes`, which always starts at a frame boundary. The edge
+    /// keeps the rest and offers it again with later input. For malformed input, respond with the
+    /// protocol's error if the end of the frame is known, and call `Cx::close` otherwise.
     fn on_bytes(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed;
 
-    /// Handles datagrams received on a listener, including responses to those sent through `Listener::outbound`. Respond with
-    /// `Cx::send_datagram`.
+    /// Handles datagrams received on a listener, including responses to those sent through
+    /// `Listener::outbound`. Respond with `Cx::send_datagram`.
     fn on_datagrams(
         &mut self,
         listener: Listener,
@@ -201,26 +223,39 @@ pub trait Door {
     }
 
     /// Handles the outcome of the write that carried `token`. Not called for closed connections.
-    fn on_outcome(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>);
+    fn on_outcome(
+        &mut self,
+        session: &mut Self::Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    );
 
     /// Handles the result of the read that carried `token`. Not called for closed connections.
-    fn on_read_result(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>);
+    fn on_read_result(
+        &mut self,
+        session: &mut Self::Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        result: ReadResult<'_>,
+    );
 
     /// Called at the time set by `Cx::set_alarm`.
     fn on_alarm(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
-    /// Called when this node gains or loses contact with a leader that has a quorum. The calls for all sessions are spread over
-    /// several turns, but `Cx::is_serving` changes at once. A session must therefore check `Cx::is_serving` before it responds to
-    /// a heartbeat.
+    /// Called when this node gains or loses contact with a leader that has a quorum. The calls for
+    /// all sessions are spread over several turns, but `Cx::is_serving` changes at once. A session
+    /// must therefore check `Cx::is_serving` before it responds to a heartbeat.
     fn on_serving_changed(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
-    /// Called when either side has closed the connection. Release the connection's state, and defer lengthy cleanup to
-    /// `on_deadline`.
+    /// Called when either side has closed the connection. Release the connection's state, and defer
+    /// lengthy cleanup to `on_deadline`.
     fn on_closed(&mut self, session: &mut Self::Session, conn: ConnId) {}
 
-    /// Notifies watchers of the changes made by one command of the batch at `index`. `changes` is in the realm's encoding. Called
-    /// for each realm that this door `serves`, in log order, before the command's outcome. Returns false if the work budget of
-    /// this turn ran out. The edge then repeats the call with the same changes before it delivers anything else.
+    /// Notifies watchers of the changes made by one command of the batch at `index`. `changes` is
+    /// in the realm's encoding. Called for each realm that this door `serves`, in log order, before
+    /// the command's outcome. Returns false if the work budget of this turn ran out. The edge then
+    /// repeats the call with the same changes before it delivers anything else.
     fn on_changes(
         &mut self,
         index: Index,
@@ -231,12 +266,19 @@ pub trait Door {
         true
     }
 
-    /// Called when the leader reports that a session or lease passed to `Cx::keep_alive` has ended or is expiring. The call may
-    /// come after the result of a linearizable read that was issued after the keep-alive.
-    fn on_expired(&mut self, realm: RealmId, id: u64, sessions: &mut impl SessionAccess<Self::Session>) {}
+    /// Called when the leader reports that a session or lease passed to `Cx::keep_alive` has ended
+    /// or is expiring. The call may come after the result of a linearizable read that was issued
+    /// after the keep-alive.
+    fn on_expired(
+        &mut self,
+        realm: RealmId,
+        id: u64,
+        sessions: &mut impl SessionAccess<Self::Session>,
+    ) {
+    }
 
-    /// Called when a snapshot has replaced the state, before any read result or change from the new state. The changes between
-    /// the old and the new state are never delivered.
+    /// Called when a snapshot has replaced the state, before any read result or change from the new
+    /// state. The changes between the old and the new state are never delivered.
     fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Self::Session>) {}
 
     /// Whether this door needs `on_changes` and `on_expired` for this realm.
@@ -244,14 +286,15 @@ pub trait Door {
         false
     }
 
-    /// Lets the door write this node's settings to the log. Called on one edge once the node is serving, and again whenever the
-    /// `ClusterView` changes. The outcomes are discarded.
+    /// Lets the door write this node's settings to the log. Called on one edge once the node is
+    /// serving, and again whenever the `ClusterView` changes. The outcomes are discarded.
     fn announce(&mut self, cx: &mut Cx<'_>) {}
 
     /// Called at the start of each turn of the edge.
     fn on_turn(&mut self, now: Nanos) {}
 
-    /// Handles the outcome of a write that the door issued through `SessionAccess::with_door_context`.
+    /// Handles the outcome of a write that the door issued through
+    /// `SessionAccess::with_door_context`.
     fn on_internal_outcome(
         &mut self,
         token: u64,
@@ -260,7 +303,8 @@ pub trait Door {
     ) {
     }
 
-    /// Handles the result of a read that the door issued through `SessionAccess::with_door_context`.
+    /// Handles the result of a read that the door issued through
+    /// `SessionAccess::with_door_context`.
     fn on_internal_read(
         &mut self,
         token: u64,
@@ -269,11 +313,13 @@ pub trait Door {
     ) {
     }
 
-    /// The memory that the session and the door's tables hold for this connection, excluding the edge's own buffers. The edge
-    /// calls this method in every turn in which the session was active, so it must not iterate over all requests or watches.
+    /// The memory that the session and the door's tables hold for this connection, excluding the
+    /// edge's own buffers. The edge calls this method in every turn in which the session was
+    /// active, so it must not iterate over all requests or watches.
     fn memory_usage(&self, session: &mut Self::Session, conn: ConnId) -> Usage;
 
-    /// Whether the session holds one of these read views. A door whose sessions keep read views must implement this method.
+    /// Whether the session holds one of these read views. A door whose sessions keep read views
+    /// must implement this method.
     fn holds_revoked_view(&self, session: &mut Self::Session, revoked: &RevokedViews) -> bool {
         false
     }
@@ -283,7 +329,8 @@ pub trait Door {
         ClientInfo::default()
     }
 
-    /// Returns the number of watches on the `kv` realm, and the number of leases that clients keep alive through this door.
+    /// Returns the number of watches on the `kv` realm, and the number of leases that clients keep
+    /// alive through this door.
     fn gauges(&self) -> (usize, usize) {
         (0, 0)
     }
@@ -293,7 +340,8 @@ pub trait Door {
         Nanos::MAX
     }
 
-    /// Does a bounded amount of the door's background work. While work remains, `deadline` must return a time in the past.
+    /// Does a bounded amount of the door's background work. While work remains, `deadline` must
+    /// return a time in the past.
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Self::Session>) {}
 }
 

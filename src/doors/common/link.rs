@@ -1,7 +1,8 @@
-//! The per-connection part of a `Cx`, owned by the edge: buffered output, the close request and the alarm.
+//! The per-connection part of a `Cx`, owned by the edge: buffered output, the close request and the
+//! alarm.
 //!
-//! Output is buffered in chunks. A client that does not read its responses may accumulate thousands of chunks, but no operation
-//! copies or sends more than one chunk at a time.
+//! Output is buffered in chunks. A client that does not read its responses may accumulate thousands
+//! of chunks, but no operation copies or sends more than one chunk at a time.
 
 use std::collections::VecDeque;
 

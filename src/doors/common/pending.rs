@@ -1,8 +1,9 @@
-//! The requests that an edge collects from its sessions, and the connections that wait for the results.
+//! The requests that an edge collects from its sessions, and the connections that wait for the
+//! results.
 //!
-//! Writes are encoded directly into the buffer for the order stage, without an allocation per operation. They have consecutive
-//! sequence numbers and complete in order, so a queue tracks them. Reads complete in any order, so a slab tracks them.
-//! `RequestLimits` bounds both.
+//! Writes are encoded directly into the buffer for the order stage, without an allocation per
+//! operation. They have consecutive sequence numbers and complete in order, so a queue tracks them.
+//! Reads complete in any order, so a slab tracks them. `RequestLimits` bounds both.
 
 mod context;
 
@@ -29,11 +30,11 @@ pub struct RequestLimits {
     pub reads: usize,
     /// The maximum total size of the pending reads.
     pub query_bytes: usize,
-    /// The number of bytes that one connection's pending reads may occupy (see `ReadWindow`). The node's memory accounting sets
-    /// it.
+    /// The number of bytes that one connection's pending reads may occupy (see `ReadWindow`). The
+    /// node's memory accounting sets it.
     pub read_window: u64,
-    /// The maximum number of keep-alives per turn. Further keep-alives are counted and dropped. Dropping is safe, because
-    /// clients repeat them.
+    /// The maximum number of keep-alives per turn. Further keep-alives are counted and dropped.
+    /// Dropping is safe, because clients repeat them.
     pub keep_alives: usize,
     /// The maximum total size of the large buffers that are pooled for reuse.
     pub pool_bytes: usize,
@@ -69,7 +70,8 @@ pub struct WriteHeader {
 }
 
 impl WriteHeader {
-    /// The header of a command that needs no feature level, and has neither a principal nor a session.
+    /// The header of a command that needs no feature level, and has neither a principal nor a
+    /// session.
     pub const fn new(realm: RealmId, kind: u8) -> WriteHeader {
         WriteHeader { realm, kind, feature: 0, principal: 0, session: 0, request: 0 }
     }
@@ -78,12 +80,13 @@ impl WriteHeader {
 /// A pending query. Its tag lets the edge find the requesting connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadItem {
-    /// Identifies the read, and is returned with its result. The low 32 bits are a slot index and the high 32 bits are the slot's
-    /// generation.
+    /// Identifies the read, and is returned with its result. The low 32 bits are a slot index and
+    /// the high 32 bits are the slot's generation.
     pub tag: u64,
     pub realm: u8,
     pub is_linearizable: bool,
-    /// The offset in `QueryBatch::bytes` at which this query ends. The query starts where the previous one ends.
+    /// The offset in `QueryBatch::bytes` at which this query ends. The query starts where the
+    /// previous one ends.
     pub end: u32,
     /// The sequence number of this edge's write that must be applied first, or 0.
     pub after_sequence: u64,
@@ -147,13 +150,16 @@ pub struct QueryBatch {
 
 const NO_SLOT: u32 = u32::MAX;
 
-/// The `ConnId::slot` of requests that belong to a door instead of a connection. `ConnId::generation` then holds the door's id.
+/// The `ConnId::slot` of requests that belong to a door instead of a connection.
+/// `ConnId::generation` then holds the door's id.
 pub const INTERNAL_SLOT: u32 = u32::MAX;
 
-/// The maximum number of small buffers kept for reuse. An event may go to thousands of watchers, and each needs a buffer.
+/// The maximum number of small buffers kept for reuse. An event may go to thousands of watchers,
+/// and each needs a buffer.
 const SMALL_BUFFERS_MAX: usize = 4096;
 const SMALL_BUFFER_BYTES: usize = 1 << 10;
-/// The capacity of the largest buffer that is kept for reuse. It is enough for one turn's responses to a busy connection.
+/// The capacity of the largest buffer that is kept for reuse. It is enough for one turn's responses
+/// to a busy connection.
 const POOLED_BYTES_MAX: usize = 2 * CHUNK_BYTES;
 
 /// The pending requests of one edge.
@@ -202,7 +208,13 @@ pub struct PendingRequests {
 
 impl PendingRequests {
     pub fn new(origin: Origin, limits: RequestLimits) -> PendingRequests {
-        PendingRequests { origin, next_sequence: 1, limits, first_free_slot: NO_SLOT, ..PendingRequests::default() }
+        PendingRequests {
+            origin,
+            next_sequence: 1,
+            limits,
+            first_free_slot: NO_SLOT,
+            ..PendingRequests::default()
+        }
     }
 
     pub fn origin(&self) -> Origin {
@@ -234,15 +246,19 @@ impl PendingRequests {
         self.next_sequence - self.writes.len() as u64
     }
 
-    /// Takes this turn's commands. Returns the first sequence number, the number of commands, and their encoding. `spare_buffer`
-    /// becomes the buffer for the next commands.
+    /// Takes this turn's commands. Returns the first sequence number, the number of commands, and
+    /// their encoding. `spare_buffer` becomes the buffer for the next commands.
     pub fn take_commands(&mut self, spare_buffer: Vec<u8>) -> (u64, u32, Vec<u8>) {
         let count = std::mem::take(&mut self.command_count);
-        (self.next_sequence - u64::from(count), count, std::mem::replace(&mut self.commands, spare_buffer))
+        (
+            self.next_sequence - u64::from(count),
+            count,
+            std::mem::replace(&mut self.commands, spare_buffer),
+        )
     }
 
-    /// Completes the write with this sequence number, which must be the oldest pending write. Returns its connection, token and
-    /// start time.
+    /// Completes the write with this sequence number, which must be the oldest pending write.
+    /// Returns its connection, token and start time.
     pub fn complete_write(&mut self, sequence: u64) -> (ConnId, u64, Nanos) {
         assert_eq!(sequence, self.oldest_sequence(), "outcomes arrive in the order of the writes");
         let write = self.writes.pop_front().expect("an outcome for a write that was never issued");
@@ -261,11 +277,15 @@ impl PendingRequests {
         self.read_slots[tag as u32 as usize].requester.as_mut().expect("the read is pending")
     }
 
-    /// Completes the read with this tag and returns its requester. Returns `None` if the read has already completed.
+    /// Completes the read with this tag and returns its requester. Returns `None` if the read has
+    /// already completed.
     pub fn complete_read(&mut self, tag: u64) -> Option<Requester> {
         let index = tag as u32;
         let generation = (tag >> 32) as u32;
-        let slot = self.read_slots.get_mut(index as usize).filter(|entry| entry.generation == generation)?;
+        let slot = self
+            .read_slots
+            .get_mut(index as usize)
+            .filter(|entry| entry.generation == generation)?;
         let requester = slot.requester.take()?;
         slot.generation = slot.generation.wrapping_add(1);
         slot.next_free = std::mem::replace(&mut self.first_free_slot, index);
@@ -318,7 +338,8 @@ impl PendingRequests {
         sequence
     }
 
-    /// Queues a read, and returns the number of bytes that it counts against `RequestLimits::query_bytes`.
+    /// Queues a read, and returns the number of bytes that it counts against
+    /// `RequestLimits::query_bytes`.
     fn read(
         &mut self,
         realm: RealmId,
@@ -334,7 +355,8 @@ impl PendingRequests {
         };
         let start = queries.bytes.len();
         query(&mut queries.bytes);
-        let size_bytes = queries.bytes.len() - start + size_of::<ReadItem>() + size_of::<ReadSlot>();
+        let size_bytes =
+            queries.bytes.len() - start + size_of::<ReadItem>() + size_of::<ReadSlot>();
         self.read_slots[tag as u32 as usize].size_bytes = size_bytes as u32;
         self.read_bytes += size_bytes;
         queries.items.push(ReadItem {
@@ -380,7 +402,9 @@ impl PendingRequests {
         } else {
             self.limits.pool_bytes / POOLED_BYTES_MAX
         };
-        if (1..=POOLED_BYTES_MAX).contains(&buffer.capacity()) && self.buffer_pool.len() < pool_limit {
+        if (1..=POOLED_BYTES_MAX).contains(&buffer.capacity())
+            && self.buffer_pool.len() < pool_limit
+        {
             buffer.clear();
             self.buffer_pool.push(buffer);
         }
@@ -409,7 +433,9 @@ mod tests {
         assert_eq!(cx.write(&PUT, 71, |_| {}), 2);
         let (first_sequence, command_count, bytes) = pending.take_commands(Vec::new());
         assert_eq!((first_sequence, command_count), (1, 2));
-        let commands: Vec<_> = Command::decode_all(&bytes).map(|c| (c.envelope.sequence, c.payload.to_vec())).collect();
+        let commands: Vec<_> = Command::decode_all(&bytes)
+            .map(|c| (c.envelope.sequence, c.payload.to_vec()))
+            .collect();
         assert_eq!(commands, [(1, b"abc".to_vec()), (2, vec![])]);
         assert_eq!(pending.complete_write(1), (conn, 70, Nanos(0)));
         assert_eq!(pending.oldest_sequence(), 2);

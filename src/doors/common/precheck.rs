@@ -6,12 +6,22 @@ use quorate_state::{Command, Envelope, RealmId};
 use crate::{Consistency, Cx, WriteHeader};
 
 impl Cx<'_> {
-    /// Checks whether a command of the `kv` or `core` realm may be logged. The response is a `PrecheckResult`. The read is
-    /// linearizable, so a node that lags never rejects a permitted write.
+    /// Checks whether a command of the `kv` or `core` realm may be logged. The response is a
+    /// `PrecheckResult`. The read is linearizable, so a node that lags never rejects a permitted
+    /// write.
     pub fn precheck(&mut self, header: &WriteHeader, token: u64, payload: &[u8]) {
         let WriteHeader { realm, kind, principal, session, request, .. } = *header;
-        let envelope = Envelope { realm: realm as u8, kind, principal, session, request, ..Envelope::default() };
+        let envelope = Envelope {
+            realm: realm as u8,
+            kind,
+            principal,
+            session,
+            request,
+            ..Envelope::default()
+        };
         let command = Command { envelope, payload };
-        self.read(RealmId::Core, Consistency::Linearizable, token, |out| precheck::write_query(&command, out));
+        self.read(RealmId::Core, Consistency::Linearizable, token, |out| {
+            precheck::write_query(&command, out)
+        });
     }
 }

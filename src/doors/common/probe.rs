@@ -1,5 +1,6 @@
-//! Health probes that a door sends to other hosts. A probe is a state machine without sockets or clocks. The runtime performs its
-//! I/O outside the event loops and passes the results back as events.
+//! Health probes that a door sends to other hosts. A probe is a state machine without sockets or
+//! clocks. The runtime performs its I/O outside the event loops and passes the results back as
+//! events.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,8 +8,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
 
-/// The header that marks requests sent by HTTP health checks. The client that registered the check controls such a request, so
-/// the receiver must not trust the request because of its source address.
+/// The header that marks requests sent by HTTP health checks. The client that registered the check
+/// controls such a request, so the receiver must not trust the request because of its source
+/// address.
 pub const CHECK_HEADER: &str = "X-Quorate-Check";
 
 /// The maximum number of concurrent probes, excluding long-running probes.
@@ -46,11 +48,13 @@ impl CancelToken {
         self.0.strong_count() == 0
     }
 
-    /// Sets the function that interrupts the probe's current wait on cancellation. `interrupt` must not block. It runs at once if
-    /// the probe is already cancelled.
+    /// Sets the function that interrupts the probe's current wait on cancellation. `interrupt` must
+    /// not block. It runs at once if the probe is already cancelled.
     pub fn on_cancel(&self, interrupt: impl FnOnce() + Send + 'static) {
         match self.0.upgrade() {
-            Some(slot) => *slot.0.lock().expect("the lock is not poisoned") = Some(Box::new(interrupt)),
+            Some(slot) => {
+                *slot.0.lock().expect("the lock is not poisoned") = Some(Box::new(interrupt))
+            }
             None => interrupt(),
         }
     }
@@ -68,8 +72,8 @@ impl Drop for Interrupt {
 pub trait ProbeProtocol: Send {
     fn on_event(&mut self, event: Event<'_>) -> Step;
 
-    /// Whether the probe is long-running. Such a probe gets its own thread, and the timeout applies to each step separately, so
-    /// the probe must terminate by itself.
+    /// Whether the probe is long-running. Such a probe gets its own thread, and the timeout applies
+    /// to each step separately, so the probe must terminate by itself.
     fn is_long_running(&self) -> bool {
         false
     }
@@ -86,12 +90,14 @@ pub enum Event<'a> {
     Closed,
     /// No input arrived before the timeout.
     TimedOut,
-    /// An I/O error. `is_reachable` is set if the host responded, for example by refusing the connection.
+    /// An I/O error. `is_reachable` is set if the host responded, for example by refusing the
+    /// connection.
     Failed {
         reason: String,
         is_reachable: bool,
     },
-    /// A program has ended, with this exit code and output. The code is `None` if the program was killed.
+    /// A program has ended, with this exit code and output. The code is `None` if the program was
+    /// killed.
     Exited(Option<i32>, &'a [u8]),
 }
 
@@ -101,7 +107,8 @@ pub enum Step {
     Connect(Endpoint),
     Send(Vec<u8>),
     Receive,
-    /// Sends an HTTP request over the current connection, reads the response, and closes the connection.
+    /// Sends an HTTP request over the current connection, reads the response, and closes the
+    /// connection.
     Http(HttpRequest),
     /// Runs a program. The first element is the program, and the others are its arguments.
     Exec(Vec<String>),
@@ -123,7 +130,12 @@ pub struct HttpRequest {
 
 impl HttpRequest {
     pub fn new(method: &str, host: &str, target: &str) -> HttpRequest {
-        HttpRequest { method: method.into(), host: host.into(), target: target.into(), ..HttpRequest::default() }
+        HttpRequest {
+            method: method.into(),
+            host: host.into(),
+            target: target.into(),
+            ..HttpRequest::default()
+        }
     }
 }
 
@@ -157,12 +169,14 @@ pub struct TlsOptions {
     pub is_http2: bool,
 }
 
-/// The addresses that a probe may connect to. The policy also applies to resolved names and to redirect targets.
+/// The addresses that a probe may connect to. The policy also applies to resolved names and to
+/// redirect targets.
 #[derive(Clone, Debug, Default)]
 pub struct AddressPolicy {
     /// Whether every address is allowed, including the server's own loopback addresses.
     pub allows_all: bool,
-    /// If this list is not empty, only addresses in these networks are allowed. `allows_all` overrides the list.
+    /// If this list is not empty, only addresses in these networks are allowed. `allows_all`
+    /// overrides the list.
     pub nets: Arc<[Cidr]>,
 }
 
@@ -170,11 +184,15 @@ impl AddressPolicy {
     pub fn allows(&self, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
         let is_local = match ip {
-            IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
+            IpAddr::V4(ip) => {
+                ip.is_loopback() || ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0
+            }
             IpAddr::V6(ip) => ip.is_loopback() || ip.is_unspecified() || ip.is_unicast_link_local(),
         };
         self.allows_all
-            || !is_local && !ip.is_multicast() && (self.nets.is_empty() || self.nets.iter().any(|net| net.contains(ip)))
+            || !is_local
+                && !ip.is_multicast()
+                && (self.nets.is_empty() || self.nets.iter().any(|net| net.contains(ip)))
     }
 }
 
@@ -192,7 +210,8 @@ impl Cidr {
             IpAddr::V6(address) => address.to_bits(),
         };
         let differing_bits = to_bits(self.network) ^ to_bits(address);
-        self.network.is_ipv4() == address.is_ipv4() && differing_bits.leading_zeros() >= self.prefix_len
+        self.network.is_ipv4() == address.is_ipv4()
+            && differing_bits.leading_zeros() >= self.prefix_len
     }
 }
 
@@ -200,13 +219,21 @@ impl std::str::FromStr for Cidr {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Cidr, String> {
-        let syntax_error = || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
+        let syntax_error =
+            || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
         let (network, prefix_len) = text.split_once('/').unwrap_or((text, ""));
         let network: IpAddr = network.parse().map_err(|_| syntax_error())?;
         let address_bits = if network.is_ipv4() { 32 } else { 128 };
-        let prefix_len =
-            if prefix_len.is_empty() { address_bits } else { prefix_len.parse().map_err(|_| syntax_error())? };
-        if prefix_len > address_bits { Err(syntax_error()) } else { Ok(Cidr { network, prefix_len }) }
+        let prefix_len = if prefix_len.is_empty() {
+            address_bits
+        } else {
+            prefix_len.parse().map_err(|_| syntax_error())?
+        };
+        if prefix_len > address_bits {
+            Err(syntax_error())
+        } else {
+            Ok(Cidr { network, prefix_len })
+        }
     }
 }
 
@@ -239,7 +266,11 @@ mod tests {
             ("224.0.0.1", false, false),
         ] {
             let ip = address.parse().unwrap();
-            assert_eq!((default_policy.allows(ip), restricted_policy.allows(ip)), (is_remote, is_in_nets), "{address}");
+            assert_eq!(
+                (default_policy.allows(ip), restricted_policy.allows(ip)),
+                (is_remote, is_in_nets),
+                "{address}"
+            );
             assert!(AddressPolicy { allows_all: true, nets: nets.clone() }.allows(ip));
         }
         assert!("10.0.0.0/33".parse::<Cidr>().is_err() && "x".parse::<Cidr>().is_err());

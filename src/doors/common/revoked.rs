@@ -1,9 +1,10 @@
-//! Identifies the read views that the node has revoked because they keep too many old pages in memory.
+//! Identifies the read views that the node has revoked because they keep too many old pages in
+//! memory.
 
 use std::sync::{Arc, Weak};
 
-/// A weak reference to a read view of any realm. Views are compared by their memory address, and this reference prevents a new
-/// view from being allocated at the same address.
+/// A weak reference to a read view of any realm. Views are compared by their memory address, and
+/// this reference prevents a new view from being allocated at the same address.
 pub type WeakView = Weak<dyn Send + Sync>;
 
 /// A set of read views whose readers the edges must disconnect.

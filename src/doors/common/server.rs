@@ -1,4 +1,5 @@
-//! The node-wide part of a door: its configuration, the state that its edges share, and its admin pages and metrics.
+//! The node-wide part of a door: its configuration, the state that its edges share, and its admin
+//! pages and metrics.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -25,11 +26,16 @@ pub trait Server: Sized + Send + Sync + 'static {
     type Config: Clone + Debug;
     type Door: Door;
 
-    /// The path prefix of this door's admin pages, such as `/commands`. The rest of a path is the page's name.
+    /// The path prefix of this door's admin pages, such as `/commands`. The rest of a path is the
+    /// page's name.
     const PAGE_PREFIX: Option<&'static str> = None;
 
-    /// Validates the arguments and returns the listen addresses and the configuration. Has no side effects.
-    fn validate(args: &Self::Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Self::Config), ConfigError>;
+    /// Validates the arguments and returns the listen addresses and the configuration. Has no side
+    /// effects.
+    fn validate(
+        args: &Self::Args,
+        node: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Self::Config), ConfigError>;
 
     /// Creates the server when the node starts.
     fn open(config: &Self::Config, host: &Host) -> Result<Self, ConfigError>;
@@ -40,19 +46,21 @@ pub trait Server: Sized + Send + Sync + 'static {
     /// Collects data for pages and metrics. Called after each turn of the apply stage.
     fn observe(&self, state: &NodeState<'_>) {}
 
-    /// Called once after all edges have been created. Lets a door publish the node's metrics under its own names.
+    /// Called once after all edges have been created. Lets a door publish the node's metrics under
+    /// its own names.
     fn set_node_metrics(&self, metrics: &Arc<NodeMetrics>) {}
 
     /// Appends this door's metrics to `/metrics` on the admin port.
     fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {}
 
-    /// Returns the name under which the audit log records a page, and the permission that the page requires.
+    /// Returns the name under which the audit log records a page, and the permission that the page
+    /// requires.
     fn page_permission(&self, name: &str) -> (&'static str, Permission) {
         ("", Permission::ReadAll)
     }
 
-    /// Asks the event loops for the data of a page. The caller must then wake the loops. Returns a request id, or `None` if the
-    /// page needs no data from them.
+    /// Asks the event loops for the data of a page. The caller must then wake the loops. Returns a
+    /// request id, or `None` if the page needs no data from them.
     fn request_page_data(&self, name: &str) -> Option<u64> {
         None
     }

@@ -2,7 +2,8 @@
 
 use std::ops::{Add, Sub};
 
-/// Memory use in bytes, by category. Buffers are counted by capacity, and table entries by an estimate.
+/// Memory use in bytes, by category. Buffers are counted by capacity, and table entries by an
+/// estimate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Requests that are partly received, queued, or waiting for their result.

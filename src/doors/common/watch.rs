@@ -1,13 +1,16 @@
-//! Watches on the keys of the `kv` realm, shared by all doors that offer them. A door only encodes the messages.
+//! Watches on the keys of the `kv` realm, shared by all doors that offer them. A door only encodes
+//! the messages.
 //!
-//! A watch first catches up by reading pages of history until it reaches the current revision. It is then *live* and follows the
-//! stream of changes. Read results and changes arrive on the same channel in apply order, so the switch neither loses nor repeats
-//! an event. If a revision has too many events for the stream, every live watch reads that revision from history.
+//! A watch first catches up by reading pages of history until it reaches the current revision. It
+//! is then *live* and follows the stream of changes. Read results and changes arrive on the same
+//! channel in apply order, so the switch neither loses nor repeats an event. If a revision has too
+//! many events for the stream, every live watch reads that revision from history.
 //!
-//! The realm keeps compacted history for a few seconds for watches that have been live (see `ops::WAS_LIVE`).
+//! The realm keeps compacted history for a few seconds for watches that have been live (see
+//! `ops::WAS_LIVE`).
 //!
-//! A live watch is suspended while its client does not read. It later resumes from history, or ends if that history has been
-//! compacted.
+//! A live watch is suspended while its client does not read. It later resumes from history, or ends
+//! if that history has been compacted.
 
 mod events;
 mod interval_tree;
@@ -31,21 +34,24 @@ pub const UNSENT_BYTES_MAX: usize = 128 << 10;
 /// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
 
-/// The maximum number of pairs of an event and a matching watch in one revision. If a revision has more, each watch reads the
-/// revision from history at its own pace.
+/// The maximum number of pairs of an event and a matching watch in one revision. If a revision has
+/// more, each watch reads the revision from history at its own pace.
 const MATCHES_MAX: usize = WATCHES_MAX;
 pub const WATCHES_PER_CONN_MAX: usize = 10_000;
 
 /// The estimated memory use of a watch, excluding its keys.
 const WATCH_BYTES: usize = 160;
 
-/// The maximum number of pending history reads per connection. Each can produce a response of the maximum size.
+/// The maximum number of pending history reads per connection. Each can produce a response of the
+/// maximum size.
 const HISTORY_READS_MAX: u32 = 8;
 
-/// Up to this many watches can be visited without receiving an event before a revision is charged to the turn's work budget.
+/// Up to this many watches can be visited without receiving an event before a revision is charged
+/// to the turn's work budget.
 const UNCHARGED_VISITS_MAX: usize = 16;
 
-/// Set in the token of every read that a watch issues. Pass the results of such reads to `Watches::on_read_result`.
+/// Set in the token of every read that a watch issues. Pass the results of such reads to
+/// `Watches::on_read_result`.
 pub const TOKEN_BIT: u64 = 1 << 63;
 /// Set, in addition to `TOKEN_BIT`, in the token of the read that fetches the current revision.
 const REVISION_READ_BIT: u64 = 1 << 62;
@@ -60,13 +66,20 @@ pub trait Watcher: Sized {
     /// Whether the client has so much unread output that this watch must be suspended.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
 
-    /// Appends an event in wire format. The result is shared by all watchers. The previous value must come last, because only
-    /// some watchers request it. Returns the event's length without the previous value.
+    /// Appends an event in wire format. The result is shared by all watchers. The previous value
+    /// must come last, because only some watchers request it. Returns the event's length without
+    /// the previous value.
     fn encode(event: &Record<'_>, previous: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
 
-    /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is `None` if the store's revision was not
-    /// read.
-    fn send_created(&mut self, cx: &mut Cx<'_>, watch_id: u64, next_revision: u64, current_revision: Option<u64>);
+    /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is `None`
+    /// if the store's revision was not read.
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        next_revision: u64,
+        current_revision: Option<u64>,
+    );
 
     /// Sends the events of one revision.
     fn send_events(&mut self, cx: &mut Cx<'_>, watch_id: u64, revision: u64, events: Events<'_>);
@@ -74,9 +87,15 @@ pub trait Watcher: Sized {
     /// Sends a page of history to a watch that is catching up.
     fn send_history(&mut self, cx: &mut Cx<'_>, watch_id: u64, page: &HistoryPage<'_>);
 
-    /// Reports the end of a watch. `reason` is the realm's error, or `None` if no quorum confirmed the current revision. All
-    /// events below revision `next_revision` have been sent.
-    fn send_canceled(&mut self, cx: &mut Cx<'_>, watch_id: u64, reason: Option<Status>, next_revision: u64);
+    /// Reports the end of a watch. `reason` is the realm's error, or `None` if no quorum confirmed
+    /// the current revision. All events below revision `next_revision` have been sent.
+    fn send_canceled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        reason: Option<Status>,
+        next_revision: u64,
+    );
 }
 
 /// The watches of one connection.
@@ -88,7 +107,8 @@ pub struct WatchSet {
     size_bytes: usize,
     /// The number of pending history reads.
     pending_history_reads: u32,
-    /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
+    /// Suspended watches. They resume when the client has read its output, or when other history
+    /// reads have completed.
     suspended_ids: VecDeque<u64>,
 }
 
@@ -145,7 +165,8 @@ pub struct Watches {
     sent_hit_count: usize,
     /// The offset of the current event group in the command's changes.
     group_offset: usize,
-    /// Watches of closed connections. They are removed gradually, because one connection may have thousands.
+    /// Watches of closed connections. They are removed gradually, because one connection may have
+    /// thousands.
     closed_sets: Vec<WatchSet>,
 }
 
@@ -193,8 +214,8 @@ impl Watches {
         self.ranges.is_empty()
     }
 
-    /// Adds a watch. `consistency` applies to the read of the current revision. Returns false if a limit is reached or the id is
-    /// in use.
+    /// Adds a watch. `consistency` applies to the read of the current revision. Returns false if a
+    /// limit is reached or the id is in use.
     pub fn open<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -228,8 +249,8 @@ impl Watches {
         let added_bytes = self.watch_bytes(handle);
         let mut freed_bytes = 0;
         watch_set.size_bytes += added_bytes;
-        // Free at least as many bytes as the new watch takes. Otherwise clients could add watches faster than the cleanup
-        // removes the watches of closed connections.
+        // Free at least as many bytes as the new watch takes. Otherwise clients could add watches
+        // faster than the cleanup removes the watches of closed connections.
         while freed_bytes < added_bytes && self.has_pending_cleanup() {
             freed_bytes += self.cleanup_step();
         }
@@ -237,10 +258,15 @@ impl Watches {
             self.catch_up(session, cx, watch_id, handle);
             return true;
         }
-        // Read the current revision with a history query, because such a query also makes this node start publishing changes.
+        // Read the current revision with a history query, because such a query also makes this node
+        // start publishing changes.
         let flags = if request.with_previous { ops::flag::PREV_KV } else { 0 };
-        let history =
-            ops::HistoryQuery { key: request.key.into(), end: request.end.into(), flags, ..Default::default() };
+        let history = ops::HistoryQuery {
+            key: request.key.into(),
+            end: request.end.into(),
+            flags,
+            ..Default::default()
+        };
         let query = ops::Query::HistoryQuery(history).encode();
         let token = TOKEN_BIT | REVISION_READ_BIT | watch_id;
         cx.user = request.user;
@@ -248,7 +274,8 @@ impl Watches {
         true
     }
 
-    /// Cancels a watch. If it existed, returns the revision below which all its events have been sent.
+    /// Cancels a watch. If it existed, returns the revision below which all its events have been
+    /// sent.
     pub fn cancel<S: Watcher>(&mut self, session: &mut S, watch_id: u64) -> Option<u64> {
         let watch_set = session.watch_set();
         let (_, handle) = watch_set.entries.remove(watch_set.find(watch_id).ok()?);
@@ -257,7 +284,9 @@ impl Watches {
     }
 
     fn watch_bytes(&self, handle: Handle) -> usize {
-        self.ranges.range(handle).map_or(0, |(key, end)| WATCH_BYTES + key.len() + end.map_or(0, <[u8]>::len))
+        self.ranges
+            .range(handle)
+            .map_or(0, |(key, end)| WATCH_BYTES + key.len() + end.map_or(0, <[u8]>::len))
     }
 
     /// Queues the watches of a closed connection for removal by `cleanup_step`.
@@ -273,7 +302,8 @@ impl Watches {
 
     /// Removes one watch of a closed connection, and returns the number of bytes freed.
     pub fn cleanup_step(&mut self) -> usize {
-        let Some((_, handle)) = self.closed_sets.last_mut().and_then(|set| set.entries.pop()) else {
+        let Some((_, handle)) = self.closed_sets.last_mut().and_then(|set| set.entries.pop())
+        else {
             self.closed_sets.pop();
             return 0;
         };
@@ -282,23 +312,36 @@ impl Watches {
         bytes
     }
 
-    /// Whether this watch has caught up, so that it receives the changes after `revision` as they happen.
+    /// Whether this watch has caught up, so that it receives the changes after `revision` as they
+    /// happen.
     pub fn is_live(&self, watch_set: &WatchSet, watch_id: u64, revision: u64) -> bool {
         let watch = watch_set.handle(watch_id).and_then(|handle| self.ranges.get(handle));
-        watch.is_some_and(|watch| watch.state == WatchState::Live && watch.next_revision <= revision + 1)
+        watch.is_some_and(|watch| {
+            watch.state == WatchState::Live && watch.next_revision <= revision + 1
+        })
     }
 
-    /// Reads the next page of a watch's history. Suspends the watch instead if the connection has too much unsent output or too
-    /// many pending reads.
-    fn catch_up<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, watch_id: u64, handle: Handle) {
-        if session.watch_set().pending_history_reads >= HISTORY_READS_MAX || session.is_full(cx, watch_id) {
+    /// Reads the next page of a watch's history. Suspends the watch instead if the connection has
+    /// too much unsent output or too many pending reads.
+    fn catch_up<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        watch_id: u64,
+        handle: Handle,
+    ) {
+        if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
+            || session.is_full(cx, watch_id)
+        {
             self.watch_mut(handle).state = WatchState::Suspended;
             return session.watch_set().suspend(cx, watch_id);
         }
         session.watch_set().pending_history_reads += 1;
         let query = self.history_query(handle);
         cx.user = self.watch_mut(handle).user;
-        cx.read(RealmId::Kv, Consistency::Local, TOKEN_BIT | watch_id, |out| out.extend_from_slice(&query));
+        cx.read(RealmId::Kv, Consistency::Local, TOKEN_BIT | watch_id, |out| {
+            out.extend_from_slice(&query)
+        });
     }
 
     /// The query for a watch's next page of history.
@@ -310,7 +353,8 @@ impl Watches {
             end: end.map_or(vec![0], <[u8]>::to_vec),
             revision: watch.next_revision,
             sub_revision: watch.sub_revision,
-            flags: (u16::from(watch.with_previous) * ops::flag::PREV_KV) | (u16::from(watch.was_live) * ops::WAS_LIVE),
+            flags: (u16::from(watch.with_previous) * ops::flag::PREV_KV)
+                | (u16::from(watch.was_live) * ops::WAS_LIVE),
         };
         ops::Query::HistoryQuery(history).encode()
     }
@@ -319,15 +363,18 @@ impl Watches {
         self.ranges.get_mut(handle).expect("a session's watch is open")
     }
 
-    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this method whenever the client
-    /// may have read some output.
+    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this
+    /// method whenever the client may have read some output.
     pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
         for _ in 0..session.watch_set().suspended_ids.len() {
-            if session.watch_set().pending_history_reads >= HISTORY_READS_MAX || cx.out_len() > UNSENT_BYTES_MAX {
+            if session.watch_set().pending_history_reads >= HISTORY_READS_MAX
+                || cx.out_len() > UNSENT_BYTES_MAX
+            {
                 break;
             }
             let Some(watch_id) = session.watch_set().suspended_ids.pop_front() else { break };
-            let Some(handle) = session.watch_set().handle(watch_id) else { continue }; // The watch has been cancelled.
+            // The watch has been cancelled.
+            let Some(handle) = session.watch_set().handle(watch_id) else { continue };
             if self.watch_mut(handle).state != WatchState::Suspended {
                 continue;
             }
@@ -344,7 +391,8 @@ impl Watches {
         }
     }
 
-    /// Handles the result of a read whose token has `TOKEN_BIT` set. `response` is `None` if no quorum confirmed the read.
+    /// Handles the result of a read whose token has `TOKEN_BIT` set. `response` is `None` if no
+    /// quorum confirmed the read.
     pub fn on_read_result<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -358,7 +406,9 @@ impl Watches {
         watch_set.pending_history_reads -= u32::from(!is_revision_read);
         if let Some(handle) = watch_set.handle(watch_id) {
             let result = match response {
-                Some(reply) if is_revision_read => self.on_current_revision(session, cx, handle, reply).map_err(Some),
+                Some(reply) if is_revision_read => {
+                    self.on_current_revision(session, cx, handle, reply).map_err(Some)
+                }
                 Some(reply) => self.on_history(session, cx, handle, reply).map_err(Some),
                 None => Err(None),
             };
@@ -370,7 +420,8 @@ impl Watches {
         self.resume(session, cx);
     }
 
-    /// Handles the response that carries the current revision. A watch without a start revision starts at the next revision.
+    /// Handles the response that carries the current revision. A watch without a start revision
+    /// starts at the next revision.
     fn on_current_revision<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -388,9 +439,15 @@ impl Watches {
         Ok(())
     }
 
-    /// Makes the watch live if it has caught up with `revision`, which is the store's revision in the last response. Otherwise
-    /// reads the next page of history.
-    fn advance<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, handle: Handle, revision: u64) {
+    /// Makes the watch live if it has caught up with `revision`, which is the store's revision in
+    /// the last response. Otherwise reads the next page of history.
+    fn advance<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        handle: Handle,
+        revision: u64,
+    ) {
         let watch = self.watch_mut(handle);
         if watch.next_revision > revision {
             watch.state = WatchState::Live;
@@ -425,9 +482,14 @@ impl Watches {
         Ok(())
     }
 
-    /// Delivers one command's changes. Each event group holds one revision, and a watch receives the whole group at once.
-    /// Returns false if the caller must call this method again with the same changes.
-    pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], sessions: &mut impl SessionAccess<S>) -> bool {
+    /// Delivers one command's changes. Each event group holds one revision, and a watch receives
+    /// the whole group at once. Returns false if the caller must call this method again with the
+    /// same changes.
+    pub fn on_changes<S: Watcher>(
+        &mut self,
+        changes: &[u8],
+        sessions: &mut impl SessionAccess<S>,
+    ) -> bool {
         if self.ranges.is_empty() {
             self.group_offset = 0;
             self.sent_hit_count = 0;
@@ -438,17 +500,22 @@ impl Watches {
         let mut rest = &changes[self.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
             let has_events = group.event_count != ops::EVENTS_OMITTED;
-            let mut visit_count = if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
-            // If the changes omit the events, or the events match too many watches, each watch reads them from history instead.
+            let mut visit_count =
+                if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
+            // If the changes omit the events, or the events match too many watches, each watch
+            // reads them from history instead.
             if !has_events || visit_count > MATCHES_MAX {
                 visit_count += self.ranges.len();
                 let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
-                handles.into_iter().for_each(|handle| self.resync(handle, group.revision, sessions));
+                handles
+                    .into_iter()
+                    .for_each(|handle| self.resync(handle, group.revision, sessions));
             } else {
                 let hits = std::mem::take(&mut self.hits);
                 let events = std::mem::take(&mut self.events);
                 let mut has_budget = true;
-                for watch_hits in hits[self.sent_hit_count..].chunk_by(|a, b| a.handle == b.handle) {
+                for watch_hits in hits[self.sent_hit_count..].chunk_by(|a, b| a.handle == b.handle)
+                {
                     has_budget = sessions.has_budget(0);
                     if !has_budget {
                         break;
@@ -465,8 +532,11 @@ impl Watches {
                 self.sent_hit_count = 0;
             }
             self.group_offset = changes.len() - rest.len();
-            // Charge the turn's work budget for the skipped watches too. They get no event, but finding them takes time.
-            if visit_count > UNCHARGED_VISITS_MAX && !sessions.has_budget(visit_count * work::RECORD_COST / 4) {
+            // Charge the turn's work budget for the skipped watches too. They get no event, but
+            // finding them takes time.
+            if visit_count > UNCHARGED_VISITS_MAX
+                && !sessions.has_budget(visit_count * work::RECORD_COST / 4)
+            {
                 return false;
             }
         }
@@ -474,16 +544,25 @@ impl Watches {
         true
     }
 
-    /// Makes all live watches read from history the changes that they missed because a snapshot replaced the state.
+    /// Makes all live watches read from history the changes that they missed because a snapshot
+    /// replaced the state.
     pub fn resync_all<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
         let handles: Vec<(Handle, u64)> =
             self.ranges.iter().map(|(handle, watch)| (handle, watch.next_revision)).collect();
-        handles.into_iter().for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));
+        handles
+            .into_iter()
+            .for_each(|(handle, next_revision)| self.resync(handle, next_revision, sessions));
     }
 
-    /// Switches a live watch back to reading history, starting at `revision`. A watch that starts later keeps its position. It
-    /// reads the history all the same, because that read checks its user's permissions, which may have changed.
-    fn resync<S: Watcher>(&mut self, handle: Handle, revision: u64, sessions: &mut impl SessionAccess<S>) {
+    /// Switches a live watch back to reading history, starting at `revision`. A watch that starts
+    /// later keeps its position. It reads the history all the same, because that read checks its
+    /// user's permissions, which may have changed.
+    fn resync<S: Watcher>(
+        &mut self,
+        handle: Handle,
+        revision: u64,
+        sessions: &mut impl SessionAccess<S>,
+    ) {
         let watch = self.watch_mut(handle);
         if watch.state != WatchState::Live {
             return; // The watch is already catching up.
@@ -494,9 +573,10 @@ impl Watches {
         sessions.with_session(conn, |session, cx| self.catch_up(session, cx, watch_id, handle));
     }
 
-    /// Matches a group's events against the watches, and sorts the hits by connection, watch and event. Returns the number of
-    /// matches that were skipped because the watch is not live or does not need this revision. If there are more than
-    /// `MATCHES_MAX` matches, it stops early and counts every match as skipped.
+    /// Matches a group's events against the watches, and sorts the hits by connection, watch and
+    /// event. Returns the number of matches that were skipped because the watch is not live or does
+    /// not need this revision. If there are more than `MATCHES_MAX` matches, it stops early and
+    /// counts every match as skipped.
     fn find_hits<S: Watcher>(&mut self, group: &EventGroup<'_>) -> usize {
         let mut skip_count = 0;
         self.hits.clear();
@@ -507,7 +587,12 @@ impl Watches {
             let hits = &mut self.hits;
             self.ranges.find(event.key, |handle, watch| {
                 if watch.accepts(group.revision) {
-                    hits.push(Hit { conn: watch.conn, handle, offsets: [0; 3], is_deletion: false });
+                    hits.push(Hit {
+                        conn: watch.conn,
+                        handle,
+                        offsets: [0; 3],
+                        is_deletion: false,
+                    });
                 } else {
                     skip_count += 1;
                 }
@@ -520,7 +605,9 @@ impl Watches {
                 let end = start + S::encode(&event, previous.as_ref(), &mut self.events);
                 let offsets = [start, end, self.events.len()].map(|offset| offset as u32);
                 let is_deletion = event.is_deletion();
-                hits[first_hit..].iter_mut().for_each(|hit| *hit = Hit { offsets, is_deletion, ..*hit });
+                hits[first_hit..]
+                    .iter_mut()
+                    .for_each(|hit| *hit = Hit { offsets, is_deletion, ..*hit });
             }
         }
         self.hits.sort_unstable();
@@ -542,7 +629,12 @@ impl Watches {
                 watch.restart_at(revision, WatchState::Suspended);
                 return session.watch_set().suspend(cx, watch.watch_id);
             }
-            session.send_events(cx, watch.watch_id, revision, Events::new(watch_hits, events, watch.with_previous));
+            session.send_events(
+                cx,
+                watch.watch_id,
+                revision,
+                Events::new(watch_hits, events, watch.with_previous),
+            );
             watch.next_revision = revision + 1;
         });
     }
@@ -554,7 +646,8 @@ impl Watch {
         self.state == WatchState::Live && revision >= self.next_revision
     }
 
-    /// Stops following the stream of changes. The watch will read history from the start of `revision`.
+    /// Stops following the stream of changes. The watch will read history from the start of
+    /// `revision`.
     fn restart_at(&mut self, revision: u64, state: WatchState) {
         self.state = state;
         self.was_live = true;
@@ -563,7 +656,12 @@ impl Watch {
     }
 
     /// Confirms the watch to the client, unless it has been confirmed already.
-    fn send_created<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, current_revision: Option<u64>) {
+    fn send_created<S: Watcher>(
+        &mut self,
+        session: &mut S,
+        cx: &mut Cx<'_>,
+        current_revision: Option<u64>,
+    ) {
         if !std::mem::replace(&mut self.is_confirmed, true) {
             session.send_created(cx, self.watch_id, self.next_revision, current_revision);
         }

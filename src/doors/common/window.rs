@@ -1,13 +1,14 @@
 //! Limits the pending reads of one connection.
 //!
-//! A read of a few bytes can have a reply of a megabyte, and the apply stage serves reads in order. The expected size of a
-//! connection's pending replies is therefore limited to a fixed number of bytes. The estimate is based on the size of the
-//! connection's recent replies.
+//! A read of a few bytes can have a reply of a megabyte, and the apply stage serves reads in order.
+//! The expected size of a connection's pending replies is therefore limited to a fixed number of
+//! bytes. The estimate is based on the size of the connection's recent replies.
 
 /// The size assumed for the replies of a new connection.
 const INITIAL_REPLY_BYTES: u32 = 256 << 10;
 
-/// A query byte counts as this many reply bytes, so that one connection cannot use up `RequestLimits::query_bytes`.
+/// A query byte counts as this many reply bytes, so that one connection cannot use up
+/// `RequestLimits::query_bytes`.
 const QUERY_WEIGHT: u64 = 4;
 
 /// Tracks the pending reads of one connection, to estimate how many bytes they will occupy.
@@ -27,7 +28,8 @@ impl Default for ReadWindow {
 
 impl ReadWindow {
     pub(crate) fn estimated_bytes(&self) -> u64 {
-        u64::from(self.read_count) * u64::from(self.average_reply_bytes) + u64::from(self.query_bytes) * QUERY_WEIGHT
+        u64::from(self.read_count) * u64::from(self.average_reply_bytes)
+            + u64::from(self.query_bytes) * QUERY_WEIGHT
     }
 
     pub(crate) fn on_read(&mut self, query_bytes: usize) {
@@ -38,6 +40,7 @@ impl ReadWindow {
     pub fn on_response(&mut self, query_bytes: usize, reply_bytes: usize) {
         self.read_count -= 1;
         self.query_bytes -= query_bytes as u32;
-        self.average_reply_bytes = self.average_reply_bytes - self.average_reply_bytes / 8 + (reply_bytes / 8) as u32;
+        self.average_reply_bytes =
+            self.average_reply_bytes - self.average_reply_bytes / 8 + (reply_bytes / 8) as u32;
     }
 }

@@ -1,6 +1,6 @@
-//! Snapshots in Consul's format, so that Consul and quorate can restore each other's backups. A snapshot is a gzipped tar archive
-//! of `meta.json`, `state.bin` and their checksums. `state.bin` holds a header followed by records. Each record is a type byte
-//! followed by a MessagePack value.
+//! Snapshots in Consul's format, so that Consul and quorate can restore each other's backups. A
+//! snapshot is a gzipped tar archive of `meta.json`, `state.bin` and their checksums. `state.bin`
+//! holds a header followed by records. Each record is a type byte followed by a MessagePack value.
 //!
 //! | module | purpose |
 //! |---|---|

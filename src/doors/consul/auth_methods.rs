@@ -1,4 +1,5 @@
-//! `/v1/acl/auth-method` and `/v1/acl/binding-rule`: the ACL records that decide who may log in and which permissions they get.
+//! `/v1/acl/auth-method` and `/v1/acl/binding-rule`: the ACL records that decide who may log in and
+//! which permissions they get.
 
 use quorate_base::checksum::hash128;
 use quorate_realms::catalog::acl::AclKind;
@@ -10,8 +11,8 @@ use crate::claims::{BindingRule, Verifier};
 use crate::prelude::*;
 use crate::records::{parse_fields, parse_uuid};
 
-/// The maximum size in bytes of an auth method or a binding rule. Any client can make a server parse these records by attempting
-/// a login.
+/// The maximum size in bytes of an auth method or a binding rule. Any client can make a server
+/// parse these records by attempting a login.
 const BODY_MAX: usize = 32 << 10;
 /// The maximum number of binding rules per auth method. Each login evaluates all of them.
 const RULES_MAX: usize = 256;
@@ -27,7 +28,11 @@ pub fn find_method<'a>(state: &'a State, name: &str) -> Option<Grant<'a>> {
 }
 
 /// The tokens or binding rules that belong to an auth method.
-pub fn grants_of_method<'a>(state: &'a State, kind: AclKind, method: &'a str) -> impl Iterator<Item = (Id, Grant<'a>)> {
+pub fn grants_of_method<'a>(
+    state: &'a State,
+    kind: AclKind,
+    method: &'a str,
+) -> impl Iterator<Item = (Id, Grant<'a>)> {
     state.grants(kind).filter(move |(_, grant)| belongs_to_method(grant, method))
 }
 
@@ -39,7 +44,10 @@ pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
 
 fn parse_body(request: &Request) -> Result<JsonObject, ApiError> {
     if request.body.len() > BODY_MAX {
-        return Err(ApiError::new(413, format!("an auth method or a binding rule may have {BODY_MAX} bytes")));
+        return Err(ApiError::new(
+            413,
+            format!("an auth method or a binding rule may have {BODY_MAX} bytes"),
+        ));
     }
     decode(&request.body)
 }
@@ -54,11 +62,16 @@ pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut O
         _ => return Err(bad_request("AuthMethod Name in URL and payload do not match")),
     };
     let is_valid_name = name.len() <= 128 && has_simple_chars(name);
-    let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL")).map(|ttl| ttl.0 / 1_000_000_000);
+    let ttl_s = schema::parse_duration(schema::get(&object, "MaxTokenTTL"))
+        .map(|ttl| ttl.0 / 1_000_000_000);
     let error = match text("Type")? {
         _ if name.is_empty() => "no Name is set".into(),
-        _ if !is_valid_name => "invalid Name. Only alphanumeric characters, '-' and '_' are allowed".into(),
-        "jwt" if !matches!(ttl_s, Some(0 | 60..=86_400)) => "MaxTokenTTL must be from 1m0s to 24h0m0s".into(),
+        _ if !is_valid_name => {
+            "invalid Name. Only alphanumeric characters, '-' and '_' are allowed".into()
+        }
+        "jwt" if !matches!(ttl_s, Some(0 | 60..=86_400)) => {
+            "MaxTokenTTL must be from 1m0s to 24h0m0s".into()
+        }
         "jwt" => Verifier::new(&object).err().unwrap_or_default(),
         other => format!("the Type {other:?} is not supported; only \"jwt\" is"),
     };
@@ -67,21 +80,33 @@ pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut O
     }
     let body = schema::normalize(schema::AUTH_METHOD, &object).map_err(server_error)?;
     let verb = if find_method(state, name).is_some() { Verb::Set } else { Verb::Cas };
-    ops.push(&Op::Grant(verb, AclKind::AuthMethod, method_id(name), Grant { name, body: &body, ..Grant::default() }));
+    ops.push(&Op::Grant(
+        verb,
+        AclKind::AuthMethod,
+        method_id(name),
+        Grant { name, body: &body, ..Grant::default() },
+    ));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
 /// Deletes an auth method with its binding rules and tokens.
-pub fn delete_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn delete_method(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let name = request.required_name("Missing auth method name")?;
     if find_method(state, name).is_none() {
         return Ok(WritePlan::respond("true"));
     }
-    // Require that no ACL record has changed. Otherwise the token of a concurrent login would outlive its auth method.
+    // Require that no ACL record has changed. Otherwise the token of a concurrent login would
+    // outlive its auth method.
     let expected = Grant { modify: state.topic_index(Topic::Grants), ..Grant::default() };
     ops.push(&Op::Grant(Verb::CheckIndex, AclKind::Token, [0; 16], expected));
     let mut push_delete = |kind, id| ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
-    grants_of_method(state, AclKind::BindingRule, name).for_each(|(id, _)| push_delete(AclKind::BindingRule, id));
+    grants_of_method(state, AclKind::BindingRule, name)
+        .for_each(|(id, _)| push_delete(AclKind::BindingRule, id));
     let mut tokens = grants_of_method(state, AclKind::Token, name);
     tokens.by_ref().take(TOKENS_MAX).for_each(|(id, _)| push_delete(AclKind::Token, id));
     if tokens.next().is_some() {
@@ -91,10 +116,15 @@ pub fn delete_method(request: &Request, _: &Context<'_>, state: &State, ops: &mu
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn respond_partly_deleted(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Result<(), ApiError> {
+fn respond_partly_deleted(
+    _: &Request,
+    result: &ApplyResult<'_>,
+    _: &mut Reply,
+) -> Result<(), ApiError> {
     result.check("")?;
     Err(server_error(format!(
-        "the method's rules and {TOKENS_MAX} of its tokens are deleted; repeat the request to delete the rest"
+        "the method's rules and {TOKENS_MAX} of its tokens are deleted; repeat the request to \
+         delete the rest"
     )))
 }
 
@@ -104,9 +134,12 @@ pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops
         path if path.is_empty() => (Verb::Cas, ops.new_id),
         path => {
             let old_rule = find_record(state, AclKind::BindingRule, parse_uuid(&path));
-            let (id, old_rule) = old_rule.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
+            let (id, old_rule) =
+                old_rule.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
             let auth_method = parse_fields(old_rule.body).remove("AuthMethod").unwrap_or_default();
-            if schema::text(&object, "AuthMethod").is_ok_and(|name| !name.is_empty() && auth_method != name) {
+            if schema::text(&object, "AuthMethod")
+                .is_ok_and(|name| !name.is_empty() && auth_method != name)
+            {
                 return Err(server_error("the AuthMethod field of an Binding Rule is immutable"));
             }
             object.insert("AuthMethod".into(), auth_method);
@@ -114,47 +147,81 @@ pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops
         }
     };
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
-    let auth_method =
-        find_method(state, name).ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
+    let auth_method = find_method(state, name)
+        .ok_or_else(|| server_error(format!("cannot find auth method with name {name:?}")))?;
     let validation = Verifier::new(&parse_fields(auth_method.body))
         .and_then(|verifier| BindingRule::new(&object)?.validate(&verifier));
     validation.map_err(|error| server_error(format!("Invalid Binding Rule: {error}")))?;
-    if verb == Verb::Cas && grants_of_method(state, AclKind::BindingRule, name).count() >= RULES_MAX {
+    if verb == Verb::Cas && grants_of_method(state, AclKind::BindingRule, name).count() >= RULES_MAX
+    {
         return Err(server_error(format!("an auth method may have {RULES_MAX} binding rules")));
     }
     let body = schema::normalize(schema::BINDING_RULE, &object).map_err(server_error)?;
     require_unchanged(&auth_method, ops);
     let name = &format_uuid(&id);
-    ops.push(&Op::Grant(verb, AclKind::BindingRule, id, Grant { name, body: &body, ..Grant::default() }));
+    ops.push(&Op::Grant(
+        verb,
+        AclKind::BindingRule,
+        id,
+        Grant { name, body: &body, ..Grant::default() },
+    ));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
-pub fn delete_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn delete_rule(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let id = parse_uuid(request.required_name("Missing binding rule ID")?);
-    let Some((id, _)) = find_record(state, AclKind::BindingRule, id) else { return Ok(WritePlan::respond("true")) };
+    let Some((id, _)) = find_record(state, AclKind::BindingRule, id) else {
+        return Ok(WritePlan::respond("true"));
+    };
     ops.push(&Op::Grant(Verb::Delete, AclKind::BindingRule, id, Grant::default()));
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn read_record(kind: AclKind, id: Option<Id>, request: &Request, state: &State, reply: &mut Reply) -> ReadResult {
+fn read_record(
+    kind: AclKind,
+    id: Option<Id>,
+    request: &Request,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Grants));
     let (id, grant) = find_record(state, kind, id).ok_or(ApiError::new(404, ACL_NOT_FOUND))?;
     put_record(&mut reply.body, kind, &id, &grant, &[], false);
     Ok(Progress::Done)
 }
 
-pub fn read_method(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn read_method(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let id = method_id(request.required_name("Missing auth method name")?);
     read_record(AclKind::AuthMethod, Some(id), request, state, reply)
 }
 
-pub fn read_rule(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn read_rule(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let id = parse_uuid(request.required_name("Missing binding rule ID")?);
     read_record(AclKind::BindingRule, id, request, state, reply)
 }
 
 /// Lists the auth methods, without their `Config`.
-pub fn list_methods(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list_methods(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Grants));
     let mut records: Vec<_> = state.grants(AclKind::AuthMethod).collect();
     records.sort_by_key(|(_, method)| method.name);
@@ -165,11 +232,19 @@ pub fn list_methods(request: &Request, _: &Context<'_>, state: &State, reply: &m
     Ok(Progress::Done)
 }
 
-pub fn list_rules(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list_rules(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Grants));
     let method = request.param("authmethod").unwrap_or_default();
-    let records =
-        state.grants(AclKind::BindingRule).filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));
-    put_list(&mut reply.body, records, |out, (id, rule)| put_record(out, AclKind::BindingRule, &id, &rule, &[], false));
+    let records = state
+        .grants(AclKind::BindingRule)
+        .filter(|(_, rule)| method.is_empty() || belongs_to_method(rule, &method));
+    put_list(&mut reply.body, records, |out, (id, rule)| {
+        put_record(out, AclKind::BindingRule, &id, &rule, &[], false)
+    });
     Ok(Progress::Done)
 }

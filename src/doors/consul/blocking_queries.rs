@@ -1,5 +1,6 @@
-//! The table of blocking queries. Identical queries form a group. After a change, the handler runs once for each affected group,
-//! and the group shares the response. A waiting query costs only its entry in this table.
+//! The table of blocking queries. Identical queries form a group. After a change, the handler runs
+//! once for each affected group, and the group shares the response. A waiting query costs only its
+//! entry in this table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,17 +17,19 @@ use crate::request::Request;
 pub struct BlockingQueries {
     groups: BTreeMap<u32, QueryGroup>,
     group_ids_by_key: BTreeMap<Vec<u8>, u32>,
-    /// Maps ranges of notification keys (see `range_key`) to the ids of the groups that wait for them.
+    /// Maps ranges of notification keys (see `range_key`) to the ids of the groups that wait for
+    /// them.
     notifications: IntervalTree<u32>,
     last_group_id: u32,
-    /// The groups affected by changes that the edge's current copy of the catalog does not include yet.
+    /// The groups affected by changes that the edge's current copy of the catalog does not include
+    /// yet.
     woken_groups: BTreeSet<u32>,
     /// Whether a snapshot replaced the catalog after the current state was read.
     pub has_pending_reset: bool,
     /// The groups whose handler must run against the current state.
     ready_groups: BTreeSet<u32>,
-    /// Whether the current state is the first one read after the catalog was replaced. If so, every waiting query gets a
-    /// response.
+    /// Whether the current state is the first one read after the catalog was replaced. If so, every
+    /// waiting query gets a response.
     pub is_replaced: bool,
 }
 
@@ -54,7 +57,8 @@ fn range_key(notification: &Notification<'_>) -> Vec<u8> {
 }
 
 impl BlockingQueries {
-    /// Parks a connection until a change matches one of the encoded notifications. Returns the id of its group.
+    /// Parks a connection until a change matches one of the encoded notifications. Returns the id
+    /// of its group.
     pub fn join(&mut self, request: Request, notifications: &[u8], conn: ConnId) -> u32 {
         let group_key = request.group_key();
         let seen_index = request.index;
@@ -70,7 +74,8 @@ impl BlockingQueries {
                 let end = if is_prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
                 self.notifications.insert(&start, Some(&end), group_id)
             };
-            let notifications: Vec<_> = Notification::decode_all(notifications).map(subscribe).collect();
+            let notifications: Vec<_> =
+                Notification::decode_all(notifications).map(subscribe).collect();
             let size_bytes = size_bytes + (3 + notifications.len()) * ENTRY_BYTES;
             QueryGroup { request, waiters: BTreeMap::new(), notifications, size_bytes }
         });
@@ -78,8 +83,8 @@ impl BlockingQueries {
         group_id
     }
 
-    /// The memory that a group uses, in bytes. Each waiting connection is charged the full amount, because a single one is enough
-    /// to keep the group alive.
+    /// The memory that a group uses, in bytes. Each waiting connection is charged the full amount,
+    /// because a single one is enough to keep the group alive.
     pub fn memory_bytes(&self, group_id: u32) -> usize {
         self.groups.get(&group_id).map_or(0, |group| group.size_bytes)
     }
@@ -106,7 +111,8 @@ impl BlockingQueries {
         self.ready_groups.remove(&group_id);
     }
 
-    /// Wakes the groups that a command's changes affect. Returns whether any woken group now needs a newer state.
+    /// Wakes the groups that a command's changes affect. Returns whether any woken group now needs
+    /// a newer state.
     pub fn wake(&mut self, changes: &[u8]) -> bool {
         if self.groups.is_empty() {
             return false;
@@ -122,7 +128,11 @@ impl BlockingQueries {
             if let Notification::Tree(_) = notification {
                 // A change to a whole prefix also wakes all queries for keys under that prefix.
                 for (handle, group_id) in self.notifications.iter() {
-                    if self.notifications.range(handle).is_some_and(|(start, _)| start.starts_with(&key)) {
+                    if self
+                        .notifications
+                        .range(handle)
+                        .is_some_and(|(start, _)| start.starts_with(&key))
+                    {
                         woken_groups.insert(*group_id);
                     }
                 }
@@ -146,8 +156,8 @@ impl BlockingQueries {
         self.is_replaced = false;
     }
 
-    /// Marks the woken groups as ready. Called when a catalog read returns, because the returned state includes all changes
-    /// received so far.
+    /// Marks the woken groups as ready. Called when a catalog read returns, because the returned
+    /// state includes all changes received so far.
     pub fn on_state(&mut self) {
         self.ready_groups.append(&mut self.woken_groups);
         self.is_replaced |= std::mem::take(&mut self.has_pending_reset);
@@ -157,8 +167,8 @@ impl BlockingQueries {
         !self.woken_groups.is_empty()
     }
 
-    /// Takes the next group to evaluate, and returns its id and its request. The request carries the lowest `?index` of the
-    /// group's connections.
+    /// Takes the next group to evaluate, and returns its id and its request. The request carries
+    /// the lowest `?index` of the group's connections.
     pub fn next_group(&mut self) -> Option<(u32, Request)> {
         let mut ready_ids = std::iter::from_fn(|| self.ready_groups.pop_first());
         let (group_id, group) = ready_ids.find_map(|id| Some((id, self.groups.get(&id)?)))?;
@@ -166,12 +176,16 @@ impl BlockingQueries {
         Some((group_id, Request { index, ..group.request.clone() }))
     }
 
-    /// Removes and returns the group's connections whose `?index` is below `index`. If `index` is `None`, removes all of them.
+    /// Removes and returns the group's connections whose `?index` is below `index`. If `index` is
+    /// `None`, removes all of them.
     pub fn release(&mut self, group_id: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&group_id) else { return Vec::new() };
         let is_newer = |seen_index: u64| index.is_none_or(|index| index > seen_index);
-        let released_conns =
-            group.waiters.extract_if(.., |_, seen_index| is_newer(*seen_index)).map(|(conn, _)| conn).collect();
+        let released_conns = group
+            .waiters
+            .extract_if(.., |_, seen_index| is_newer(*seen_index))
+            .map(|(conn, _)| conn)
+            .collect();
         if group.waiters.is_empty() {
             self.remove(group_id);
         }
@@ -195,8 +209,9 @@ mod tests {
 
     use super::*;
 
-    /// Regression test: responding to thousands of queries takes several turns. A query that was woken during these turns was
-    /// evaluated against the old state, saw no change, and slept until its timeout.
+    /// Regression test: responding to thousands of queries takes several turns. A query that was
+    /// woken during these turns was evaluated against the old state, saw no change, and slept until
+    /// its timeout.
     #[test]
     fn a_change_after_the_current_state_is_evaluated_on_the_next_one() {
         let request = http1::Request {
@@ -207,7 +222,9 @@ mod tests {
             should_close: false,
             is_http10: false,
         };
-        let request = Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find).unwrap();
+        let request =
+            Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find)
+                .unwrap();
         let mut encoded_change = Vec::new();
         Notification::Key(b"a").write(&mut encoded_change);
         let mut queries = BlockingQueries::default();

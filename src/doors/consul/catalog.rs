@@ -42,21 +42,35 @@ pub fn matches_tags(request: &Request, service: &Service<'_>) -> bool {
         return true;
     }
     let tags = lowercase_tags(service);
-    request.param_values("tag").filter(|tag| !tag.is_empty()).all(|tag| tags.contains(&tag.to_ascii_lowercase()))
+    request
+        .param_values("tag")
+        .filter(|tag| !tag.is_empty())
+        .all(|tag| tags.contains(&tag.to_ascii_lowercase()))
 }
 
-pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn nodes(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Nodes));
     let source = ListSource::by_names(state, TableId::Nodes, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::NODE, &source, |rows, _, record| {
-        let node = Node::open(record)
-            .filter(|node| matches_node_meta(request, node) && context.can_read(Resource::Node, node.name));
+        let node = Node::open(record).filter(|node| {
+            matches_node_meta(request, node) && context.can_read(Resource::Node, node.name)
+        });
         node.iter().for_each(|node| rows.add(|out| put_node(out, node)));
     })
 }
 
-pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn services(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let mut notifications = vec![Notification::Topic(Topic::Services as u8)];
     let mut index = state.topic_index(Topic::Services);
     let is_filtered = request.non_empty_param("filter").is_some();
@@ -70,8 +84,8 @@ pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: 
         let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
         if let Some((node, service)) =
             instance.filter(|(_, service)| context.can_read(Resource::Service, service.name))
-            // A filter can test a node's fields, so its result could reveal them. Therefore skip the nodes that the caller may
-            // not read.
+            // A filter can test a node's fields, so its result could reveal them. Therefore skip
+            // the nodes that the caller may not read.
             && (!is_filtered || context.can_read(Resource::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
         {
             rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
@@ -87,9 +101,18 @@ pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: 
     })
 }
 
-pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn service(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing service name")?;
-    ready!(reply.block_on(request, state.service_index(name), &[Notification::Service(&key(&[name]))]));
+    ready!(reply.block_on(
+        request,
+        state.service_index(name),
+        &[Notification::Service(&key(&[name]))]
+    ));
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::INSTANCE, &source, |rows, row_key, _| {
@@ -103,8 +126,8 @@ pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &
     })
 }
 
-/// Looks up the node in the request path, by name or id. Returns whether a blocking query must wait, and the node if it exists
-/// and the caller may read it.
+/// Looks up the node in the request path, by name or id. Returns whether a blocking query must
+/// wait, and the node if it exists and the caller may read it.
 fn find_node<'a>(
     request: &Request,
     context: &Context<'_>,
@@ -115,13 +138,21 @@ fn find_node<'a>(
     let is_id = parse_uuid(name).is_some();
     let node = state.node(name).or_else(|| state.node_by_id(name).filter(|_| is_id));
     let progress = match is_id {
-        true => reply.block_on_topic(request, state, Topic::Nodes), // Any node can get or lose this id.
-        false => reply.block_on(request, state.node_index(name), &[Notification::Node(&key(&[name]))]),
+        // Any node can get or lose this id.
+        true => reply.block_on_topic(request, state, Topic::Nodes),
+        false => {
+            reply.block_on(request, state.node_index(name), &[Notification::Node(&key(&[name]))])
+        }
     };
     Ok((progress, node.filter(|node| context.can_read(Resource::Node, node.name))))
 }
 
-pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let (progress, node) = find_node(request, context, state, reply)?;
     ready!(progress);
     let Some(node) = node else {
@@ -132,13 +163,27 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     put_node(&mut head, &node);
     head.extend_from_slice(b",\"Services\":{");
     let source = ListSource::by_names(state, TableId::Services, &[node.name]);
-    reply.list_enclosed(request, filter_fields::SERVICE, &source, (&head, b"}}"), |rows, _, record| {
-        let service = Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
-        service.iter().for_each(|service| rows.add_named(service.id, |out| put_service(out, service)));
-    })
+    reply.list_enclosed(
+        request,
+        filter_fields::SERVICE,
+        &source,
+        (&head, b"}}"),
+        |rows, _, record| {
+            let service = Service::open(record)
+                .filter(|service| context.can_read(Resource::Service, service.name));
+            service
+                .iter()
+                .for_each(|service| rows.add_named(service.id, |out| put_service(out, service)));
+        },
+    )
 }
 
-pub fn node_services(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn node_services(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let (progress, node) = find_node(request, context, state, reply)?;
     ready!(progress);
     let Some(node) = node else {
@@ -151,14 +196,21 @@ pub fn node_services(request: &Request, context: &Context<'_>, state: &State, re
     head.extend_from_slice(if has_services { b",\"Services\":[" } else { b",\"Services\":null" });
     let source = ListSource::by_names(state, TableId::Services, &[node.name]);
     let tail: &[u8] = if has_services { b"]}" } else { b"}" };
-    reply.list_enclosed(request, filter_fields::SERVICE, &source, (&head, tail), |rows, _, record| {
-        let service = Service::open(record).filter(|service| context.can_read(Resource::Service, service.name));
-        service.iter().for_each(|service| rows.add(|out| put_service(out, service)));
-    })
+    reply.list_enclosed(
+        request,
+        filter_fields::SERVICE,
+        &source,
+        (&head, tail),
+        |rows, _, record| {
+            let service = Service::open(record)
+                .filter(|service| context.can_read(Resource::Service, service.name));
+            service.iter().for_each(|service| rows.add(|out| put_service(out, service)));
+        },
+    )
 }
 
-/// The maximum number of tags of one service. This limit and the next bound the work of a turn, in which a query may parse
-/// hundreds of services.
+/// The maximum number of tags of one service. This limit and the next bound the work of a turn, in
+/// which a query may parse hundreds of services.
 const TAGS_MAX: usize = 512;
 /// The maximum size in bytes of a service's tags and other fields, encoded as JSON.
 const SERVICE_MAX: usize = 64 << 10;
@@ -172,17 +224,23 @@ pub struct ServiceParts<'a> {
 }
 
 impl<'a> ServiceParts<'a> {
-    /// Parses a service and checks its size. `name_field` is the JSON field that holds the service's name.
+    /// Parses a service and checks its size. `name_field` is the JSON field that holds the
+    /// service's name.
     pub fn parse(object: &'a JsonObject, name_field: &str) -> Result<ServiceParts<'a>, ApiError> {
         let name = schema::text(object, name_field).map_err(decode_error)?;
         let id = schema::text(object, "ID").map_err(decode_error)?;
-        let tag_list = schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default();
+        let tag_list =
+            schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default();
         let tag_count = tag_list.len();
         let tags = to_json_text(|out| put_list(out, tag_list, put_text));
         let body = schema::normalize(schema::SERVICE, object).map_err(decode_error)?;
-        if name.len().max(id.len()) > NAME_MAX || tag_count > TAGS_MAX || tags.len() + body.len() > SERVICE_MAX {
+        if name.len().max(id.len()) > NAME_MAX
+            || tag_count > TAGS_MAX
+            || tags.len() + body.len() > SERVICE_MAX
+        {
             let text = format!(
-                "a service has at most {TAGS_MAX} tags, {NAME_MAX} bytes in its name or id, and {SERVICE_MAX} bytes in its other fields"
+                "a service has at most {TAGS_MAX} tags, {NAME_MAX} bytes in its name or id, and \
+                 {SERVICE_MAX} bytes in its other fields"
             );
             return Err(ApiError::new(413, text));
         }
@@ -190,7 +248,13 @@ impl<'a> ServiceParts<'a> {
     }
 
     pub fn record(&self) -> Service<'_> {
-        Service { id: self.id, name: self.name, tags: &self.tags, body: &self.body, ..Service::default() }
+        Service {
+            id: self.id,
+            name: self.name,
+            tags: &self.tags,
+            body: &self.body,
+            ..Service::default()
+        }
     }
 }
 
@@ -203,22 +267,41 @@ pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Writ
     Ok(WritePlan::Commit(respond_true))
 }
 
-/// Handles a registration with `SkipNodeUpdate`, which leaves an existing node unchanged but creates a missing node.
-pub fn register_keeping_node(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+/// Handles a registration with `SkipNodeUpdate`, which leaves an existing node unchanged but
+/// creates a missing node.
+pub fn register_keeping_node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = decode(&request.body)?;
-    if schema::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
+    if schema::text(&object, "Node")
+        .is_ok_and(|name| !name.is_empty() && state.node(name).is_none())
+    {
         push_node_op(Verb::Cas, &mut object.clone(), context.datacenter(), ops)?;
     }
     put_registration(object, context.datacenter(), context.registrant(request), ops)?;
     Ok(WritePlan::Commit(respond_true))
 }
 
-fn push_node_op(verb: Verb, object: &mut JsonObject, datacenter: &str, ops: &mut Ops) -> Result<(), ApiError> {
+fn push_node_op(
+    verb: Verb,
+    object: &mut JsonObject,
+    datacenter: &str,
+    ops: &mut Ops,
+) -> Result<(), ApiError> {
     object.entry("Datacenter").or_insert(datacenter.into());
     object.insert("Meta".into(), schema::get(object, "NodeMeta").clone());
     let text = |name| schema::text(object, name).map_err(decode_error);
     let body = schema::node_body(object).map_err(decode_error)?;
-    let node = Node { name: text("Node")?, id: text("ID")?, address: text("Address")?, body: &body, ..Node::default() };
+    let node = Node {
+        name: text("Node")?,
+        id: text("ID")?,
+        address: text("Address")?,
+        body: &body,
+        ..Node::default()
+    };
     ops.push(&Op::Node(verb, node));
     Ok(())
 }
@@ -259,8 +342,8 @@ pub fn put_registration(
     Ok(())
 }
 
-/// The fields of a check record that must be computed from the request. `record` borrows the other fields from the request's JSON
-/// object.
+/// The fields of a check record that must be computed from the request. `record` borrows the other
+/// fields from the request's JSON object.
 pub struct CheckParts {
     body: String,
     definition: CheckDefinition,
@@ -269,15 +352,18 @@ pub struct CheckParts {
 impl CheckParts {
     pub fn parse(object: &JsonObject, registrant: Registrant) -> Result<CheckParts, ApiError> {
         let definition = CheckDefinition::from_catalog_check(object);
-        // Never treat a script check from the catalog API as local, because only the `/v1/agent/` routes check the permission to
-        // run a script.
+        // Never treat a script check from the catalog API as local, because only the `/v1/agent/`
+        // routes check the permission to run a script.
         let is_local = registrant.is_local && definition.kind != "script";
         let definition = definition.registered_by(Registrant { is_local, ..registrant });
         let mut object = object.clone();
         if schema::text(&object, "Type").is_ok_and(str::is_empty) {
             object.insert("Type".into(), definition.kind.into());
         }
-        Ok(CheckParts { body: schema::normalize(schema::CHECK, &object).map_err(decode_error)?, definition })
+        Ok(CheckParts {
+            body: schema::normalize(schema::CHECK, &object).map_err(decode_error)?,
+            definition,
+        })
     }
 
     pub fn record<'a>(&'a self, object: &'a JsonObject) -> Result<Check<'a>, ApiError> {

@@ -1,4 +1,5 @@
-//! Verifies a JSON Web Token against an auth method's configuration, and matches binding rules against its claims.
+//! Verifies a JSON Web Token against an auth method's configuration, and matches binding rules
+//! against its claims.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -27,8 +28,8 @@ pub struct Verifier {
     /// Maps each claim to the name by which binding rules refer to it.
     claim_mappings: JsonObject,
     list_claim_mappings: JsonObject,
-    /// `ExpirationLeeway`, `NotBeforeLeeway` and `ClockSkewLeeway`, in seconds. The first two supply defaults for missing `exp`
-    /// and `nbf` claims.
+    /// `ExpirationLeeway`, `NotBeforeLeeway` and `ClockSkewLeeway`, in seconds. The first two
+    /// supply defaults for missing `exp` and `nbf` claims.
     leeways_s: [f64; 3],
 }
 
@@ -40,33 +41,49 @@ fn parse_public_key(pem: &str) -> Option<Vec<u8>> {
 
 /// Formats a claim that is a string, a number or a boolean.
 fn format_scalar(claim: &Value) -> Option<String> {
-    claim.as_str().map(Into::into).or_else(|| (claim.is_number() || claim.is_boolean()).then(|| claim.to_string()))
+    claim
+        .as_str()
+        .map(Into::into)
+        .or_else(|| (claim.is_number() || claim.is_boolean()).then(|| claim.to_string()))
 }
 
 impl Verifier {
     pub fn new(method: &JsonObject) -> Result<Verifier, String> {
         let config = schema::get(method, "Config").as_object().ok_or("Config is missing")?;
-        let read_list =
-            |name| string_list(config, name).map(|items| Vec::from_iter(items.into_iter().flatten().map(String::from)));
+        let read_list = |name| {
+            string_list(config, name)
+                .map(|items| Vec::from_iter(items.into_iter().flatten().map(String::from)))
+        };
         if !text(config, "JWKSURL")?.is_empty() || !text(config, "OIDCDiscoveryURL")?.is_empty() {
-            return Err("this server does not fetch keys; put them into JWTValidationPubKeys".into());
+            return Err(
+                "this server does not fetch keys; put them into JWTValidationPubKeys".into()
+            );
         }
-        let keys: Option<Vec<_>> = read_list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
+        let keys: Option<Vec<_>> =
+            read_list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
         let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
-        let keys =
-            keys.ok_or(format!("JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"))?;
-        let algorithms =
-            Some(read_list("JWTSupportedAlgs")?).filter(|items| !items.is_empty()).unwrap_or(vec!["RS256".into()]);
-        if let Some(name) = algorithms.iter().find(|name| !ALGORITHMS.iter().any(|(supported, _)| supported == name)) {
+        let keys = keys.ok_or(format!(
+            "JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"
+        ))?;
+        let algorithms = Some(read_list("JWTSupportedAlgs")?)
+            .filter(|items| !items.is_empty())
+            .unwrap_or(vec!["RS256".into()]);
+        if let Some(name) = algorithms
+            .iter()
+            .find(|name| !ALGORITHMS.iter().any(|(supported, _)| supported == name))
+        {
             return Err(format!("Invalid supported algorithm: {name}"));
         }
-        let read_mappings = |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
+        let read_mappings =
+            |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
         let read_leeway = |name, default| match schema::get(config, name) {
             value if format_scalar(value).is_some_and(|text| text.starts_with('-')) => Ok(0.0),
-            value => match schema::parse_duration(value).ok_or(format!("{name} is not a duration"))? {
-                Nanos(0) => Ok::<_, String>(default),
-                Nanos(nanos) => Ok(nanos as f64 / 1e9),
-            },
+            value => {
+                match schema::parse_duration(value).ok_or(format!("{name} is not a duration"))? {
+                    Nanos(0) => Ok::<_, String>(default),
+                    Nanos(nanos) => Ok(nanos as f64 / 1e9),
+                }
+            }
         };
         Ok(Verifier {
             keys,
@@ -83,10 +100,14 @@ impl Verifier {
         })
     }
 
-    /// Verifies a token's signature and claims. Returns the claims under the names that the auth method maps them to.
+    /// Verifies a token's signature and claims. Returns the claims under the names that the auth
+    /// method maps them to.
     pub fn verify(&self, token: &str, now_ms: u64) -> Result<Value, String> {
-        let token = Token::parse(token.trim().as_bytes()).ok_or("error parsing token: it is not a JSON Web Token")?;
-        if !self.algorithms.contains(&token.algorithm) || !self.keys.iter().any(|key| token.is_signed_by(key)) {
+        let token = Token::parse(token.trim().as_bytes())
+            .ok_or("error parsing token: it is not a JSON Web Token")?;
+        if !self.algorithms.contains(&token.algorithm)
+            || !self.keys.iter().any(|key| token.is_signed_by(key))
+        {
             return Err("no known key successfully validated the token signature".into());
         }
         self.validate(&token.claims, now_ms as f64 / 1000.0)
@@ -104,9 +125,11 @@ impl Verifier {
             .ok_or("no issue time, notbefore, or expiration time encoded in token")?;
         let not_before = not_before.or(issued_at).unwrap_or(expires_at - not_before_leeway);
         let mut audiences = as_list(&claims["aud"]).iter().filter_map(Value::as_str).peekable();
-        // If the token has an `aud` claim or the auth method has `BoundAudiences`, the two must have an audience in common.
+        // If the token has an `aud` claim or the auth method has `BoundAudiences`, the two must
+        // have an audience in common.
         let has_no_audience = self.audiences.is_empty() && audiences.peek().is_none();
-        let is_bound_audience = |audience: &str| self.audiences.iter().any(|expected| expected == audience);
+        let is_bound_audience =
+            |audience: &str| self.audiences.iter().any(|expected| expected == audience);
         if !self.issuer.is_empty() && claims["iss"] != self.issuer {
             Err("invalid issuer claim (iss)")
         } else if now_s + skew < not_before.max(issued_at.unwrap_or(0.0)) {
@@ -120,16 +143,19 @@ impl Verifier {
         }
     }
 
-    /// Applies the claim mappings. A mapping selects a claim by key or by JSON pointer. A missing claim maps to an empty value.
+    /// Applies the claim mappings. A mapping selects a claim by key or by JSON pointer. A missing
+    /// claim maps to an empty value.
     fn map_claims(&self, claims: &Value) -> Result<Value, String> {
         let find_claim = |name: &str| {
-            if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }.filter(|claim| !claim.is_null())
+            if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }
+                .filter(|claim| !claim.is_null())
         };
         let conversion_error = |name: &str| format!("error converting claim '{name}' to string");
         let mut mapped_claims = json!({"value": {}, "list": {}});
         for (name, target) in &self.claim_mappings {
-            let value =
-                find_claim(name).map_or(Some(String::new()), format_scalar).ok_or_else(|| conversion_error(name))?;
+            let value = find_claim(name)
+                .map_or(Some(String::new()), format_scalar)
+                .ok_or_else(|| conversion_error(name))?;
             mapped_claims["value"][target.as_str().unwrap_or_default()] = value.into();
         }
         for (name, target) in &self.list_claim_mappings {
@@ -142,7 +168,8 @@ impl Verifier {
     }
 }
 
-/// A rule that grants a role, a service identity or a node identity to logins whose claims match its selector.
+/// A rule that grants a role, a service identity or a node identity to logins whose claims match
+/// its selector.
 pub struct BindingRule<'a> {
     selector: Option<Filter>,
     /// `service`, `node` or `role`.
@@ -155,7 +182,8 @@ impl<'a> BindingRule<'a> {
         let selector = text(rule, "Selector")?;
         let kind = text(rule, "BindType")?;
         let name = text(rule, "BindName")?;
-        let selector = (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
+        let selector =
+            (!selector.is_empty()).then(|| Filter::new(selector, SELECTOR_FIELDS)).transpose();
         let selector = selector.map_err(|error| format!("Selector is invalid: {error}"))?;
         match kind {
             _ if name.is_empty() => Err("no BindName is set".into()),
@@ -164,7 +192,8 @@ impl<'a> BindingRule<'a> {
         }
     }
 
-    /// Checks that `BindName` refers only to claims that the auth method maps, and that it expands to a valid name.
+    /// Checks that `BindName` refers only to claims that the auth method maps, and that it expands
+    /// to a valid name.
     pub fn validate(&self, verifier: &Verifier) -> Result<(), String> {
         let targets = verifier.claim_mappings.values().filter_map(Value::as_str);
         let values: JsonObject = targets.map(|target| (target.into(), "fake".into())).collect();
@@ -175,23 +204,36 @@ impl<'a> BindingRule<'a> {
         self.selector.as_ref().is_none_or(|selector| selector.matches(mapped_claims))
     }
 
-    /// Expands each `${value.NAME}` in `BindName`. As in Consul, the values are converted to lower case.
+    /// Expands each `${value.NAME}` in `BindName`. As in Consul, the values are converted to lower
+    /// case.
     pub fn render_name(&self, mapped_claims: &Value) -> Result<String, String> {
         let mut parts = self.name.split("${");
         let mut name = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let substitution = part.split_once('}').and_then(|(variable, rest)| {
-                Some((mapped_claims["value"].get(variable.trim().strip_prefix("value.")?)?.as_str()?, rest))
+                Some((
+                    mapped_claims["value"]
+                        .get(variable.trim().strip_prefix("value.")?)?
+                        .as_str()?,
+                    rest,
+                ))
             });
-            let (value, rest) =
-                substitution.ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
+            let (value, rest) = substitution
+                .ok_or("invalid BindName: it may refer only to ${value.NAME} of ClaimMappings")?;
             name.extend([&value.to_ascii_lowercase(), rest]);
             if name.len() > 256 {
                 break;
             }
         }
-        if !is_valid_identity(&if self.kind == "role" { name.to_ascii_lowercase() } else { name.clone() }) {
-            return Err(format!("invalid BindName: {name:?} is not a valid name of a {}", self.kind));
+        if !is_valid_identity(&if self.kind == "role" {
+            name.to_ascii_lowercase()
+        } else {
+            name.clone()
+        }) {
+            return Err(format!(
+                "invalid BindName: {name:?} is not a valid name of a {}",
+                self.kind
+            ));
         }
         Ok(name)
     }

@@ -41,7 +41,8 @@ pub struct Config {
     pub single_host_node: bool,
     /// Whether script checks are allowed.
     pub enable_scripts: bool,
-    /// Whether, while ACLs are off, callers on this host may register checks that probe its loopback addresses without a token.
+    /// Whether, while ACLs are off, callers on this host may register checks that probe its
+    /// loopback addresses without a token.
     pub loopback_checks: bool,
     /// The networks that remotely registered checks may probe. An empty list adds no restriction.
     pub probe_networks: Arc<[Cidr]>,
@@ -53,7 +54,8 @@ pub struct Config {
     /// The maximum number of connections from one address. 0 means unlimited.
     pub per_address_max: u32,
     pub connection_counts: Arc<ConnectionCounts>,
-    /// The callbacks into the running process. Without them, no probes run and `/v1/agent/leave` fails.
+    /// The callbacks into the running process. Without them, no probes run and `/v1/agent/leave`
+    /// fails.
     pub hooks: Option<ProcessHooks>,
     /// See `Host::check_threads`.
     pub check_threads: Option<usize>,
@@ -69,7 +71,8 @@ pub struct ProcessHooks {
     pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
 }
 
-/// Whether ACLs are enabled and, if so, whether a request that matches no rule is denied or allowed.
+/// Whether ACLs are enabled and, if so, whether a request that matches no rule is denied or
+/// allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub enum AclMode {

@@ -1,4 +1,5 @@
-//! `/v1/coordinate/`: network coordinates, which estimate round-trip times between nodes. The `near` parameter sorts by them.
+//! `/v1/coordinate/`: network coordinates, which estimate round-trip times between nodes. The
+//! `near` parameter sorts by them.
 
 use quorate_realms::catalog::SERVER_SERVICE;
 use quorate_realms::catalog::records::Coordinate;
@@ -21,7 +22,11 @@ pub struct Point {
 impl Point {
     fn parse(coord: &JsonObject) -> Option<Point> {
         let read_number = |name| schema::get(coord, name).as_f64().unwrap_or(0.0);
-        let vec = schema::get(coord, "Vec").as_array()?.iter().map(Value::as_f64).collect::<Option<_>>()?;
+        let vec = schema::get(coord, "Vec")
+            .as_array()?
+            .iter()
+            .map(Value::as_f64)
+            .collect::<Option<_>>()?;
         let point = Point {
             vec,
             error: read_number("Error"),
@@ -37,10 +42,12 @@ impl Point {
         Point::parse(fields.get("Coord")?.as_object()?)
     }
 
-    /// The estimated round-trip time to a node in seconds. The result is infinite if the node has no coordinate.
+    /// The estimated round-trip time to a node in seconds. The result is infinite if the node has
+    /// no coordinate.
     pub fn distance(&self, state: &State, node: &str) -> f64 {
         let Some(other) = Point::for_node(state, node) else { return f64::INFINITY };
-        let sum_of_squares: f64 = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
+        let sum_of_squares: f64 =
+            self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
         let raw_distance = sum_of_squares.sqrt() + self.height + other.height;
         let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
         if adjusted_distance > 0.0 { adjusted_distance } else { raw_distance }
@@ -58,11 +65,13 @@ impl Point {
 
 fn put_float(out: &mut Vec<u8>, number: f64) {
     let is_decimal = number == 0.0 || (1e-6..1e21).contains(&number.abs());
-    out.extend_from_slice(if is_decimal { format!("{number}") } else { format!("{number:e}") }.as_bytes());
+    out.extend_from_slice(
+        if is_decimal { format!("{number}") } else { format!("{number:e}") }.as_bytes(),
+    );
 }
 
-/// Sorts the rows of the response by their node's distance from the node named in `?near`. The name `_agent` stands for the
-/// client's host.
+/// Sorts the rows of the response by their node's distance from the node named in `?near`. The name
+/// `_agent` stands for the client's host.
 pub fn sort_by_distance(
     request: &Request,
     context: &Context<'_>,
@@ -90,33 +99,58 @@ fn is_default_segment(request: &Request) -> bool {
     request.param("segment").is_none_or(|segment| segment.is_empty())
 }
 
-pub fn nodes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn nodes(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Coordinates));
-    reply.list(request, &[], &ListSource::by_names(state, TableId::Coordinates, &[]), |rows, _, record| {
-        let coordinate = Coordinate::open(record)
-            .filter(|coordinate| is_default_segment(request) && context.can_read(Resource::Node, coordinate.node));
-        coordinate.iter().for_each(|coordinate| rows.add(|out| write_json(out, coordinate)));
-    })
+    reply.list(
+        request,
+        &[],
+        &ListSource::by_names(state, TableId::Coordinates, &[]),
+        |rows, _, record| {
+            let coordinate = Coordinate::open(record).filter(|coordinate| {
+                is_default_segment(request) && context.can_read(Resource::Node, coordinate.node)
+            });
+            coordinate.iter().for_each(|coordinate| rows.add(|out| write_json(out, coordinate)));
+        },
+    )
 }
 
-pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing node name")?;
     context.require(Resource::Node, Access::ToRead, state.stored_name(name))?;
     ready!(reply.block_on_topic(request, state, Topic::Coordinates));
     match state.coordinate(name).filter(|_| is_default_segment(request)) {
-        Some(coordinate) => put_list(&mut reply.body, [coordinate], |out, coordinate| write_json(out, &coordinate)),
+        Some(coordinate) => {
+            put_list(&mut reply.body, [coordinate], |out, coordinate| write_json(out, &coordinate))
+        }
         None => reply.status = 404,
     }
     Ok(Progress::Done)
 }
 
-pub fn datacenters(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn datacenters(
+    _: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let mut object = ObjectWriter::begin(&mut reply.body);
     object.text("Datacenter", context.datacenter());
     object.text("AreaID", "wan");
     let servers = state.instances(SERVER_SERVICE);
     let coordinates = servers.filter_map(|(node, _)| state.coordinate(node.name));
-    put_list(object.field("Coordinates"), coordinates, |out, coordinate| write_json(out, &coordinate));
+    put_list(object.field("Coordinates"), coordinates, |out, coordinate| {
+        write_json(out, &coordinate)
+    });
     object.end();
     reply.body.insert(0, b'[');
     reply.body.push(b']');

@@ -1,4 +1,5 @@
-//! The cursors with which a `Reply` resumes its work in the next turn. The modules `lists` and `archive::save` advance them.
+//! The cursors with which a `Reply` resumes its work in the next turn. The modules `lists` and
+//! `archive::save` advance them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,8 @@ pub struct ListCursor {
     pub has_started: bool,
     pub row_count: u64,
     pub filter: Option<Filter>,
-    /// The number of bytes that were matched against the filter's regular expressions. They count towards the work limit of the
-    /// turn.
+    /// The number of bytes that were matched against the filter's regular expressions. They count
+    /// towards the work limit of the turn.
     pub matched_bytes: usize,
     /// The tags collected so far for each service name. See `RowWriter::tags`.
     pub tags: BTreeMap<String, BTreeSet<String>>,
@@ -49,7 +50,8 @@ const FILTER_BYTES: usize = 64 << 10;
 
 impl ListCursor {
     pub fn memory_bytes(&self) -> usize {
-        let filter_bytes = self.filter.as_ref().map_or(0, |filter| FILTER_BYTES + filter.pattern_bytes);
+        let filter_bytes =
+            self.filter.as_ref().map_or(0, |filter| FILTER_BYTES + filter.pattern_bytes);
         self.next_key.len()
             + self.ops.capacity()
             + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES
@@ -65,7 +67,8 @@ pub struct SortedRow {
     pub record: Option<Vec<u8>>,
 }
 
-/// The key by which rows are sorted in ascending order: a distance, followed by a number that breaks ties.
+/// The key by which rows are sorted in ascending order: a distance, followed by a number that
+/// breaks ties.
 pub type Rank = (f64, u64);
 
 /// The progress of a snapshot archive that is written over several turns.

@@ -1,5 +1,5 @@
-//! Remote datacenters, and HTTP calls to their servers. Each call runs on a runtime thread, and the caller polls for the
-//! response.
+//! Remote datacenters, and HTTP calls to their servers. Each call runs on a runtime thread, and the
+//! caller polls for the response.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -20,14 +20,17 @@ pub const DEFAULT_NAME: &str = "dc1";
 /// Marks a request that a server of another datacenter has forwarded.
 pub const FORWARDED_HEADER: &str = "X-Quorate-Forwarded";
 
-/// The time limit for connecting. It is also the interval at which a waiting call checks whether its result is still wanted.
+/// The time limit for connecting. It is also the interval at which a waiting call checks whether
+/// its result is still wanted.
 const POLL_INTERVAL: Nanos = Nanos(2_000_000_000);
 /// The maximum number of calls that one door may run concurrently.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
-/// The bytes of memory that are charged for each byte of a request or response that is passed on unchanged.
+/// The bytes of memory that are charged for each byte of a request or response that is passed on
+/// unchanged.
 const RAW_MEMORY_FACTOR: usize = 2;
-/// The bytes of memory that are charged for each byte of a response that is parsed as JSON. This is an estimate.
+/// The bytes of memory that are charged for each byte of a response that is parsed as JSON. This is
+/// an estimate.
 const JSON_MEMORY_FACTOR: usize = 16;
 
 #[derive(Clone, Debug)]
@@ -80,11 +83,16 @@ pub fn parse_name(text: &str) -> Result<String, ParseError> {
 /// Splits `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
 pub fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), ParseError> {
     let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port.parse().ok()),
+        Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
+            (host, port.parse().ok())
+        }
         _ => (text, Some(default_port)),
     };
     let port = port.filter(|_| !host.is_empty() && !host.contains([' ', '/', '=']));
-    Ok((host.trim_matches(['[', ']']).into(), port.ok_or_else(|| ParseError::Address(text.into()))?))
+    Ok((
+        host.trim_matches(['[', ']']).into(),
+        port.ok_or_else(|| ParseError::Address(text.into()))?,
+    ))
 }
 
 /// An encoded HTTP request, and the datacenter to which it must be sent.
@@ -98,11 +106,13 @@ pub struct Call {
 #[derive(Debug)]
 pub struct CallPlan {
     pub queue: VecDeque<Call>,
-    /// Whether the calls are read-only. Such calls can be retried on another server if a response is lost.
+    /// Whether the calls are read-only. Such calls can be retried on another server if a response
+    /// is lost.
     pub is_read_only: bool,
     /// How long a server may take to respond.
     pub timeout: Nanos,
-    /// If set, the body is parsed as JSON, and the response is accepted only if this function returns true.
+    /// If set, the body is parsed as JSON, and the response is accepted only if this function
+    /// returns true.
     pub validator: Option<fn(&Value) -> bool>,
 }
 
@@ -122,38 +132,54 @@ pub struct CallHandle {
 }
 
 impl CallHandle {
-    /// While the calls are still running, returns `Err` with the time at which to poll again. `Ok(None)` means that no call
-    /// returned an acceptable response.
+    /// While the calls are still running, returns `Err` with the time at which to poll again.
+    /// `Ok(None)` means that no call returned an acceptable response.
     pub fn poll(&self, now: Nanos) -> Result<Option<RemoteResponse>, Nanos> {
         match Arc::weak_count(&self.response) {
             0 => Ok(self.response.lock().expect("no thread panics while holding the lock").take()),
-            _ => Err(now.plus(Nanos((now.since(self.started_at).0 / 8).clamp(500_000, 50_000_000)))),
+            _ => {
+                Err(now.plus(Nanos((now.since(self.started_at).0 / 8).clamp(500_000, 50_000_000))))
+            }
         }
     }
 }
 
 impl Datacenters {
-    /// Parses the list of datacenters. `entries` has one `NAME=ADDRESS` for each server. Entries for the local datacenter are
-    /// ignored, so that all datacenters can share one list.
+    /// Parses the list of datacenters. `entries` has one `NAME=ADDRESS` for each server. Entries
+    /// for the local datacenter are ignored, so that all datacenters can share one list.
     pub fn new(local_name: Option<&str>, entries: &[String]) -> Result<Datacenters, ParseError> {
         let local_name = parse_name(local_name.unwrap_or(DEFAULT_NAME))?;
         let mut remotes = Vec::<RemoteDatacenter>::new();
         for entry in entries {
-            let (datacenter, address) = entry.split_once('=').ok_or_else(|| ParseError::Entry(entry.clone()))?;
+            let (datacenter, address) =
+                entry.split_once('=').ok_or_else(|| ParseError::Entry(entry.clone()))?;
             let name = parse_name(datacenter)?;
             let https_address = address.strip_prefix("https://");
             let (host, port) = match https_address {
                 Some(address) => host_and_port(address, 8501)?,
                 None => host_and_port(address.trim_start_matches("http://"), 8500)?,
             };
-            let server = Endpoint { host, port, is_udp: false, tls: https_address.map(|_| TlsOptions::default()) };
+            let server = Endpoint {
+                host,
+                port,
+                is_udp: false,
+                tls: https_address.map(|_| TlsOptions::default()),
+            };
             match remotes.iter_mut().find(|remote| remote.name == name) {
                 Some(remote) => remote.servers.push(server),
                 None if name == local_name => {}
-                None => remotes.push(RemoteDatacenter { name, servers: vec![server], preferred_server: 0.into() }),
+                None => remotes.push(RemoteDatacenter {
+                    name,
+                    servers: vec![server],
+                    preferred_server: 0.into(),
+                }),
             }
         }
-        Ok(Datacenters { local_name, remotes: remotes.into_iter().map(Arc::new).collect(), ..Datacenters::default() })
+        Ok(Datacenters {
+            local_name,
+            remotes: remotes.into_iter().map(Arc::new).collect(),
+            ..Datacenters::default()
+        })
     }
 
     /// Lets the calls use the node's threads and memory.
@@ -168,15 +194,28 @@ impl Datacenters {
         self.remotes.iter().map(|remote| &*remote.name)
     }
 
-    /// Builds a request. `request_line` is its method and target. Returns `None` if the datacenter is unknown.
-    pub fn build_call(&self, name: &str, request_line: &str, headers: &[(&str, &str)], body: &[u8]) -> Option<Call> {
-        let datacenter = self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(name))?.clone();
-        let mut bytes =
-            format!("{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", datacenter.name).into_bytes();
+    /// Builds a request. `request_line` is its method and target. Returns `None` if the datacenter
+    /// is unknown.
+    pub fn build_call(
+        &self,
+        name: &str,
+        request_line: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Option<Call> {
+        let datacenter =
+            self.remotes.iter().find(|remote| remote.name.eq_ignore_ascii_case(name))?.clone();
+        let mut bytes = format!(
+            "{request_line} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n",
+            datacenter.name
+        )
+        .into_bytes();
         put_header(&mut bytes, FORWARDED_HEADER, self.local_name.as_bytes());
-        // Skip values with control characters. A token may come from a decoded URL parameter, and a line break in it would inject
-        // a header.
-        for (name, value) in headers.iter().filter(|(_, value)| !value.is_empty() && !value.contains(char::is_control))
+        // Skip values with control characters. A token may come from a decoded URL parameter, and a
+        // line break in it would inject a header.
+        for (name, value) in headers
+            .iter()
+            .filter(|(_, value)| !value.is_empty() && !value.contains(char::is_control))
         {
             put_header(&mut bytes, name, value.as_bytes());
         }
@@ -184,12 +223,14 @@ impl Datacenters {
         Some(Call { datacenter, bytes })
     }
 
-    /// Starts the calls. Each token and each client address may occupy only a share of the `CALLS_MAX` slots, and all anonymous
-    /// clients count as one token. Addresses are limited too because only the remote datacenter can verify a token. If either
-    /// share is used up, the handle completes at once without a response.
+    /// Starts the calls. Each token and each client address may occupy only a share of the
+    /// `CALLS_MAX` slots, and all anonymous clients count as one token. Addresses are limited too
+    /// because only the remote datacenter can verify a token. If either share is used up, the
+    /// handle completes at once without a response.
     pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
         let handle = CallHandle { response: Arc::default(), started_at: now };
-        let accounts = [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
+        let accounts =
+            [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
         let request_bytes = calls.queue.iter().map(|call| call.bytes.len()).sum::<usize>();
         let mut request_charge = self.budget.charge();
         if let Some((probe, _slot)) = self.probe.zip(self.slots.try_acquire(accounts))
@@ -209,7 +250,13 @@ impl Datacenters {
             };
             let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
             let on_done = Box::new(|_: &'static str, _: String| {});
-            probe(Probe { protocol: Box::new(runner), timeout: POLL_INTERVAL, policy, cancel: None, on_done });
+            probe(Probe {
+                protocol: Box::new(runner),
+                timeout: POLL_INTERVAL,
+                policy,
+                cancel: None,
+                on_done,
+            });
         }
         handle
     }
@@ -220,7 +267,8 @@ struct CallRunner {
     /// The index of the server that the current call uses.
     server_index: usize,
     failure_count: usize,
-    /// How long the call has been waiting for data, counted in whole `POLL_INTERVAL`s. It is `None` until the request is sent.
+    /// How long the call has been waiting for data, counted in whole `POLL_INTERVAL`s. It is `None`
+    /// until the request is sent.
     idle_time: Option<Nanos>,
     input: Vec<u8>,
     charge: Charge,
@@ -248,7 +296,9 @@ impl CallRunner {
         self.server_index = (self.server_index + 1) % server_count;
         self.failure_count += 1;
         self.calls.queue[0].datacenter.preferred_server.store(self.server_index, Ordering::Relaxed);
-        match self.failure_count < server_count && (self.calls.is_read_only || self.idle_time.is_none()) {
+        match self.failure_count < server_count
+            && (self.calls.is_read_only || self.idle_time.is_none())
+        {
             true => self.connect(),
             false => self.next_call(),
         }
@@ -263,10 +313,15 @@ impl CallRunner {
     fn parse(&mut self) -> Option<RemoteResponse> {
         let mut input = &self.input[..];
         let mut response = take_head::<HEADERS_MAX>(&mut input).ok()??;
-        (response.take_body(&mut input, RESPONSE_MAX).ok()? == BodyStatus::Complete).then_some(())?;
+        (response.take_body(&mut input, RESPONSE_MAX).ok()? == BodyStatus::Complete)
+            .then_some(())?;
         let mut headers = Vec::new();
         response.headers().put_end_to_end(&mut headers, &[]);
-        let json = self.calls.validator.and_then(|_| serde_json::from_slice(&response.body).ok()).unwrap_or_default();
+        let json = self
+            .calls
+            .validator
+            .and_then(|_| serde_json::from_slice(&response.body).ok())
+            .unwrap_or_default();
         let status = response.status;
         let body = response.body.into_owned();
         Some(RemoteResponse { status, headers, body, json, _charge: self.charge.take() })
@@ -287,7 +342,11 @@ impl ProbeProtocol for CallRunner {
                 Step::Send(self.calls.queue[0].bytes.clone())
             }
             Event::Received(bytes) => {
-                let memory_factor = if self.calls.validator.is_some() { JSON_MEMORY_FACTOR } else { RAW_MEMORY_FACTOR };
+                let memory_factor = if self.calls.validator.is_some() {
+                    JSON_MEMORY_FACTOR
+                } else {
+                    RAW_MEMORY_FACTOR
+                };
                 if self.input.len() > RESPONSE_MAX
                     || !self.charge.grow_to(memory_factor * (self.input.len() + bytes.len()))
                 {
@@ -297,19 +356,27 @@ impl ProbeProtocol for CallRunner {
                 Step::Receive
             }
             Event::TimedOut => {
-                let idle_time = *self.idle_time.insert(self.idle_time.unwrap_or_default().plus(POLL_INTERVAL));
+                let idle_time =
+                    *self.idle_time.insert(self.idle_time.unwrap_or_default().plus(POLL_INTERVAL));
                 if idle_time < self.calls.timeout { Step::Receive } else { self.next_server() }
             }
-            Event::Closed | Event::Failed { .. } | Event::Exited(..) | Event::Response(_) => match self.parse() {
-                None => self.next_server(),
-                Some(response) if self.calls.validator.is_some_and(|validator| !validator(&response.json)) => {
-                    self.next_call()
+            Event::Closed | Event::Failed { .. } | Event::Exited(..) | Event::Response(_) => {
+                match self.parse() {
+                    None => self.next_server(),
+                    Some(response)
+                        if self
+                            .calls
+                            .validator
+                            .is_some_and(|validator| !validator(&response.json)) =>
+                    {
+                        self.next_call()
+                    }
+                    response => {
+                        *slot.lock().expect("no thread panics while holding the lock") = response;
+                        DONE
+                    }
                 }
-                response => {
-                    *slot.lock().expect("no thread panics while holding the lock") = response;
-                    DONE
-                }
-            },
+            }
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Parses check definitions. A check is either refreshed by a client within its TTL, or probed by a server.
+//! Parses check definitions. A check is either refreshed by a client within its TTL, or probed by a
+//! server.
 
 use quorate_base::Nanos;
 use serde_json::Value;
@@ -15,8 +16,8 @@ const HEADER_LINES_MAX: usize = 64;
 
 /// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN_NS: u64 = 1_000_000_000;
-/// The smallest effective value of `DeregisterCriticalServiceAfter`, in nanoseconds. Smaller values other than 0 are raised to
-/// it.
+/// The smallest effective value of `DeregisterCriticalServiceAfter`, in nanoseconds. Smaller values
+/// other than 0 are raised to it.
 const DEREGISTER_AFTER_MIN_NS: u64 = 60_000_000_000;
 
 /// The JSON fields that make a check a probed check, each with the check type that it implies.
@@ -40,7 +41,8 @@ pub struct CheckDefinition {
     pub timeout: Nanos,
     pub ttl: u64,
     pub deregister_after: u64,
-    /// The probe's settings as JSON fields, to be stored in `Check::probe`. Empty for TTL, Docker and OS service checks.
+    /// The probe's settings as JSON fields, to be stored in `Check::probe`. Empty for TTL, Docker
+    /// and OS service checks.
     pub probe: String,
 }
 
@@ -52,10 +54,15 @@ fn is_set(value: &Value) -> bool {
     }
 }
 
-/// Whether the HTTP headers of a check are within their limits. A header's name counts once for each of its values.
+/// Whether the HTTP headers of a check are within their limits. A header's name counts once for
+/// each of its values.
 pub fn headers_fit(headers: &Value) -> bool {
     let line_lengths = headers.as_object().into_iter().flatten().flat_map(|(name, values)| {
-        values.as_array().into_iter().flatten().map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
+        values
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
     });
     let (count, bytes) = line_lengths.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
     count <= HEADER_LINES_MAX && bytes <= HEADERS_MAX
@@ -75,13 +82,16 @@ impl CheckDefinition {
     pub fn parse(object: &JsonObject) -> Result<CheckDefinition, String> {
         let read_duration_ns = |name| {
             let value = schema::get(object, name);
-            parse_duration(value).map(|duration| duration.0).ok_or_else(|| format!("time: invalid duration {value}"))
+            parse_duration(value)
+                .map(|duration| duration.0)
+                .ok_or_else(|| format!("time: invalid duration {value}"))
         };
         let interval = read_duration_ns("Interval")?;
         let timeout = read_duration_ns("Timeout")?;
         let ttl = read_duration_ns("TTL")?;
         let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
-        let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
+        let is_alias =
+            ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
         let read_number = |name| schema::get(object, name).as_u64().unwrap_or(0);
         let error = match (probe, is_alias) {
             _ if interval > 0 && ttl > 0 => "Interval and TTL cannot both be specified",
@@ -94,7 +104,9 @@ impl CheckDefinition {
             _ if read_number("FailuresBeforeWarning") > read_number("FailuresBeforeCritical") => {
                 "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
             }
-            _ if !headers_fit(schema::get(object, "Header")) => "Header may have at most 64 KiB and 64 values",
+            _ if !headers_fit(schema::get(object, "Header")) => {
+                "Header may have at most 64 KiB and 64 values"
+            }
             _ => "",
         };
         if !error.is_empty() {
@@ -111,7 +123,11 @@ impl CheckDefinition {
             interval: Nanos(interval),
             timeout: Nanos(timeout),
             ttl,
-            deregister_after: if deregister_after == 0 { 0 } else { deregister_after.max(DEREGISTER_AFTER_MIN_NS) },
+            deregister_after: if deregister_after == 0 {
+                0
+            } else {
+                deregister_after.max(DEREGISTER_AFTER_MIN_NS)
+            },
             probe: match kind {
                 "ttl" | "docker" | "os_service" => String::new(),
                 _ => probe_settings(object, kind, interval)?,
@@ -119,7 +135,8 @@ impl CheckDefinition {
         })
     }
 
-    /// Whether the check connects to its target or runs a program. A client agent runs such checks itself.
+    /// Whether the check connects to its target or runs a program. A client agent runs such checks
+    /// itself.
     pub fn is_probe(&self) -> bool {
         !self.probe.is_empty() && self.kind != "alias"
     }
@@ -135,10 +152,13 @@ impl CheckDefinition {
         self
     }
 
-    /// Parses the definition of a check registered through the catalog. A check with an invalid definition is not probed.
+    /// Parses the definition of a check registered through the catalog. A check with an invalid
+    /// definition is not probed.
     pub fn from_catalog_check(check: &JsonObject) -> CheckDefinition {
         let definition = schema::get(check, "Definition").as_object();
-        definition.and_then(|definition| CheckDefinition::parse(definition).ok()).unwrap_or_default()
+        definition
+            .and_then(|definition| CheckDefinition::parse(definition).ok())
+            .unwrap_or_default()
     }
 }
 
@@ -147,7 +167,10 @@ fn probe_settings(object: &JsonObject, kind: &str, interval: u64) -> Result<Stri
     let mut object = object.clone();
     object.insert("Kind".into(), kind.into());
     if interval > 0 {
-        object.insert("Interval".into(), format_duration(Nanos(interval.max(INTERVAL_MIN_NS))).into());
+        object.insert(
+            "Interval".into(),
+            format_duration(Nanos(interval.max(INTERVAL_MIN_NS))).into(),
+        );
     }
     if !is_set(schema::get(&object, "Args")) {
         object.insert("Args".into(), schema::get(&object, "ScriptArgs").clone());
@@ -173,11 +196,19 @@ mod tests {
             (ttl_check.kind, ttl_check.ttl, ttl_check.deregister_after),
             ("ttl", 10_000_000_000, 60_000_000_000)
         );
-        let http_check = parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
-        let probe = r#""Kind":"http","Interval":"1s","Timeout":"2s","HTTP":"http://a","H2PingUseTLS":true"#;
+        let http_check =
+            parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#)
+                .unwrap();
+        let probe =
+            r#""Kind":"http","Interval":"1s","Timeout":"2s","HTTP":"http://a","H2PingUseTLS":true"#;
         assert_eq!((http_check.kind, &http_check.probe[..]), ("http", probe));
-        let docker_check = parse(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
-        assert_eq!((docker_check.kind, &docker_check.probe[..]), ("docker", ""), "Docker checks are not probed");
+        let docker_check =
+            parse(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
+        assert_eq!(
+            (docker_check.kind, &docker_check.probe[..]),
+            ("docker", ""),
+            "Docker checks are not probed"
+        );
         for (input, error) in [
             ("{}", "TTL must be > 0"),
             (r#"{"TCP":"a:1"}"#, "Interval must be > 0"),

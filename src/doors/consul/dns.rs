@@ -1,4 +1,5 @@
-//! Consul's DNS interface to the catalog, over UDP and TCP. DNS and the HTTP API are separate doors. Start with [`Dns`].
+//! Consul's DNS interface to the catalog, over UDP and TCP. DNS and the HTTP API are separate
+//! doors. Start with [`Dns`].
 //!
 //! | module | purpose |
 //! |---|---|

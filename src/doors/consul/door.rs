@@ -1,4 +1,5 @@
-//! The `Door` implementation. It passes events to the sessions, and completes blocking queries when the catalog changes.
+//! The `Door` implementation. It passes events to the sessions, and completes blocking queries when
+//! the catalog changes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,8 +7,8 @@ use std::sync::Arc;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::{
-    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
-    TlsMode, Usage,
+    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage,
 };
 use quorate_realms::catalog::{QUERY_AND_WATCH, State};
 use quorate_state::RealmId;
@@ -18,17 +19,19 @@ use crate::edge::EdgeState;
 use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
 use crate::long_response::LongResponse;
 use crate::ops::{
-    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS,
-    abort_restore, read_catalog, write_ops,
+    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH,
+    TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops,
 };
 use crate::probes::Maintainer;
 use crate::progress::Progress;
 use crate::reply::NodeStatus;
 use crate::session::Session;
 
-const TOO_MANY_CONNECTIONS: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
+const TOO_MANY_CONNECTIONS: &str =
+    "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
-/// The maximum size in bytes of a response that is encoded once and shared by a group of identical blocking queries.
+/// The maximum size in bytes of a response that is encoded once and shared by a group of identical
+/// blocking queries.
 const SHARED_RESPONSE_MAX: usize = 4 << 20;
 
 /// The Consul door on one edge. It serves the edge's connections and their blocking queries.
@@ -36,16 +39,19 @@ pub struct Consul {
     edge: EdgeState,
     /// Whether a catalog read is in flight for woken blocking queries.
     is_reading: bool,
-    /// The result of the catalog read, kept until all woken groups of blocking queries have been evaluated.
+    /// The result of the catalog read, kept until all woken groups of blocking queries have been
+    /// evaluated.
     state: Option<Arc<State>>,
-    /// The id of the group of blocking queries whose shared response is being built, and that response.
+    /// The id of the group of blocking queries whose shared response is being built, and that
+    /// response.
     shared_response: Option<(u32, LongResponse)>,
     /// A finished shared response that is being sent to the connections of its group.
     delivery: Option<Delivery>,
-    /// The ids of aborted snapshot uploads. The catalog must discard the records that these uploads have already logged.
+    /// The ids of aborted snapshot uploads. The catalog must discard the records that these uploads
+    /// have already logged.
     aborted_uploads: Vec<u64>,
-    /// Runs the node's health checks and registers the node. Only edge 0 has a `Maintainer`, because this work is done once per
-    /// node.
+    /// Runs the node's health checks and registers the node. Only edge 0 has a `Maintainer`,
+    /// because this work is done once per node.
     maintainer: Option<Maintainer>,
 }
 
@@ -72,7 +78,8 @@ impl Consul {
     fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
         if !self.is_reading && self.edge.blocking_queries.has_woken() {
             self.is_reading = true;
-            sessions.with_door_context(|cx| read_catalog(cx, Consistency::Local, 0, QUERY_AND_WATCH));
+            sessions
+                .with_door_context(|cx| read_catalog(cx, Consistency::Local, 0, QUERY_AND_WATCH));
         }
     }
 
@@ -81,9 +88,11 @@ impl Consul {
         loop {
             while let Some(Delivery { group_id, result, mut recipients }) = self.delivery.take() {
                 let Some(conn) = recipients.pop() else { break };
-                sessions
-                    .with_session(conn, |session, cx| session.on_group_result(&mut self.edge, cx, group_id, &result));
-                let bytes = if let SharedResult::Response(response) = &result { response.len() } else { 0 };
+                sessions.with_session(conn, |session, cx| {
+                    session.on_group_result(&mut self.edge, cx, group_id, &result)
+                });
+                let bytes =
+                    if let SharedResult::Response(response) = &result { response.len() } else { 0 };
                 self.delivery = Some(Delivery { group_id, result, recipients });
                 if !sessions.has_budget(bytes) {
                     return;
@@ -97,15 +106,19 @@ impl Consul {
                 continue;
             }
             let Some(state) = self.state.clone() else { return };
-            let Some((group_id, mut request)) = self.edge.blocking_queries.next_group() else { break };
+            let Some((group_id, mut request)) = self.edge.blocking_queries.next_group() else {
+                break;
+            };
             request.is_wait_over = self.edge.blocking_queries.is_replaced;
-            self.shared_response = Some((group_id, LongResponse::new(request.into(), state, Nanos(0))));
+            self.shared_response =
+                Some((group_id, LongResponse::new(request.into(), state, Nanos(0))));
         }
         self.state = None;
         self.edge.blocking_queries.is_replaced = false;
     }
 
-    /// Runs one step of the handler for a group of blocking queries. Starts the delivery once the response is ready.
+    /// Runs one step of the handler for a group of blocking queries. Starts the delivery once the
+    /// response is ready.
     fn step_group(
         &mut self,
         group_id: u32,
@@ -113,7 +126,8 @@ impl Consul {
         sessions: &mut impl SessionAccess<Session>,
     ) {
         sessions.with_door_context(|cx| {
-            // `step` checks the permissions again, because they may have been revoked during the wait.
+            // `step` checks the permissions again, because they may have been revoked during the
+            // wait.
             let outcome = long_response.step(&self.edge.config, cx.cluster_view());
             cx.spend(std::mem::take(&mut long_response.reply.work));
             match &outcome {
@@ -126,19 +140,29 @@ impl Consul {
                 _ => {}
             }
             let queries = &mut self.edge.blocking_queries;
-            // An error ends the wait of all connections, because its index may be lower than those that they have seen.
-            let index = long_response.reply.index().filter(|_| !queries.is_replaced && outcome.is_ok());
+            // An error ends the wait of all connections, because its index may be lower than those
+            // that they have seen.
+            let index =
+                long_response.reply.index().filter(|_| !queries.is_replaced && outcome.is_ok());
             let recipients = queries.release(group_id, index);
             let result = match outcome {
-                Ok(Progress::Continue) => SharedResult::State(long_response.request, long_response.state),
+                Ok(Progress::Continue) => {
+                    SharedResult::State(long_response.request, long_response.state)
+                }
                 outcome => {
                     if let Err(error) = outcome {
                         long_response.reply.set_error(error);
                     }
                     let acl_mode = self.edge.config.acl_mode;
-                    let status = NodeStatus { cluster_view: cx.cluster_view(), now: cx.now, acl_mode };
+                    let status =
+                        NodeStatus { cluster_view: cx.cluster_view(), now: cx.now, acl_mode };
                     let mut response = Vec::new();
-                    long_response.reply.write(&long_response.request, status, &mut self.edge.compressor, &mut response);
+                    long_response.reply.write(
+                        &long_response.request,
+                        status,
+                        &mut self.edge.compressor,
+                        &mut response,
+                    );
                     SharedResult::Response(response.into())
                 }
             };
@@ -147,11 +171,14 @@ impl Consul {
         });
     }
 
-    /// Continues the responses that take several turns, until the work budget of this turn runs out.
+    /// Continues the responses that take several turns, until the work budget of this turn runs
+    /// out.
     fn continue_long_responses(&mut self, sessions: &mut impl SessionAccess<Session>) {
         for _ in 0..self.edge.long_responses.len() {
             let Some(conn) = self.edge.long_responses.pop_front() else { return };
-            sessions.with_session(conn, |session, cx| session.continue_long_response(&mut self.edge, cx));
+            sessions.with_session(conn, |session, cx| {
+                session.continue_long_response(&mut self.edge, cx)
+            });
             if !sessions.has_budget(0) {
                 return;
             }
@@ -163,11 +190,29 @@ impl Door for Consul {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec { name: "consul", tls: TlsMode::Off, http2: false, dev_port: Some(8500), datagrams: false },
-        ListenerSpec { name: "consul-tls", tls: TlsMode::EncryptOnly, http2: false, dev_port: None, datagrams: false },
+        ListenerSpec {
+            name: "consul",
+            tls: TlsMode::Off,
+            http2: false,
+            dev_port: Some(8500),
+            datagrams: false,
+        },
+        ListenerSpec {
+            name: "consul-tls",
+            tls: TlsMode::EncryptOnly,
+            http2: false,
+            dev_port: None,
+            datagrams: false,
+        },
     ];
 
-    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
+    fn open(
+        &mut self,
+        cx: &mut Cx<'_>,
+        _: Listener,
+        from: SocketAddr,
+        _: Option<&Identity>,
+    ) -> Session {
         let connection_count = self.edge.config.connection_counts.increment(from.ip());
         let limit = self.edge.config.per_address_max;
         let mut session = Session::new(from.ip(), self.edge.config.acl_mode);
@@ -181,11 +226,23 @@ impl Door for Consul {
         session.on_bytes(&mut self.edge, cx, bytes)
     }
 
-    fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, outcome: Outcome<'_>) {
+    fn on_outcome(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _token: u64,
+        outcome: Outcome<'_>,
+    ) {
         session.on_outcome(&mut self.edge, cx, outcome);
     }
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, response: ReadResult<'_>) {
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _token: u64,
+        response: ReadResult<'_>,
+    ) {
         session.on_read_result(&mut self.edge, cx, response);
     }
 
@@ -212,10 +269,19 @@ impl Door for Consul {
     fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
         self.edge.config.connection_counts.decrement(session.remote_ip);
         self.aborted_uploads.extend(session.staging_id());
-        session.group().into_iter().for_each(|group| drop(self.edge.blocking_queries.leave(group, conn)));
+        session
+            .group()
+            .into_iter()
+            .for_each(|group| drop(self.edge.blocking_queries.leave(group, conn)));
     }
 
-    fn on_changes(&mut self, _: Index, _: RealmId, changes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
+    fn on_changes(
+        &mut self,
+        _: Index,
+        _: RealmId,
+        changes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
         let had_pending_reset = self.edge.blocking_queries.has_pending_reset;
         if self.edge.blocking_queries.wake(changes) {
             if self.edge.blocking_queries.has_pending_reset && !had_pending_reset {
@@ -227,10 +293,16 @@ impl Door for Consul {
         true
     }
 
-    fn on_internal_read(&mut self, token: u64, response: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_read(
+        &mut self,
+        token: u64,
+        response: ReadResult<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         let new_id = self.edge.generate_id();
         if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
-            let state = if let ReadResult::CatalogView(state) = response { Some(state) } else { None };
+            let state =
+                if let ReadResult::CatalogView(state) = response { Some(state) } else { None };
             return maintainer.on_state(state, new_id, &self.edge.config, sessions);
         }
         self.is_reading = false;
@@ -243,7 +315,12 @@ impl Door for Consul {
         }
     }
 
-    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         match (token, &mut self.maintainer) {
             (TOKEN_RENEWALS, _) => self.edge.renewals.on_outcome(outcome, |conn, reply| {
                 sessions.with_session(conn, |session, cx| match reply {
@@ -255,7 +332,9 @@ impl Door for Consul {
             (TOKEN_LEAVE, Some(maintainer)) => maintainer.stop(&self.edge.config),
             (TOKEN_PROBE_RESULTS, Some(maintainer)) => {
                 let is_applied = |reply| ApplyResult::decode(reply).is_ok();
-                maintainer.on_results_written(matches!(outcome, Outcome::Done { reply, .. } if is_applied(reply)));
+                maintainer.on_results_written(
+                    matches!(outcome, Outcome::Done { reply, .. } if is_applied(reply)),
+                );
             }
             _ => {}
         }
@@ -269,7 +348,12 @@ impl Door for Consul {
         self.read_state(sessions);
     }
 
-    fn on_expired(&mut self, realm: RealmId, timer: u64, sessions: &mut impl SessionAccess<Session>) {
+    fn on_expired(
+        &mut self,
+        realm: RealmId,
+        timer: u64,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         if realm == RealmId::Catalog
             && let Some(payload) = self.edge.refreshes.take_payload(timer)
         {
@@ -287,11 +371,14 @@ impl Door for Consul {
 
     fn deadline(&self) -> Nanos {
         let is_delivering = self.state.is_some() || self.delivery.is_some();
-        if is_delivering || !self.edge.long_responses.is_empty() || !self.aborted_uploads.is_empty() {
+        if is_delivering || !self.edge.long_responses.is_empty() || !self.aborted_uploads.is_empty()
+        {
             return Nanos(0);
         }
-        let maintainer =
-            self.maintainer.as_ref().map_or(Nanos::MAX, |maintainer| maintainer.deadline(&self.edge.config));
+        let maintainer = self
+            .maintainer
+            .as_ref()
+            .map_or(Nanos::MAX, |maintainer| maintainer.deadline(&self.edge.config));
         self.edge.renewals.deadline().min(self.edge.refreshes.deadline()).min(maintainer)
     }
 
@@ -301,8 +388,9 @@ impl Door for Consul {
         }
         if self.edge.refreshes.deadline() <= now {
             let round = self.edge.refreshes.take_round(now);
-            sessions
-                .with_door_context(|cx| round.iter().for_each(|(_, timer)| cx.keep_alive(RealmId::Catalog, *timer)));
+            sessions.with_door_context(|cx| {
+                round.iter().for_each(|(_, timer)| cx.keep_alive(RealmId::Catalog, *timer))
+            });
             for (conn, _) in round {
                 sessions.with_session(conn, |session, cx| session.on_refresh(cx));
             }

@@ -19,7 +19,8 @@ pub struct EdgeState {
     pub blocking_queries: BlockingQueries,
     pub renewals: RenewalBatcher,
     pub refreshes: RefreshBatcher,
-    /// The connections whose responses take several turns to write. They are served in round-robin order.
+    /// The connections whose responses take several turns to write. They are served in round-robin
+    /// order.
     pub long_responses: VecDeque<ConnId>,
     pub compressor: Compressor,
 }
@@ -38,10 +39,11 @@ impl EdgeState {
         }
     }
 
-    /// Generates an id for a new session, token or other record. Some ids grant access, so an id must not be predictable from
-    /// earlier ids.
+    /// Generates an id for a new session, token or other record. Some ids grant access, so an id
+    /// must not be predictable from earlier ids.
     pub fn generate_id(&mut self) -> [u8; 16] {
-        // `Secrets::derive` uses the same key but signs longer messages, so the inputs never collide.
+        // `Secrets::derive` uses the same key but signs longer messages, so the inputs never
+        // collide.
         let signature = hmac::sign(&self.id_key, &self.id_rng.next_u64().to_le_bytes());
         *signature.as_ref().first_chunk().expect("a signature has 32 bytes")
     }

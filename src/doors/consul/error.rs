@@ -20,7 +20,8 @@ pub struct ApiError {
     pub text: Cow<'static, str>,
     /// The name and the value of an additional response header.
     pub header: Option<(&'static str, String)>,
-    /// Whether the request was rejected before it reached a route. The response then omits the headers of `put_api_headers`.
+    /// Whether the request was rejected before it reached a route. The response then omits the
+    /// headers of `put_api_headers`.
     is_unrouted: bool,
 }
 
@@ -34,7 +35,8 @@ impl ApiError {
         ApiError { is_unrouted: true, ..ApiError::new(status, text) }
     }
 
-    /// Creates a 400 error with a consistency header, for errors that Consul detects only after reading the catalog.
+    /// Creates a 400 error with a consistency header, for errors that Consul detects only after
+    /// reading the catalog.
     pub fn after_read(text: &'static str) -> ApiError {
         let header = Some(("X-Consul-Effective-Consistency", "leader".into()));
         ApiError { header, ..ApiError::new(400, text) }
@@ -55,8 +57,11 @@ impl ApiError {
         if !query.is_empty() {
             location = format!("{location}?{query}");
         }
-        let escaped_location =
-            location.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
+        let escaped_location = location
+            .replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;")
+            .replace('"', "&#34;");
         let text = format!("<a href=\"{escaped_location}\">Temporary Redirect</a>.\n\n").into();
         ApiError { text, header: Some(("Location", location)), ..ApiError::unrouted(307, "") }
     }
@@ -64,7 +69,8 @@ impl ApiError {
     pub fn write(&self, acl_mode: AclMode, out: &mut Vec<u8>) {
         http1::put_status(out, self.status);
         if !self.text.is_empty() {
-            let content_type = if self.status == 307 { "text/html; charset=utf-8" } else { PLAIN_TEXT };
+            let content_type =
+                if self.status == 307 { "text/html; charset=utf-8" } else { PLAIN_TEXT };
             http1::put_header(out, "Content-Type", content_type.as_bytes());
         }
         if !self.is_unrouted {

@@ -1,4 +1,5 @@
-//! Executes prepared queries for the HTTP API, with failover to remote datacenters if no local instance matches.
+//! Executes prepared queries for the HTTP API, with failover to remote datacenters if no local
+//! instance matches.
 
 use quorate_base::checksum::hash64;
 use quorate_realms::catalog::tables::TableId;
@@ -9,17 +10,27 @@ use crate::prelude::*;
 use crate::prepared::{META, PreparedQuery};
 use crate::records::parse_fields;
 
-/// The maximum size in bytes of a query that another datacenter sends. It is small because the query is parsed again in each
-/// turn.
+/// The maximum size in bytes of a query that another datacenter sends. It is small because the
+/// query is parsed again in each turn.
 const BODY_MAX: usize = 8 << 10;
 
-/// Executes a query definition that another datacenter has sent in the request's body. The definition's failover settings are
-/// ignored.
-pub fn execute_remote(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Executes a query definition that another datacenter has sent in the request's body. The
+/// definition's failover settings are ignored.
+pub fn execute_remote(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     if request.body.len() > BODY_MAX {
-        return Err(ApiError::new(413, format!("a query for another datacenter may have {BODY_MAX} bytes")));
+        return Err(ApiError::new(
+            413,
+            format!("a query for another datacenter may have {BODY_MAX} bytes"),
+        ));
     }
-    let mut body = parse_fields(&schema::normalize(schema::QUERY, &decode(&request.body)?).map_err(decode_error)?);
+    let mut body = parse_fields(
+        &schema::normalize(schema::QUERY, &decode(&request.body)?).map_err(decode_error)?,
+    );
     body["Service"]["Failover"].take();
     reply.set_index(1);
     execute(request, context, state, &PreparedQuery::from_body(body), reply)
@@ -33,16 +44,21 @@ pub fn execute(
     prepared_query: &PreparedQuery<'_>,
     reply: &mut Reply,
 ) -> ReadResult {
-    let with_token = |token| Context::new(context.config, context.cluster_view).with_token(token, state);
+    let with_token =
+        |token| Context::new(context.config, context.cluster_view).with_token(token, state);
     let query_context = prepared_query.token().map(with_token).transpose()?;
     let context = query_context.as_ref().unwrap_or(context);
     let limit = request.non_empty_param("limit").unwrap_or("0".into());
-    let invalid_limit = |_| server_error(format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"));
+    let invalid_limit =
+        |_| server_error(format!("Bad limit: strconv.Atoi: parsing {limit:?}: invalid syntax"));
     let limit: i64 = limit.parse().map_err(invalid_limit)?;
     let near = request.non_empty_param("near").unwrap_or(prepared_query.near().into());
     let near = match &*near {
         "_agent" => context.host(request, state).name,
-        "_ip" => state.node_by_address(&request.client_ip().to_string()).map_or("", |node| node.name).into(),
+        "_ip" => state
+            .node_by_address(&request.client_ip().to_string())
+            .map_or("", |node| node.name)
+            .into(),
         near => near.into(),
     };
     let origin = Point::for_node(state, &near);
@@ -68,10 +84,13 @@ pub fn execute(
     let params = || format!("limit={limit}{}", if request.is_stale { "&stale" } else { "" });
     let is_empty = reply.last_rank().is_none();
     let calls = is_empty
-        .then(|| prepared_query.failover_calls(&context.config.datacenters, &request.token, &params()))
+        .then(|| {
+            prepared_query.failover_calls(&context.config.datacenters, &request.token, &params())
+        })
         .flatten();
-    let failover_count =
-        calls.as_ref().map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
+    let failover_count = calls
+        .as_ref()
+        .map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
     let mut head = b"{\"Service\":".to_vec();
     let mut tail = b"],\"DNS\":{\"TTL\":".to_vec();
@@ -79,7 +98,9 @@ pub fn execute(
     head.extend_from_slice(b",\"Nodes\":[");
     put_text(&mut tail, prepared_query.ttl());
     let datacenter = context.datacenter();
-    let trailer = format!(r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failover_count},{META}}}"#);
+    let trailer = format!(
+        r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failover_count},{META}}}"#
+    );
     tail.extend_from_slice(trailer.as_bytes());
     ready!(reply.list_enclosed(request, &[], &source, (&head, &tail), |rows, key, _| {
         if let Some((node, service)) = state.instance(key) {

@@ -67,4 +67,5 @@ pub const INSTANCE: &Fields = &[
 ];
 
 /// The fields of a row of `/v1/health/service/`.
-pub const HEALTH: &Fields = &[("Node", Struct(NODE)), ("Service", Struct(SERVICE)), ("Checks", List(CHECK))];
+pub const HEALTH: &Fields =
+    &[("Node", Struct(NODE)), ("Service", Struct(SERVICE)), ("Checks", List(CHECK))];

@@ -12,15 +12,21 @@ use crate::records::{put_check, put_node, put_service};
 use crate::{coordinates, filter_fields};
 
 /// Adds a row for the check, if the caller may read its node and its service.
-fn add_check(rows: &mut RowWriter<'_>, context: &Context<'_>, state: &State, node: &str, check: &Check<'_>) {
+fn add_check(
+    rows: &mut RowWriter<'_>,
+    context: &Context<'_>,
+    state: &State,
+    node: &str,
+    check: &Check<'_>,
+) {
     let service = state.service(node, check.service).unwrap_or_default();
     if context.can_read_instance(node, service.name) {
         rows.add(|out| put_check(out, node, check, &service));
     }
 }
 
-/// Blocks on a list of checks. Its rows also depend on the checks' nodes and services, whose last change has the index
-/// `owners_index`, and whose next change sends `owners`.
+/// Blocks on a list of checks. Its rows also depend on the checks' nodes and services, whose last
+/// change has the index `owners_index`, and whose next change sends `owners`.
 fn block_on_checks(
     request: &Request,
     state: &State,
@@ -32,9 +38,20 @@ fn block_on_checks(
     reply.block_on(request, index, &[Notification::Topic(Topic::Checks as u8), owners])
 }
 
-pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing node name")?;
-    ready!(block_on_checks(request, state, reply, state.node_index(name), Notification::Node(&key(&[name]))));
+    ready!(block_on_checks(
+        request,
+        state,
+        reply,
+        state.node_index(name),
+        Notification::Node(&key(&[name]))
+    ));
     let node = state.node(name).map_or(name, |node| node.name);
     let source = ListSource::by_names(state, TableId::Checks, &[name]);
     reply.list(request, filter_fields::CHECK, &source, |rows, _, record| {
@@ -42,42 +59,77 @@ pub fn node(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     })
 }
 
-pub fn checks(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn checks(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing service name")?;
-    ready!(block_on_checks(request, state, reply, state.service_index(name), Notification::Service(&key(&[name]))));
+    ready!(block_on_checks(
+        request,
+        state,
+        reply,
+        state.service_index(name),
+        Notification::Service(&key(&[name]))
+    ));
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, _| {
-        if let Some((node, service)) = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node)) {
-            let checks = limit_checks(node.name, &service, state.service_checks(node.name, service.id));
+        if let Some((node, service)) =
+            state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node))
+        {
+            let checks =
+                limit_checks(node.name, &service, state.service_checks(node.name, service.id));
             checks.for_each(|check| add_check(rows, context, state, node.name, &check));
         }
     })
 }
 
-pub fn state(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn state(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let status = request.required_name("Missing check state")?;
     let nodes_index = state.topic_index(Topic::Nodes); // It also covers the services of the nodes.
-    ready!(block_on_checks(request, state, reply, nodes_index, Notification::Topic(Topic::Nodes as u8)));
+    ready!(block_on_checks(
+        request,
+        state,
+        reply,
+        nodes_index,
+        Notification::Topic(Topic::Nodes as u8)
+    ));
     let source = ListSource::by_names(state, TableId::Checks, &[]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
     reply.list(request, filter_fields::CHECK, &source, |rows, row_key, record| {
-        if let Some(check) = Check::open(record).filter(|check| status == "any" || check.status == status)
-            && let Some(node) = state.node(source.node_name(row_key)).filter(|node| matches_node_meta(request, node))
+        if let Some(check) =
+            Check::open(record).filter(|check| status == "any" || check.status == status)
+            && let Some(node) = state
+                .node(source.node_name(row_key))
+                .filter(|node| matches_node_meta(request, node))
         {
             add_check(rows, context, state, node.name, &check);
         }
     })
 }
 
-pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn service(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing service name")?;
     let index = state.health_index(name);
     ready!(reply.block_on(request, index, &[Notification::Service(&key(&[name]))]));
     let only_passing = match request.param("passing").as_deref() {
         None => false,
         Some("") => true,
-        Some(text) => parse_bool(text).ok_or_else(|| ApiError::after_read("Invalid value for ?passing"))?,
+        Some(text) => {
+            parse_bool(text).ok_or_else(|| ApiError::after_read("Invalid value for ?passing"))?
+        }
     };
     let source = ListSource::by_names(state, TableId::Instances, &[name]);
     ready!(coordinates::sort_by_distance(request, context, state, &source, reply));
@@ -107,9 +159,9 @@ pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &S
     object.end();
 }
 
-/// Limits the checks that are listed for one instance to about 1 MiB, because they are written in one turn and each repeats the
-/// service's tags. The first check with a warning and the first critical check are always kept, so that clients still derive the
-/// correct health.
+/// Limits the checks that are listed for one instance to about 1 MiB, because they are written in
+/// one turn and each repeats the service's tags. The first check with a warning and the first
+/// critical check are always kept, so that clients still derive the correct health.
 pub fn limit_checks<'a>(
     node: &str,
     service: &Service<'_>,
@@ -120,7 +172,11 @@ pub fn limit_checks<'a>(
     let mut has_warning = false;
     let mut has_critical = false;
     checks.filter(move |check| {
-        total_bytes += repeated_bytes + check.id.len() + check.status.len() + check.output.len() + check.body.len();
+        total_bytes += repeated_bytes
+            + check.id.len()
+            + check.status.len()
+            + check.output.len()
+            + check.body.len();
         let is_first_of_status = match check.status {
             "warning" => !std::mem::replace(&mut has_warning, true),
             "critical" => !std::mem::replace(&mut has_critical, true),
@@ -131,6 +187,10 @@ pub fn limit_checks<'a>(
 }
 
 /// Returns the checks that determine an instance's health: those of its node, followed by its own.
-fn instance_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+fn instance_checks<'a>(
+    state: &'a State,
+    node: &str,
+    service: &str,
+) -> impl Iterator<Item = Check<'a>> + use<'a> {
     state.service_checks(node, "").chain(state.service_checks(node, service))
 }

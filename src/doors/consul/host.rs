@@ -1,6 +1,7 @@
-//! Maps clients to catalog nodes. Consul runs an agent on every host; here each server acts as the agent of the client's host.
-//! Loopback and the server's own address map to the server's node. Any other address maps to the node with that address, which is
-//! created on demand. A host that does run an agent sends its node name with each request.
+//! Maps clients to catalog nodes. Consul runs an agent on every host; here each server acts as the
+//! agent of the client's host. Loopback and the server's own address map to the server's node. Any
+//! other address maps to the node with that address, which is created on demand. A host that does
+//! run an agent sends its node name with each request.
 
 use std::net::IpAddr;
 
@@ -33,7 +34,8 @@ pub const ALIVE_OUTPUT: &str = "Agent alive and reachable";
 pub struct Host {
     pub name: String,
     pub address: String,
-    /// The JSON fields for the host's node record if the node must still be created, and `None` if it exists.
+    /// The JSON fields for the host's node record if the node must still be created, and `None` if
+    /// it exists.
     new_node_body: Option<String>,
     /// Whether this server runs on the host.
     pub is_local: bool,
@@ -42,44 +44,59 @@ pub struct Host {
 /// The name of the node that all clients share with `--consul-hosts one`.
 const SHARED_NODE_NAME: &str = "hosts";
 
-/// The maximum number of instances of the `consul` service that `Context::member_node` searches. The limit is needed because
-/// clients can register any number of instances.
+/// The maximum number of instances of the `consul` service that `Context::member_node` searches.
+/// The limit is needed because clients can register any number of instances.
 const SERVERS_MAX: usize = 256;
 
 impl Host {
     fn from_node(node: Node<'_>) -> Host {
-        Host { name: node.name.into(), address: node.address.into(), new_node_body: None, is_local: false }
+        Host {
+            name: node.name.into(),
+            address: node.address.into(),
+            new_node_body: None,
+            is_local: false,
+        }
     }
 
-    /// Registers the host if it has no node yet. The servers then probe the host to see whether it is reachable.
+    /// Registers the host if it has no node yet. The servers then probe the host to see whether it
+    /// is reachable.
     pub fn register(&self, ops: &mut Ops) {
         if let Some(body) = &self.new_node_body {
             let node = Node { name: &self.name, address: &self.address, body, ..Node::default() };
-            let output =
-                "This host has not responded to a server yet, which may not be able to reach it: it counts as alive";
+            let output = "This host has not responded to a server yet, which may not be able to \
+                reach it: it counts as alive";
             ops.push(&Op::RegisterHost(node, serf_health_check(output, r#""Kind":"host""#)));
         }
     }
 }
 
 impl Context<'_> {
-    /// Whether the caller may control this server. An operator has the admin token, or an ACL token with `agent:write`.
+    /// Whether the caller may control this server. An operator has the admin token, or an ACL token
+    /// with `agent:write`.
     pub fn is_operator(&self, request: &Request) -> bool {
-        let is_admin = |token: &str| !token.is_empty() && secret::matches(&self.config.secrets.admin.get(), token);
+        let is_admin = |token: &str| {
+            !token.is_empty() && secret::matches(&self.config.secrets.admin.get(), token)
+        };
         is_admin(&request.admin_token)
             || match self.config.acl_mode {
                 AclMode::Off => is_admin(&request.token),
                 _ => {
                     request.via != Via::Check
-                        && self.authorizer.allows(Resource::Agent, Access::ToWrite, self.local_name().as_bytes())
+                        && self.authorizer.allows(
+                            Resource::Agent,
+                            Access::ToWrite,
+                            self.local_name().as_bytes(),
+                        )
                 }
             }
     }
 
-    /// Returns the caller's identity and privileges, which are stored with the health checks that the caller registers.
+    /// Returns the caller's identity and privileges, which are stored with the health checks that
+    /// the caller registers.
     pub fn registrant(&self, request: &Request) -> Registrant {
-        // A local address grants no privilege by itself, because a proxy on this host gives remote callers the same address.
-        // The address only shows that `localhost`, in the caller's checks, refers to this host.
+        // A local address grants no privilege by itself, because a proxy on this host gives remote
+        // callers the same address. The address only shows that `localhost`, in the caller's
+        // checks, refers to this host.
         let is_local = request.via == Via::Direct && self.is_local_ip(request.client_ip());
         let allows_loopback = self.config.acl_mode == AclMode::Off && self.config.loopback_checks;
         Registrant {
@@ -90,22 +107,28 @@ impl Context<'_> {
 
     fn is_local_ip(&self, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
-        ip.is_loopback() || ip.to_string() == self.local_address() || self.config.address == Some(ip)
+        ip.is_loopback()
+            || ip.to_string() == self.local_address()
+            || self.config.address == Some(ip)
     }
 
     pub fn datacenter(&self) -> &str {
         &self.config.datacenters.local_name
     }
 
-    /// Whether this server's peer address is a loopback address, which implies that all servers run on one host.
+    /// Whether this server's peer address is a loopback address, which implies that all servers run
+    /// on one host.
     pub fn is_on_loopback(&self) -> bool {
         self.local_address().parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
     pub fn host(&self, request: &Request, state: &State) -> Host {
         match &request.via {
-            // Do not create the node here. Only the agent's heartbeat creates it, after checking for `node:write`.
-            Via::Agent(name) => Host::from_node(state.node(name).unwrap_or(Node { name, ..Node::default() })),
+            // Do not create the node here. Only the agent's heartbeat creates it, after checking
+            // for `node:write`.
+            Via::Agent(name) => {
+                Host::from_node(state.node(name).unwrap_or(Node { name, ..Node::default() }))
+            }
             _ => {
                 let host = self.host_for_ip(request.client_ip(), state);
                 Host { is_local: host.is_local && request.via == Via::Direct, ..host }
@@ -122,28 +145,44 @@ impl Context<'_> {
         let address = ip.to_canonical().to_string();
         let (existing_node, name) = match self.config.single_host_node {
             true => (state.node(SHARED_NODE_NAME), SHARED_NODE_NAME.into()),
-            false => (state.node_by_address(&address), format!("ip-{}", address.replace(['.', ':'], "-"))),
+            false => (
+                state.node_by_address(&address),
+                format!("ip-{}", address.replace(['.', ':'], "-")),
+            ),
         };
-        let body = || format!(r#""Datacenter":"{}","TaggedAddresses":null,"Meta":null"#, self.datacenter());
-        existing_node
-            .map_or_else(|| Host { name, address, new_node_body: Some(body()), is_local: false }, Host::from_node)
+        let body = || {
+            format!(r#""Datacenter":"{}","TaggedAddresses":null,"Meta":null"#, self.datacenter())
+        };
+        existing_node.map_or_else(
+            || Host { name, address, new_node_body: Some(body()), is_local: false },
+            Host::from_node,
+        )
     }
 
-    /// The host that an agent request applies to: the node in `?node`, or the client's host by default.
+    /// The host that an agent request applies to: the node in `?node`, or the client's host by
+    /// default.
     pub fn agent_host(&self, request: &Request, state: &State) -> Result<Host, ApiError> {
         let client_host = self.host(request, state);
-        let Some(name) = request.param("node").filter(|name| !name.eq_ignore_ascii_case(&client_host.name)) else {
+        let Some(name) =
+            request.param("node").filter(|name| !name.eq_ignore_ascii_case(&client_host.name))
+        else {
             return Ok(client_host);
         };
         let node = state.node(&name);
-        node.map(Host::from_node).ok_or_else(|| ApiError::new(404, format!("there is no node with the name {name:?}")))
+        node.map(Host::from_node)
+            .ok_or_else(|| ApiError::new(404, format!("there is no node with the name {name:?}")))
     }
 
-    /// Returns the catalog node of a cluster member, or `None` if the member has not registered yet.
+    /// Returns the catalog node of a cluster member, or `None` if the member has not registered
+    /// yet.
     pub fn member_node<'s>(&self, member: NodeId, state: &'s State) -> Option<Node<'s>> {
         let id = member_uuid(self.cluster_view.cluster, member);
-        let find_by_meta =
-            || state.instances(SERVER_SERVICE).take(SERVERS_MAX).find(|(_, service)| service.body.contains(&id));
+        let find_by_meta = || {
+            state
+                .instances(SERVER_SERVICE)
+                .take(SERVERS_MAX)
+                .find(|(_, service)| service.body.contains(&id))
+        };
         state.node_by_id(&id).or_else(|| Some(find_by_meta()?.0))
     }
 
@@ -157,7 +196,9 @@ impl Context<'_> {
     }
 
     fn local_address(&self) -> String {
-        self.cluster_view.local_member().map_or("127.0.0.1".into(), |member| split_address(&member.address).0)
+        self.cluster_view
+            .local_member()
+            .map_or("127.0.0.1".into(), |member| split_address(&member.address).0)
     }
 }
 
@@ -165,20 +206,21 @@ pub fn default_node_name(node: NodeId) -> String {
     format!("node-{node}")
 }
 
-/// Derives a member's UUID from the cluster id and the node id. The UUID is also the id of the member's catalog node, unless
-/// the configuration sets another id.
+/// Derives a member's UUID from the cluster id and the node id. The UUID is also the id of the
+/// member's catalog node, unless the configuration sets another id.
 pub fn member_uuid(cluster: ClusterId, node: NodeId) -> String {
     format_uuid(&hash128(format!("{cluster:?} {node}").as_bytes()).to_be_bytes())
 }
 
-/// Returns the address that responses show for a member. A single-node cluster may have no peer address. Responses then show
-/// Consul's default address, because clients wait until the address is not empty.
+/// Returns the address that responses show for a member. A single-node cluster may have no peer
+/// address. Responses then show Consul's default address, because clients wait until the address is
+/// not empty.
 pub fn display_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
 
-/// Splits a member's address into host and port. An empty address, which a single-node cluster may have, yields `127.0.0.1` and
-/// port 0.
+/// Splits a member's address into host and port. An empty address, which a single-node cluster may
+/// have, yields `127.0.0.1` and port 0.
 pub fn split_address(address: &str) -> (String, u16) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_matches(['[', ']']);
@@ -191,10 +233,12 @@ pub fn serf_health_check<'a>(output: &'a str, probe: &'a str) -> Check<'a> {
     Check { id: SERF_CHECK_ID, status: "passing", output, probe, body, ..Check::default() }
 }
 
-/// The JSON field that marks the `serfHealth` check of a server that was shut down through `/v1/agent/leave`.
+/// The JSON field that marks the `serfHealth` check of a server that was shut down through
+/// `/v1/agent/leave`.
 const LEFT_MARKER: &str = r#""Notes":"its server has left""#;
 
-/// Records that this server is shutting down at a client's request, so that it is not reported as failed.
+/// Records that this server is shutting down at a client's request, so that it is not reported as
+/// failed.
 pub fn record_leave(name: &str, ops: &mut Ops) {
     let check = serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#);
     let body = check.body.replacen(r#""Notes":"""#, LEFT_MARKER, 1);
@@ -220,7 +264,10 @@ pub fn node_body(datacenter: &str, address: &str, meta: &JsonObject) -> String {
 /// Calls `f` with the record that this server's node should have.
 pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) -> T {
     let Context { config, cluster_view, .. } = context;
-    let id = config.node_id.clone().unwrap_or_else(|| member_uuid(cluster_view.cluster, cluster_view.node_id));
+    let id = config
+        .node_id
+        .clone()
+        .unwrap_or_else(|| member_uuid(cluster_view.cluster, cluster_view.node_id));
     let name = context.local_name();
     let address = context.local_address();
     let body = node_body(context.datacenter(), &address, &config.node_meta);
@@ -231,11 +278,16 @@ pub fn with_local_node<T>(context: &Context<'_>, f: impl FnOnce(Node<'_>) -> T) 
 pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let ClusterView { cluster, node_id, .. } = context.cluster_view;
     let name = context.local_name();
-    let (_, port) = split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
+    let (_, port) =
+        split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
     with_local_node(context, |node| ops.push(&Op::Node(Verb::Set, node)));
-    ops.push(&Op::Check(Verb::Set, &name, serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#)));
-    // If the configuration sets the node's id, store the member's UUID in the service metadata, so that `Context::member_node`
-    // can still find the node.
+    ops.push(&Op::Check(
+        Verb::Set,
+        &name,
+        serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#),
+    ));
+    // If the configuration sets the node's id, store the member's UUID in the service metadata, so
+    // that `Context::member_node` can still find the node.
     let member_field = match context.config.node_id {
         Some(_) => format!(r#""member":"{}","#, member_uuid(*cluster, *node_id)),
         None => String::new(),
@@ -243,14 +295,25 @@ pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let body = format!(
         r#""Address":"","Meta":{{{member_field}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
     );
-    ops.push(&Op::SetCoordinate(Coordinate { node: &name, body: DEFAULT_COORDINATE, ..Coordinate::default() }));
-    let service = Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", body: &body, ..Service::default() };
+    ops.push(&Op::SetCoordinate(Coordinate {
+        node: &name,
+        body: DEFAULT_COORDINATE,
+        ..Coordinate::default()
+    }));
+    let service = Service {
+        id: SERVER_SERVICE,
+        name: SERVER_SERVICE,
+        tags: "[]",
+        body: &body,
+        ..Service::default()
+    };
     ops.push(&Op::Service(Verb::Set, &name, service));
     ops.push(&Op::ServerAlive(&name));
 }
 
 impl Registrant {
-    /// Restricts the registrant to a check on `host`. Loopback access requires that the host is local too.
+    /// Restricts the registrant to a check on `host`. Loopback access requires that the host is
+    /// local too.
     pub fn for_host(mut self, host: &Host) -> Registrant {
         self.is_local &= host.is_local;
         self
@@ -269,7 +332,8 @@ mod tests {
         let name = |config: &Config, ip: &str| {
             Context::new(config, &cluster_view).host_for_ip(ip.parse().unwrap(), &state).name
         };
-        let per_host_config = Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };
+        let per_host_config =
+            Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };
         let shared_config = Config { single_host_node: true, ..per_host_config.clone() };
         for (ip, expected_per_host, expected_shared) in [
             ("127.0.0.1", "node-1", "node-1"),

@@ -14,8 +14,8 @@ struct Template {
     text: &'static str,
 }
 
-/// The maximum number of identities and templated policies of one token or role. The limit exists because their rules are
-/// compiled in one turn.
+/// The maximum number of identities and templated policies of one token or role. The limit exists
+/// because their rules are compiled in one turn.
 const IDENTITIES_MAX: usize = 1000;
 
 const SERVICE_TEMPLATE: &str = "builtin/service";
@@ -70,8 +70,7 @@ service "{{.Name}}" { policy = "write" }"#,
 ];
 
 /// The JSON schema of the variables, for templates that take a name.
-const VARIABLES_SCHEMA: &str =
-    r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
+const VARIABLES_SCHEMA: &str = r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
 
 impl Template {
     fn find(name: &str) -> Result<&'static Template, String> {
@@ -83,12 +82,14 @@ impl Template {
         self.text.contains("{{.Name}}")
     }
 
-    /// Returns the template's rules with `name` filled in. The name is validated so that it cannot break out of its quotes.
+    /// Returns the template's rules with `name` filled in. The name is validated so that it cannot
+    /// break out of its quotes.
     fn render(&self, name: &str) -> Result<String, String> {
         if self.needs_name() && !is_valid_identity(name) {
             let template = self.name;
             return Err(format!(
-                "{template} needs a Name of lowercase alphanumeric characters, '-' and '_', not {name:?}"
+                "{template} needs a Name of lowercase alphanumeric characters, '-' and '_', not \
+                 {name:?}"
             ));
         }
         Ok(self.text.replace("{{.Name}}", name))
@@ -109,10 +110,17 @@ pub fn is_valid_identity(name: &str) -> bool {
         && outer_bytes.into_iter().flatten().all(is_alphanumeric)
 }
 
-/// Compiles the rules of a token's or role's identities and templated policies. `owner` is "token" or "role", for error messages.
-pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Result<Vec<u8>, String> {
+/// Compiles the rules of a token's or role's identities and templated policies. `owner` is "token"
+/// or "role", for error messages.
+pub fn identity_rules(
+    object: &JsonObject,
+    owner: &str,
+    datacenter: &str,
+) -> Result<Vec<u8>, String> {
     let empty_object = Map::new();
-    let entries = |name| schema::list(object, name).iter().map(|entry| entry.as_object().unwrap_or(&empty_object));
+    let entries = |name| {
+        schema::list(object, name).iter().map(|entry| entry.as_object().unwrap_or(&empty_object))
+    };
     let require_field = |kind: &str, field: &str, value: &str| match value {
         "" => Err(format!("{kind} identity is missing the {field} field on this {owner}")),
         _ => Ok(()),
@@ -125,7 +133,11 @@ pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Res
         if !is_valid_identity(name) {
             return Err(format!("Service identity {name:?} has an invalid name. {hint}"));
         }
-        bindings.push((SERVICE_TEMPLATE, name, schema::string_list(identity, "Datacenters")?.unwrap_or_default()));
+        bindings.push((
+            SERVICE_TEMPLATE,
+            name,
+            schema::string_list(identity, "Datacenters")?.unwrap_or_default(),
+        ));
     }
     for identity in entries("NodeIdentities") {
         let name = schema::text(identity, "NodeName")?;
@@ -138,12 +150,19 @@ pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Res
         bindings.push((NODE_TEMPLATE, name, vec![node_datacenter]));
     }
     for policy in entries("TemplatedPolicies") {
-        let variables = schema::get(policy, "TemplateVariables").as_object().unwrap_or(&empty_object);
+        let variables =
+            schema::get(policy, "TemplateVariables").as_object().unwrap_or(&empty_object);
         let datacenters = schema::string_list(policy, "Datacenters")?.unwrap_or_default();
-        bindings.push((schema::text(policy, "TemplateName")?, schema::text(variables, "Name")?, datacenters));
+        bindings.push((
+            schema::text(policy, "TemplateName")?,
+            schema::text(variables, "Name")?,
+            datacenters,
+        ));
     }
     if bindings.len() > IDENTITIES_MAX {
-        return Err(format!("A {owner} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"));
+        return Err(format!(
+            "A {owner} has at most {IDENTITIES_MAX} identities and templated policies; use a policy"
+        ));
     }
     let mut rules = Vec::new();
     for (template, name, datacenters) in bindings {
@@ -179,10 +198,13 @@ pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadRes
     let name = schema::text(&variables, "Name").map_err(server_error)?;
     let text = template.render(name).map_err(bad_request)?;
     let id = format!("{:x}", hash128(text.as_bytes()));
-    let description = format!("synthetic policy generated from templated policy: {}", template.name);
+    let description =
+        format!("synthetic policy generated from templated policy: {}", template.name);
     let policy = json!({ "Description": description, "Rules": text });
     let body = hashed_body(schema::POLICY, &policy, &[]).map_err(server_error)?;
-    let json = format!(r#"{{"ID":"{id}","Name":"synthetic-policy-{id}",{body},"CreateIndex":0,"ModifyIndex":0}}"#);
+    let json = format!(
+        r#"{{"ID":"{id}","Name":"synthetic-policy-{id}",{body},"CreateIndex":0,"ModifyIndex":0}}"#
+    );
     reply.body.extend_from_slice(json.as_bytes());
     Ok(Progress::Done)
 }
@@ -195,9 +217,14 @@ mod tests {
 
     #[test]
     fn a_service_identity_may_register_its_service() {
-        for (name, is_valid) in
-            [("web-1", true), ("Web", false), ("-a", false), ("a_", false), ("a", true), ("", false)]
-        {
+        for (name, is_valid) in [
+            ("web-1", true),
+            ("Web", false),
+            ("-a", false),
+            ("a_", false),
+            ("a", true),
+            ("", false),
+        ] {
             assert_eq!(is_valid_identity(name), is_valid, "{name}");
         }
         let object = json!({
@@ -207,14 +234,18 @@ mod tests {
         });
         let rules = identity_rules(object.as_object().unwrap(), "token", "dc1").unwrap();
         let write_rules = Rule::decode_all(&rules).filter(|rule| rule.level == AccessLevel::Write);
-        let write_rules: Vec<_> =
-            write_rules.map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap())).collect();
+        let write_rules: Vec<_> = write_rules
+            .map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap()))
+            .collect();
         let services = ["web", "web-sidecar-proxy", "gate"].map(|name| (Resource::Service, name));
         assert_eq!(write_rules, [services[0], services[1], (Resource::Node, "n1"), services[2]]);
         for (input, expected) in [
             (json!({ "ServiceIdentities": [{}] }), "missing the service name field on this role"),
             (json!({ "NodeIdentities": [{ "NodeName": "a" }] }), "missing the datacenter field"),
-            (json!({ "TemplatedPolicies": [{ "TemplateName": "x" }] }), "no such ACL templated policy"),
+            (
+                json!({ "TemplatedPolicies": [{ "TemplateName": "x" }] }),
+                "no such ACL templated policy",
+            ),
             (json!({ "TemplatedPolicies": [{ "TemplateName": NODE_TEMPLATE }] }), "needs a Name"),
         ] {
             let error = identity_rules(input.as_object().unwrap(), "role", "dc1").unwrap_err();
@@ -225,7 +256,11 @@ mod tests {
     #[test]
     fn every_template_has_rules() {
         for template in &TEMPLATES {
-            assert!(!compile(&template.render("x").unwrap()).unwrap().is_empty(), "{}", template.name);
+            assert!(
+                !compile(&template.render("x").unwrap()).unwrap().is_empty(),
+                "{}",
+                template.name
+            );
         }
     }
 }

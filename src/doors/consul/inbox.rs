@@ -7,7 +7,8 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 pub struct ProbeResult {
     /// The check's key in the catalog.
     pub key: Vec<u8>,
-    /// The number that was assigned to the probe when it started. It matches this result to that probe.
+    /// The number that was assigned to the probe when it started. It matches this result to that
+    /// probe.
     pub number: u64,
     pub status: &'static str,
     pub output: String,
@@ -56,7 +57,9 @@ impl ProbeInbox {
 
     /// Blocks until there is a result for which the edge has not been woken.
     pub fn wait(&self) {
-        let queue = self.result_ready.wait_while(self.lock(), |queue| queue.is_edge_woken || queue.results.is_empty());
+        let queue = self
+            .result_ready
+            .wait_while(self.lock(), |queue| queue.is_edge_woken || queue.results.is_empty());
         queue.expect("no thread panics while holding the lock").is_edge_woken = true;
     }
 }

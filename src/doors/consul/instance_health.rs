@@ -10,7 +10,8 @@ use quorate_realms::catalog::records::{CRITICAL, PASSING};
 pub struct InstanceHealth {
     pub has_warning: bool,
     has_critical: bool,
-    /// Whether any check is not passing. A client can also register statuses other than `warning` and `critical`.
+    /// Whether any check is not passing. A client can also register statuses other than `warning`
+    /// and `critical`.
     has_failure: bool,
 }
 
@@ -20,8 +21,8 @@ impl InstanceHealth {
     }
 }
 
-/// Reads the health of instances. A node can have many checks, so the reader visits them once for all consecutive instances on
-/// that node.
+/// Reads the health of instances. A node can have many checks, so the reader visits them once for
+/// all consecutive instances on that node.
 #[derive(Default)]
 pub struct HealthReader<'a> {
     /// The ids of the checks that do not count.
@@ -35,7 +36,8 @@ impl<'a> HealthReader<'a> {
         HealthReader { ignored_ids: ids.collect(), ..HealthReader::default() }
     }
 
-    /// Returns the health of the instance with the id `service`. All calls must pass the same state.
+    /// Returns the health of the instance with the id `service`. All calls must pass the same
+    /// state.
     pub fn read(&mut self, state: &State, node: &str, service: &str) -> InstanceHealth {
         if self.last_node != node {
             node.clone_into(&mut self.last_node);
@@ -44,8 +46,16 @@ impl<'a> HealthReader<'a> {
         self.add_checks(self.last_node_health, state, node, service)
     }
 
-    fn add_checks(&self, mut health: InstanceHealth, state: &State, node: &str, service: &str) -> InstanceHealth {
-        for check in state.service_checks(node, service).filter(|check| !self.ignored_ids.contains(check.id)) {
+    fn add_checks(
+        &self,
+        mut health: InstanceHealth,
+        state: &State,
+        node: &str,
+        service: &str,
+    ) -> InstanceHealth {
+        for check in
+            state.service_checks(node, service).filter(|check| !self.ignored_ids.contains(check.id))
+        {
             health.has_warning |= check.status == "warning";
             health.has_critical |= check.status == CRITICAL;
             health.has_failure |= check.status != PASSING;

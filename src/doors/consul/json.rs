@@ -81,7 +81,11 @@ impl<'a> ObjectWriter<'a> {
 }
 
 /// Writes an array. `write_item` writes each element.
-pub fn put_list<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, mut write_item: impl FnMut(&mut Vec<u8>, T)) {
+pub fn put_list<T>(
+    out: &mut Vec<u8>,
+    items: impl IntoIterator<Item = T>,
+    mut write_item: impl FnMut(&mut Vec<u8>, T),
+) {
     out.push(b'[');
     for (index, item) in items.into_iter().enumerate() {
         if index > 0 {
@@ -96,11 +100,12 @@ pub fn put_list<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, mut wr
 pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
     let mut rest = text;
-    while let Some(offset) =
-        rest.find(|c: char| c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}'))
-    {
+    while let Some(offset) = rest.find(|c: char| {
+        c < ' ' || matches!(c, '"' | '\\' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
+    }) {
         out.extend_from_slice(&rest.as_bytes()[..offset]);
-        let character = rest[offset..].chars().next().expect("`find` returned the offset of a character");
+        let character =
+            rest[offset..].chars().next().expect("`find` returned the offset of a character");
         match character {
             '"' => out.extend_from_slice(b"\\\""),
             '\\' => out.extend_from_slice(b"\\\\"),
@@ -130,8 +135,8 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Estimates how many bytes of memory `json` needs once parsed, excluding the contents of strings. The result can be a hundred
-/// times the input length.
+/// Estimates how many bytes of memory `json` needs once parsed, excluding the contents of strings.
+/// The result can be a hundred times the input length.
 pub fn parsed_size(json: &[u8]) -> usize {
     let mut size = 0;
     let mut in_string = false;
@@ -150,8 +155,8 @@ pub fn parsed_size(json: &[u8]) -> usize {
     size
 }
 
-/// Indentation may add this many bytes, plus twice the input length. Beyond that, line breaks and indentation are omitted,
-/// because deeply nested JSON would otherwise grow several hundredfold.
+/// Indentation may add this many bytes, plus twice the input length. Beyond that, line breaks and
+/// indentation are omitted, because deeply nested JSON would otherwise grow several hundredfold.
 const INDENT_BUDGET: usize = 64 << 10;
 
 /// Indents JSON for `?pretty`. The input may arrive in parts.
@@ -179,7 +184,8 @@ impl Indenter {
             let follows_open_bracket = std::mem::take(&mut self.is_after_open_bracket);
             let is_closing = matches!(byte, b'}' | b']');
             self.depth -= usize::from(is_closing);
-            // Break the line after an opening bracket and before a closing one, except in `[]` and `{}`.
+            // Break the line after an opening bracket and before a closing one, except in `[]` and
+            // `{}`.
             if follows_open_bracket != is_closing {
                 self.begin_line(out);
             }
@@ -232,7 +238,8 @@ mod tests {
     #[test]
     fn pretty_output_indents_by_four_spaces() {
         let json = br#"[{"A":"x,{\"}","B":[],"C":{}}]"#;
-        let pretty = "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": {}\n    }\n]\n";
+        let pretty = "[\n    {\n        \"A\": \"x,{\\\"}\",\n        \"B\": [],\n        \"C\": \
+            {}\n    }\n]\n";
         for split in 0..json.len() {
             let mut indenter = Indenter::default();
             let mut out = Vec::new();

@@ -10,7 +10,12 @@ use crate::records::{parse_uuid, put_entry};
 /// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;
 
-pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn get(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let key = request.key();
     if request.has_param("keys") {
         return list_keys(request, context, state, reply);
@@ -55,65 +60,95 @@ fn missing_key_error() -> ApiError {
     bad_request("Missing key name")
 }
 
-/// Sets the response's index to that of the last change under the requested prefix, including deletions. Returns whether a
-/// blocking query must wait, and whether the prefix counts as having keys.
-fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> (Progress, bool) {
+/// Sets the response's index to that of the last change under the requested prefix, including
+/// deletions. Returns whether a blocking query must wait, and whether the prefix counts as having
+/// keys.
+fn block_on_prefix(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> (Progress, bool) {
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
-        // A paginated request uses the index of the whole store. Finding the prefix's index would cost as much as listing all its
-        // keys.
-        let progress = reply.block_on(request, state.topic_index(Topic::Keys), &[Notification::Tree(prefix)]);
-        // With ACLs, always report that keys exist. Otherwise status 404 would reveal which prefixes have hidden keys.
-        let has_keys =
-            context.caller.is_some() || request.has_param("after") || state.entries(prefix, b"").next().is_some();
+        // A paginated request uses the index of the whole store. Finding the prefix's index would
+        // cost as much as listing all its keys.
+        let progress =
+            reply.block_on(request, state.topic_index(Topic::Keys), &[Notification::Tree(prefix)]);
+        // With ACLs, always report that keys exist. Otherwise status 404 would reveal which
+        // prefixes have hidden keys.
+        let has_keys = context.caller.is_some()
+            || request.has_param("after")
+            || state.entries(prefix, b"").next().is_some();
         return (progress, has_keys);
     }
-    let inspect = |key: &[u8], record: &[u8]| Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)));
-    let Some((last_index, has_visible_key)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect) else {
+    let inspect = |key: &[u8], record: &[u8]| {
+        Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)))
+    };
+    let Some((last_index, has_visible_key)) =
+        reply.scan_max_index(&ListSource::keys(state, prefix), inspect)
+    else {
         return (Progress::Continue, false);
     };
-    // Deleting an enclosing tree leaves no key under the prefix, so any key there is newer than that deletion.
-    let newest_index = if last_index == 0 { state.enclosing_tombstone_index(prefix) } else { last_index };
+    // Deleting an enclosing tree leaves no key under the prefix, so any key there is newer than
+    // that deletion.
+    let newest_index =
+        if last_index == 0 { state.enclosing_tombstone_index(prefix) } else { last_index };
     let index = match newest_index.max(state.tombstone_index(prefix)) {
         _ if prefix.is_empty() => state.topic_index(Topic::Keys),
         0 => state.topic_index(Topic::Keys),
         index => index,
     };
-    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on this behaviour: it blocks on
-    // each of its folders in turn for a minute, and most of them are empty.
-    let watch_prefix = if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix)] } else { prefix };
+    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on
+    // this behaviour: it blocks on each of its folders in turn for a minute, and most of them are
+    // empty.
+    let watch_prefix =
+        if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix)] } else { prefix };
     (reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible_key)
 }
 
-/// Selects the keys under the requested prefix, restricted to the page that `?after` and `?limit` describe.
+/// Selects the keys under the requested prefix, restricted to the page that `?after` and `?limit`
+/// describe.
 fn page_source<'a>(request: &Request, state: &'a State) -> Result<ListSource<'a>, ApiError> {
     let after = request.non_empty_param("after");
     let start_key = after.map_or(Vec::new(), |after| match request.param("separator") {
         // `after` is a folder, so skip all keys in it.
-        Some(separator) if !separator.is_empty() && after.ends_with(&*separator) => prefix_end(after.as_bytes()),
+        Some(separator) if !separator.is_empty() && after.ends_with(&*separator) => {
+            prefix_end(after.as_bytes())
+        }
         _ => [after.as_bytes(), &[0]].concat(),
     });
     let limit = request.number_param("limit")?.filter(|limit| *limit > 0);
     Ok(ListSource::keys(state, request.key()).page(start_key, limit))
 }
 
-/// Handles `since=INDEX`: lists each key under the prefix that was written or deleted after that index, ordered by last change.
-fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Handles `since=INDEX`: lists each key under the prefix that was written or deleted after that
+/// index, ordered by last change.
+fn list_changes(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     for param in ["after", "limit"] {
-        request.check_exclusive(&["since", param])?; // Paging could skip changes that share the last row's index.
+        // Paging could skip changes that share the last row's index.
+        request.check_exclusive(&["since", param])?;
     }
     let prefix = request.key();
     let since = request.number_param("since")?.unwrap_or(0);
     if since > 0 && since < state.reaped_index() {
         let text = format!(
-            "deletions up to index {} are no longer kept: read all keys again, and continue from that response's index",
+            "deletions up to index {} are no longer kept: read all keys again, and continue from \
+             that response's index",
             state.reaped_index()
         );
         return Err(ApiError::new(410, text));
     }
-    let is_selected = |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
+    let is_selected =
+        |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
     let deletions = state.deletions(since).filter(|(_, is_tree, key)| is_selected(*is_tree, key));
-    // At equal indexes, deletions sort before writes, because a key that still exists was written after the deletion.
+    // At equal indexes, deletions sort before writes, because a key that still exists was written
+    // after the deletion.
     reply.add_extra_rows(deletions.map(|(index, is_tree, key)| {
         let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
         ((0.0, index << 1), key, record)
@@ -125,7 +160,8 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
     }));
     let last_index = reply.last_rank().map_or(since, |(_, rank)| rank >> 1);
     ready!(reply.block_on(request, last_index, &[Notification::Tree(prefix)]));
-    // Report the store's latest index, so that the client's next request covers as little history as possible.
+    // Report the store's latest index, so that the client's next request covers as little history
+    // as possible.
     reply.set_index(state.topic_index(Topic::Keys).max(1));
     reply.list(request, &[], &source, |rows, key, record| {
         if !context.can_read(Resource::Key, key) {
@@ -146,9 +182,14 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
     })
 }
 
-/// Handles `?keys`, which lists key names without values. With `?separator`, each key is cut off after the first separator that
-/// follows the prefix.
-fn list_keys(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Handles `?keys`, which lists key names without values. With `?separator`, each key is cut off
+/// after the first separator that follows the prefix.
+fn list_keys(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let prefix = request.key();
     let (progress, has_keys) = block_on_prefix(request, context, state, reply);
     ready!(progress);
@@ -156,13 +197,21 @@ fn list_keys(request: &Request, context: &Context<'_>, state: &State, reply: &mu
         reply.status = 404;
         return Ok(Progress::Done);
     }
-    let separator = request.param("separator").or_else(|| request.param("seperator")).unwrap_or_default().into_owned();
+    let separator = request
+        .param("separator")
+        .or_else(|| request.param("seperator"))
+        .unwrap_or_default()
+        .into_owned();
     reply.list(request, &[], &page_source(request, state)?, |rows, mut key, _| {
         if !context.can_read(Resource::Key, key) {
             return;
         }
         let mut parts = key[prefix.len()..].windows(separator.len().max(1));
-        let end = if separator.is_empty() { None } else { parts.position(|part| part == separator.as_bytes()) };
+        let end = if separator.is_empty() {
+            None
+        } else {
+            parts.position(|part| part == separator.as_bytes())
+        };
         if let Some(offset) = end {
             key = &key[..prefix.len() + offset + separator.len()];
             rows.skip_prefix = Some(key.to_vec());
@@ -186,21 +235,29 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
         );
         return Err(ApiError::new(413, text));
     }
-    let mut entry = Entry { flags, modify: cas.unwrap_or(0), value: &request.body, ..Entry::default() };
+    let mut entry =
+        Entry { flags, modify: cas.unwrap_or(0), value: &request.body, ..Entry::default() };
     let mut verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
     for (name, lock_verb) in [("acquire", Verb::Lock), ("release", Verb::Unlock)] {
         let Some(session) = request.param(name) else { continue };
         verb = lock_verb;
-        // A malformed id is replaced by an id that matches no session. `respond_conditional` quotes the original id in its error.
+        // A malformed id is replaced by an id that matches no session. `respond_conditional` quotes
+        // the original id in its error.
         entry.session = parse_uuid(&session).or((!session.is_empty()).then_some([0; 16]));
     }
     ops.push(&Op::Key(verb, request.key(), entry));
     if let Some(ttl) = request.non_empty_param("ttl") {
-        let invalid_ttl = || bad_request(format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
-        let ttl = parse_duration_or_zero(&ttl).ok().filter(|ttl| ttl.0 > 0).ok_or_else(invalid_ttl)?;
+        let invalid_ttl =
+            || bad_request(format!("Invalid ttl {ttl:?}: expected a duration such as 30s"));
+        let ttl =
+            parse_duration_or_zero(&ttl).ok().filter(|ttl| ttl.0 > 0).ok_or_else(invalid_ttl)?;
         ops.push(&Op::SetKeyTtl(request.key(), ttl.0));
     }
-    Ok(WritePlan::Commit(if verb == Verb::Set { respond_unconditional } else { respond_conditional }))
+    Ok(WritePlan::Commit(if verb == Verb::Set {
+        respond_unconditional
+    } else {
+        respond_conditional
+    }))
 }
 
 pub fn delete(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
@@ -220,13 +277,21 @@ pub fn delete(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult 
 }
 
 /// Responds to a write that has no condition. The response is `true` unless the write failed.
-fn respond_unconditional(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+fn respond_unconditional(
+    _: &Request,
+    result: &ApplyResult<'_>,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     result.check("raft apply failed: ")?;
     reply.put_bool(true);
     Ok(())
 }
 
-fn respond_conditional(request: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+fn respond_conditional(
+    request: &Request,
+    result: &ApplyResult<'_>,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     if let Some((_, error)) = result.failures().next()
         && error.starts_with("invalid session")
     {

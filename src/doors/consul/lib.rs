@@ -1,17 +1,22 @@
-//! The Consul door: Consul's HTTP API and DNS interface, served from the catalog realm. This crate does no I/O.
+//! The Consul door: Consul's HTTP API and DNS interface, served from the catalog realm. This crate
+//! does no I/O.
 //!
-//! Start with [`Consul`], which implements `Door` for one edge, and with [`routes::ROUTES`], which lists every endpoint with its
-//! handler. [`Server`] holds the node's settings, and [`dns`] is a second door on the same catalog. The `README.md` in this
-//! directory explains how to add an endpoint and lists the differences from Consul.
+//! Start with [`Consul`], which implements `Door` for one edge, and with [`routes::ROUTES`], which
+//! lists every endpoint with its handler. [`Server`] holds the node's settings, and [`dns`] is a
+//! second door on the same catalog. The `README.md` in this directory explains how to add an
+//! endpoint and lists the differences from Consul.
 //!
 //! # The path of a request
 //!
 //! 1. A [`Session`] parses the bytes into a `Request` and finds its route.
-//! 2. If necessary, the session reads the catalog at the requested consistency level. The result is an immutable `State`.
-//! 3. `permissions::authorize` resolves the caller's token into a `Context`, and the session calls the handler.
-//! 4. A read handler fills a `Reply` and returns a `Progress`: done, wait for a change, or continue in the next turn. A write
-//!    handler fills `Ops` and returns a `WritePlan`, usually to commit them. Either may fail with an `ApiError`.
-//!    A validation function returns its error as a `String`. The handler adds a status to that text.
+//! 2. If necessary, the session reads the catalog at the requested consistency level. The result is
+//!    an immutable `State`.
+//! 3. `permissions::authorize` resolves the caller's token into a `Context`, and the session calls
+//!    the handler.
+//! 4. A read handler fills a `Reply` and returns a `Progress`: done, wait for a change, or continue
+//!    in the next turn. A write handler fills `Ops` and returns a `WritePlan`, usually to commit
+//!    them. Either may fail with an `ApiError`. A validation function returns its error as a
+//!    `String`. The handler adds a status to that text.
 //!
 //! # Layers
 //!

@@ -1,7 +1,9 @@
-//! Builds responses that list the records of a table, a bounded number in each turn. All turns read the same immutable state, so
-//! a response of any length is consistent and does not stall other clients.
+//! Builds responses that list the records of a table, a bounded number in each turn. All turns read
+//! the same immutable state, so a response of any length is consistent and does not stall other
+//! clients.
 //!
-//! The session calls a handler again, with the same `Reply`, as long as the handler returns `Progress::Continue`.
+//! The session calls a handler again, with the same `Reply`, as long as the handler returns
+//! `Progress::Continue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,13 +20,15 @@ use crate::progress::{Progress, ReadResult};
 use crate::reply::Reply;
 use crate::request::Request;
 
-/// The maximum number of records that one turn converts to JSON rows. Each row may also read a few related records.
+/// The maximum number of records that one turn converts to JSON rows. Each row may also read a few
+/// related records.
 const ROWS_PER_TURN: usize = 250;
 /// The maximum number of records that one turn scans if it writes no rows for them.
 pub const SCANS_PER_TURN: usize = 1_000;
 /// Once a turn has written or filtered this many bytes, it starts no further row.
 pub const BYTES_PER_TURN: usize = 64 << 10;
-/// The work that each turn of a list response charges to the edge's work budget, even if a filter rejects all its rows.
+/// The work that each turn of a list response charges to the edge's work budget, even if a filter
+/// rejects all its rows.
 pub const SLICE_WORK: usize = quorate_base::work::TURN_BUDGET / 4;
 
 /// The records of a table whose keys have a given prefix.
@@ -39,11 +43,18 @@ pub struct ListSource<'a> {
 }
 
 impl<'a> ListSource<'a> {
-    /// Selects the records of `table` whose keys start with the parts in `names`. If `names` is empty, selects all records.
+    /// Selects the records of `table` whose keys start with the parts in `names`. If `names` is
+    /// empty, selects all records.
     pub fn by_names(state: &'a State, table: TableId, names: &[&str]) -> ListSource<'a> {
         let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
         let node_name_part = usize::from(table == TableId::Instances);
-        ListSource { table: state.table(table), prefix, node_name_part, start_key: Vec::new(), limit: None }
+        ListSource {
+            table: state.table(table),
+            prefix,
+            node_name_part,
+            start_key: Vec::new(),
+            limit: None,
+        }
     }
 
     /// Extracts the name of a record's node from the record's key. The name is in lower case.
@@ -64,7 +75,8 @@ impl<'a> ListSource<'a> {
 }
 
 impl ListCursor {
-    /// Calls `render` to write the rows of one record. Returns `RowWriter::skip_prefix`, if `render` has set it.
+    /// Calls `render` to write the rows of one record. Returns `RowWriter::skip_prefix`, if
+    /// `render` has set it.
     fn add(
         &mut self,
         out: &mut Vec<u8>,
@@ -73,19 +85,28 @@ impl ListCursor {
         render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
     ) -> Option<Vec<u8>> {
         let ListCursor { row_count, filter, matched_bytes, tags, .. } = self;
-        let mut rows = RowWriter { out, row_count, filter: filter.as_ref(), matched_bytes, tags, skip_prefix: None };
+        let mut rows = RowWriter {
+            out,
+            row_count,
+            filter: filter.as_ref(),
+            matched_bytes,
+            tags,
+            skip_prefix: None,
+        };
         render(&mut rows, key, record);
         rows.skip_prefix
     }
 }
 
-/// Writes the JSON rows that one record contributes to a response. A record may produce any number of rows.
+/// Writes the JSON rows that one record contributes to a response. A record may produce any number
+/// of rows.
 pub struct RowWriter<'a> {
     out: &'a mut Vec<u8>,
     row_count: &'a mut u64,
     filter: Option<&'a Filter>,
     matched_bytes: &'a mut usize,
-    /// The tags of each service name. A handler collects them here over several records, and then writes one row for them all.
+    /// The tags of each service name. A handler collects them here over several records, and then
+    /// writes one row for them all.
     pub tags: &'a mut BTreeMap<String, BTreeSet<String>>,
     /// If set, the list skips all remaining records with this key prefix.
     pub skip_prefix: Option<Vec<u8>>,
@@ -96,7 +117,8 @@ impl RowWriter<'_> {
         self.put(None, write);
     }
 
-    /// Adds a row as the value of the key `name`. Use this method if the response is a JSON object instead of an array.
+    /// Adds a row as the value of the key `name`. Use this method if the response is a JSON object
+    /// instead of an array.
     pub fn add_named(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
         self.put(Some(name), write);
     }
@@ -112,7 +134,8 @@ impl RowWriter<'_> {
         std::mem::replace(self.row_count, row_count) > row_count || self.filter.is_none()
     }
 
-    /// Like `add_named`, but bypasses the filter. Use this method for a row that aggregates rows already tested with `accepts`.
+    /// Like `add_named`, but bypasses the filter. Use this method for a row that aggregates rows
+    /// already tested with `accepts`.
     pub fn add_summary(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
         let filter = self.filter.take();
         self.put(Some(name), write);
@@ -141,7 +164,8 @@ impl RowWriter<'_> {
     }
 }
 
-/// Returns the smallest key above all keys that start with `prefix`, or an empty key if there is none.
+/// Returns the smallest key above all keys that start with `prefix`, or an empty key if there is
+/// none.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.last() == Some(&0xff) {
@@ -152,7 +176,8 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 }
 
 impl Reply {
-    /// Writes a JSON array, calling `render` for each record. `fields` are the fields that `?filter` may refer to.
+    /// Writes a JSON array, calling `render` for each record. `fields` are the fields that
+    /// `?filter` may refer to.
     pub fn list(
         &mut self,
         request: &Request,
@@ -185,7 +210,8 @@ impl Reply {
         let mut key = Vec::new();
         let start_bytes = body.len() + cursor.matched_bytes;
         let limit = source.limit.unwrap_or(u64::MAX);
-        while let Some(SortedRow { key: row_key, record, .. }) = cursor.sorted_rows.get_mut(cursor.sorted_position)
+        while let Some(SortedRow { key: row_key, record, .. }) =
+            cursor.sorted_rows.get_mut(cursor.sorted_position)
             && cursor.row_count < limit
         {
             if remaining_rows == 0
@@ -230,14 +256,20 @@ impl Reply {
         Ok(Progress::Done)
     }
 
-    /// Orders the records by the result of `rank`, and drops those for which it returns `None`. Call this method before `list`.
-    pub fn sort(&mut self, source: &ListSource<'_>, mut rank: impl FnMut(&[u8]) -> Option<Rank>) -> Progress {
+    /// Orders the records by the result of `rank`, and drops those for which it returns `None`.
+    /// Call this method before `list`.
+    pub fn sort(
+        &mut self,
+        source: &ListSource<'_>,
+        mut rank: impl FnMut(&[u8]) -> Option<Rank>,
+    ) -> Progress {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
             return Progress::Done;
         }
         let start_key = next_key.as_slice().max(&source.prefix).to_vec();
-        for (index, (table_key, _)) in source.table.ascend(Bound::Included(&start_key)).enumerate() {
+        for (index, (table_key, _)) in source.table.ascend(Bound::Included(&start_key)).enumerate()
+        {
             if !table_key.starts_with(&source.prefix) {
                 break;
             }
@@ -246,18 +278,27 @@ impl Reply {
                 *next_key = row_key;
                 return Progress::Continue;
             }
-            sorted_rows.extend(rank(&row_key).map(|rank| SortedRow { rank, key: row_key, record: None }));
+            sorted_rows.extend(rank(&row_key).map(|rank| SortedRow {
+                rank,
+                key: row_key,
+                record: None,
+            }));
         }
         sorted_rows.sort_by(|a, b| a.rank.0.total_cmp(&b.rank.0).then(a.rank.1.cmp(&b.rank.1)));
         *is_sorted = true;
         Progress::Done
     }
 
-    /// Adds rows that are not in the table, each with its rank, key and data. Call this method before `sort`.
+    /// Adds rows that are not in the table, each with its rank, key and data. Call this method
+    /// before `sort`.
     pub fn add_extra_rows(&mut self, extra_rows: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if next_key.is_empty() && !*is_sorted {
-            let rows = extra_rows.map(|(rank, row_key, record)| SortedRow { rank, key: row_key, record: Some(record) });
+            let rows = extra_rows.map(|(rank, row_key, record)| SortedRow {
+                rank,
+                key: row_key,
+                record: Some(record),
+            });
             *sorted_rows = rows.collect();
         }
     }
@@ -272,21 +313,25 @@ impl Reply {
         self.cursor.sorted_rows.truncate(limit);
     }
 
-    /// Calls `inspect` with each record's key and data, to get the record's modification index and whether the caller may read
-    /// it. Returns the largest index and whether any record is readable, or `None` if the scan must continue in the next turn.
-    /// Call this method before `list`.
+    /// Calls `inspect` with each record's key and data, to get the record's modification index and
+    /// whether the caller may read it. Returns the largest index and whether any record is
+    /// readable, or `None` if the scan must continue in the next turn. Call this method before
+    /// `list`.
     pub fn scan_max_index(
         &mut self,
         source: &ListSource<'_>,
         inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
     ) -> Option<(u64, bool)> {
-        let ListCursor { next_key, max_index, has_visible_record, is_scan_complete, .. } = &mut self.cursor;
+        let ListCursor { next_key, max_index, has_visible_record, is_scan_complete, .. } =
+            &mut self.cursor;
         if *is_scan_complete {
             return Some((*max_index, *has_visible_record));
         }
         let start_key = next_key.as_slice().max(&source.prefix).to_vec();
         let mut key = Vec::new();
-        for (index, (table_key, record)) in source.table.ascend(Bound::Included(&start_key)).enumerate() {
+        for (index, (table_key, record)) in
+            source.table.ascend(Bound::Included(&start_key)).enumerate()
+        {
             if !table_key.starts_with(&source.prefix) {
                 break;
             }

@@ -1,5 +1,6 @@
-//! The I/O-free part of a client agent. [`Registry`] holds the services and checks of the agent's host, schedules their probes,
-//! and computes the calls that synchronize the catalog with them. The agent's sockets and threads are in the root crate.
+//! The I/O-free part of a client agent. [`Registry`] holds the services and checks of the agent's
+//! host, schedules their probes, and computes the calls that synchronize the catalog with them. The
+//! agent's sockets and threads are in the root crate.
 
 mod change;
 mod depth;
@@ -11,5 +12,7 @@ pub use registry::{Call, Registry};
 
 pub use crate::agent::parse_token_update;
 pub use crate::error::{ApiError, NO_LEADER};
-pub use crate::request::{ADMIN_TOKEN_HEADER, AGENT_HEADER, is_cross_site, origin_form, token_from_headers};
+pub use crate::request::{
+    ADMIN_TOKEN_HEADER, AGENT_HEADER, is_cross_site, origin_form, token_from_headers,
+};
 pub use crate::session::{BODY_MAX, CROSS_SITE_ERROR};

@@ -29,7 +29,10 @@ impl LogTail {
         self.next_line = next_line;
 
         let mut text = Vec::new();
-        new_lines.iter().filter(|line| line.level <= self.level).for_each(|line| self.put_line(line, &mut text));
+        new_lines
+            .iter()
+            .filter(|line| line.level <= self.level)
+            .for_each(|line| self.put_line(line, &mut text));
         text
     }
 
@@ -43,7 +46,9 @@ impl LogTail {
             object.end();
             out.push(b'\n');
         } else {
-            out.extend_from_slice(format!("{timestamp} {:<7} agent: {text}\n", format!("[{level}]")).as_bytes());
+            out.extend_from_slice(
+                format!("{timestamp} {:<7} agent: {text}\n", format!("[{level}]")).as_bytes(),
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `/v1/acl/login` exchanges a JSON Web Token for an ACL token, and `/v1/acl/logout` deletes that ACL token.
+//! `/v1/acl/login` exchanges a JSON Web Token for an ACL token, and `/v1/acl/logout` deletes that
+//! ACL token.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +18,20 @@ use crate::schema::hashed_body;
 
 const BODY_MAX: usize = 64 << 10;
 
-pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn login(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("a login may have {BODY_MAX} bytes")));
     }
     let object = decode(&request.body)?;
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
-    let method = find_method(state, name)
-        .ok_or_else(|| ApiError::new(403, format!("{ACL_NOT_FOUND}: auth method {name:?} not found")))?;
+    let method = find_method(state, name).ok_or_else(|| {
+        ApiError::new(403, format!("{ACL_NOT_FOUND}: auth method {name:?} not found"))
+    })?;
     let method_fields = parse_fields(method.body);
     let now_ms = context.wall_ms();
     let bearer_token = schema::text(&object, "BearerToken").map_err(server_error)?;
@@ -38,7 +45,9 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     for (_, rule) in grants_of_method(state, AclKind::BindingRule, name) {
         let rule = parse_fields(rule.body);
         // Skip rules that this server cannot evaluate. A restored snapshot may contain them.
-        let Some(rule) = BindingRule::new(&rule).ok().filter(|rule| rule.matches(&claims)) else { continue };
+        let Some(rule) = BindingRule::new(&rule).ok().filter(|rule| rule.matches(&claims)) else {
+            continue;
+        };
         let name = rule.render_name(&claims).map_err(server_error)?;
         match rule.kind {
             "service" => services.extend([name]),
@@ -62,19 +71,26 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     let roles: Vec<u8> = roles.into_iter().flatten().collect();
     let body = hashed_body(schema::TOKEN, &token, &[&roles]).map_err(server_error)?;
     let secret = context.config.secrets.derive(&ops.new_id);
-    let ttl = schema::parse_duration(schema::get(&method_fields, "MaxTokenTTL")).unwrap_or_default().0;
-    // Replace `ops` with a list that has no caller, so that the realm checks no permissions. The verified bearer token has
-    // already authorized this write.
+    let ttl =
+        schema::parse_duration(schema::get(&method_fields, "MaxTokenTTL")).unwrap_or_default().0;
+    // Replace `ops` with a list that has no caller, so that the realm checks no permissions. The
+    // verified bearer token has already authorized this write.
     *ops = Ops::new(ops.new_id, None);
     require_unchanged(&method, ops);
-    let grant = Grant { name: &secret, rules: &rules, roles: &roles, ttl, body: &body, ..Grant::default() };
+    let grant =
+        Grant { name: &secret, rules: &rules, roles: &roles, ttl, body: &body, ..Grant::default() };
     ops.push(&Op::Grant(Verb::Cas, AclKind::Token, ops.new_id, grant));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
 pub fn logout(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let id = state.grant_id_by_name(AclKind::Token, &request.token).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
-    if !state.grant(AclKind::Token, &id).is_some_and(|token| parse_fields(token.body).contains_key("AuthMethod")) {
+    let id = state
+        .grant_id_by_name(AclKind::Token, &request.token)
+        .ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
+    if !state
+        .grant(AclKind::Token, &id)
+        .is_some_and(|token| parse_fields(token.body).contains_key("AuthMethod"))
+    {
         return Err(ApiError::new(403, "Permission denied: token wasn't created via login"));
     }
     *ops = Ops::new(ops.new_id, None);

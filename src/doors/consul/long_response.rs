@@ -1,4 +1,5 @@
-//! Responses that take more than one turn. They are written from one immutable state, as fast as the client reads.
+//! Responses that take more than one turn. They are written from one immutable state, as fast as
+//! the client reads.
 
 use std::sync::Arc;
 
@@ -15,14 +16,16 @@ use crate::reply::{Encoding, Reply};
 use crate::request::Request;
 use crate::routes::{self, Action};
 
-/// A client is disconnected if its response takes longer than this, because the response keeps an old state in memory.
+/// A client is disconnected if its response takes longer than this, because the response keeps an
+/// old state in memory.
 pub const SLOW_READER_TIMEOUT: Nanos = Nanos(300_000_000_000);
 
 pub struct LongResponse {
     pub request: Box<Request>,
     pub state: Arc<State>,
     pub reply: Reply,
-    /// The transfer encoding and compression of the body. It is `None` until the response's headers have been sent.
+    /// The transfer encoding and compression of the body. It is `None` until the response's headers
+    /// have been sent.
     pub encoding: Option<Encoding>,
     pub started_at: Nanos,
 }
@@ -34,7 +37,9 @@ impl LongResponse {
 
     /// Runs the handler to produce the next part of the response.
     pub fn step(&mut self, config: &Config, cluster_view: &ClusterView) -> ReadResult {
-        let Action::Read(handler) = routes::action(&self.request) else { return Ok(Progress::Done) };
+        let Action::Read(handler) = routes::action(&self.request) else {
+            return Ok(Progress::Done);
+        };
         let context = permissions::authorize(&self.request, config, cluster_view, &self.state)?;
         let result = run_step(
             &self.state,
@@ -48,8 +53,8 @@ impl LongResponse {
     }
 }
 
-/// Runs one step of a read handler. If it meets a damaged page, the response starts again after the repair, unless a part of it
-/// has been sent.
+/// Runs one step of a read handler. If it meets a damaged page, the response starts again after the
+/// repair, unless a part of it has been sent.
 pub fn run_step(
     state: &State,
     reply: &mut Reply,

@@ -24,14 +24,27 @@ fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
     let describe_member = |member: &'a Member| {
         let id = member_uuid(cluster_view.cluster, member.node);
         let name = context.member_name(member.node, state);
-        let is_reachable = state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
-        Server { id, name, member, is_leader: cluster_view.leader == Some(member.node), is_reachable }
+        let is_reachable =
+            state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
+        Server {
+            id,
+            name,
+            member,
+            is_leader: cluster_view.leader == Some(member.node),
+            is_reachable,
+        }
     };
     cluster_view.members.iter().map(describe_member).collect()
 }
 
-/// Returns the Raft configuration. `LastIndex` is always 0, because the door does not know the length of each server's log.
-pub fn configuration(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Returns the Raft configuration. `LastIndex` is always 0, because the door does not know the
+/// length of each server's log.
+pub fn configuration(
+    _: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let mut root = ObjectWriter::begin(&mut reply.body);
     put_list(root.field("Servers"), list_servers(context, state), |out, server| {
         let mut object = ObjectWriter::begin(out);
@@ -52,8 +65,10 @@ pub fn configuration(_: &Request, context: &Context<'_>, state: &State, reply: &
 /// Returns whether the cluster is healthy, and how many more voters may fail.
 fn cluster_health(servers: &[Server<'_>]) -> (bool, u64) {
     let voter_count = servers.iter().filter(|server| server.member.is_voter).count();
-    let reachable_count = servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
-    let is_healthy = servers.iter().all(|server| server.is_reachable) && servers.iter().any(|server| server.is_leader);
+    let reachable_count =
+        servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
+    let is_healthy = servers.iter().all(|server| server.is_reachable)
+        && servers.iter().any(|server| server.is_leader);
     (is_healthy, reachable_count.saturating_sub(voter_count / 2 + 1) as u64)
 }
 
@@ -70,7 +85,12 @@ fn put_server(object: &mut ObjectWriter<'_>, server: &Server<'_>, status_field: 
     object.text("StableSince", "0001-01-01T00:00:00Z");
 }
 
-pub fn server_health(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn server_health(
+    _: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let servers = list_servers(context, state);
     let (is_healthy, failure_tolerance) = cluster_health(&servers);
     if !is_healthy {
@@ -90,7 +110,12 @@ pub fn server_health(_: &Request, context: &Context<'_>, state: &State, reply: &
     Ok(Progress::Done)
 }
 
-pub fn autopilot_state(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn autopilot_state(
+    _: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let servers = list_servers(context, state);
     let (is_healthy, failure_tolerance) = cluster_health(&servers);
     let mut object = ObjectWriter::begin(&mut reply.body);
@@ -109,7 +134,10 @@ pub fn autopilot_state(_: &Request, context: &Context<'_>, state: &State, reply:
         entry.end();
     }
     by_id.end();
-    object.text("Leader", servers.iter().find(|server| server.is_leader).map_or("", |leader| &leader.id));
+    object.text(
+        "Leader",
+        servers.iter().find(|server| server.is_leader).map_or("", |leader| &leader.id),
+    );
     let voters = servers.iter().filter(|server| server.member.is_voter);
     put_list(object.field("Voters"), voters, |out, voter| put_text(out, &voter.id));
     object.end();
@@ -119,7 +147,11 @@ pub fn autopilot_state(_: &Request, context: &Context<'_>, state: &State, reply:
 /// Returns the autopilot configuration. The configuration is stored but has no effect.
 pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let default_body = schema::normalize(schema::AUTOPILOT, &Map::new()).unwrap_or_default();
-    let config = state.autopilot_config().unwrap_or(AutopilotConfig { create: 1, modify: 1, body: &default_body });
+    let config = state.autopilot_config().unwrap_or(AutopilotConfig {
+        create: 1,
+        modify: 1,
+        body: &default_body,
+    });
     let mut object = ObjectWriter::begin(&mut reply.body);
     object.raw_fields(config.body);
     object.end_with_indexes(config.create, config.modify);
@@ -127,12 +159,14 @@ pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply)
 }
 
 pub fn set_autopilot(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
-    let parse_error = |error: String| bad_request(format!("Error parsing autopilot config: {error}"));
+    let parse_error =
+        |error: String| bad_request(format!("Error parsing autopilot config: {error}"));
     let object = decode(&request.body)?;
     let body = schema::normalize(schema::AUTOPILOT, &object).map_err(parse_error)?;
     let cas = request.number_param("cas").map_err(|error| parse_error(error.text.into_owned()))?;
     let verb = if cas.is_some() { Verb::Cas } else { Verb::Set };
-    let config = AutopilotConfig { modify: cas.unwrap_or(0), body: &body, ..AutopilotConfig::default() };
+    let config =
+        AutopilotConfig { modify: cas.unwrap_or(0), body: &body, ..AutopilotConfig::default() };
     ops.push(&Op::Autopilot(verb, config));
     Ok(WritePlan::Commit(respond_cas))
 }
@@ -145,7 +179,11 @@ fn respond_cas(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Resu
 
 pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply) -> ReadResult {
     let servers = list_servers(context, state);
-    let mut text = format!("{} errors occurred:\n\t* {} (LAN) error: ", servers.len() + 1, context.datacenter());
+    let mut text = format!(
+        "{} errors occurred:\n\t* {} (LAN) error: ",
+        servers.len() + 1,
+        context.datacenter()
+    );
     text += &format!("{0}/{0} nodes reported failure\n", servers.len());
     for server in &servers {
         text += &format!("\t* {}: Keyring is empty (encryption not enabled)\n", server.name);
@@ -161,7 +199,9 @@ fn find_member(context: &Context<'_>, kind: &str, value: &str) -> Result<NodeId,
         _ => display_address(member) == value,
     };
     let node = cluster_view.members.iter().find(is_match).map(|member| member.node);
-    node.ok_or_else(|| server_error(format!("{kind} {value:?} was not found in the Raft configuration")))
+    node.ok_or_else(|| {
+        server_error(format!("{kind} {value:?} was not found in the Raft configuration"))
+    })
 }
 
 pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberChange, ApiError> {
@@ -169,7 +209,8 @@ pub fn remove_peer(request: &Request, context: &Context<'_>) -> Result<MemberCha
         (Some(id), None) => find_member(context, "id", &id)?,
         (None, Some(address)) => find_member(context, "address", &address)?,
         (None, None) => {
-            let text = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
+            let text = "Must specify either ?id with the server's ID or ?address with IP:port of \
+                peer to remove";
             return Err(bad_request(text));
         }
         _ => return Err(bad_request("Must specify only one of ?id or ?address")),
@@ -183,7 +224,8 @@ pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<Membe
     let node = match request.non_empty_param("id") {
         Some(id) => find_member(context, "id", &id)?,
         None => {
-            let is_candidate = |member: &&Member| member.is_voter && Some(member.node) != cluster_view.leader;
+            let is_candidate =
+                |member: &&Member| member.is_voter && Some(member.node) != cluster_view.leader;
             let no_peer_error = || server_error("cannot find peer");
             cluster_view.members.iter().find(is_candidate).ok_or_else(no_peer_error)?.node
         }
@@ -192,7 +234,11 @@ pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<Membe
 }
 
 /// Turns the outcome of a membership change into a response.
-pub fn respond_member_change(request: &Request, outcome: ChangeOutcome, reply: &mut Reply) -> Result<(), ApiError> {
+pub fn respond_member_change(
+    request: &Request,
+    outcome: ChangeOutcome,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     let error = match outcome {
         ChangeOutcome::Done if request.route.method == "POST" => {
             reply.body.extend_from_slice(br#"{"Success":true}"#);

@@ -14,14 +14,16 @@ use crate::error::{ApiError, server_error};
 use crate::reply::Reply;
 use crate::request::Request;
 
-// The values of the `token` argument of `Cx::write` that identify the outcomes of the door's own writes.
+// The values of the `token` argument of `Cx::write` that identify the outcomes of the door's own
+// writes.
 pub const TOKEN_RENEWALS: u64 = 1;
 pub const TOKEN_REGISTRATION: u64 = 2;
 pub const TOKEN_REFRESH: u64 = 3;
 pub const TOKEN_PROBE_RESULTS: u64 = 4;
 pub const TOKEN_LEAVE: u64 = 6;
 
-/// The value of the `token` argument of `Cx::read` that identifies the results of the `Maintainer`'s reads.
+/// The value of the `token` argument of `Cx::read` that identifies the results of the
+/// `Maintainer`'s reads.
 pub const TOKEN_MAINTAINER: u64 = 5;
 
 /// A list of operations that are applied atomically.
@@ -29,20 +31,22 @@ pub struct Ops {
     pub payload: Vec<u8>,
     /// An unused id, for a record that the request creates.
     pub new_id: Id,
-    /// The payload stops growing once it exceeds this many bytes. `check_size` then rejects the whole request.
+    /// The payload stops growing once it exceeds this many bytes. `check_size` then rejects the
+    /// whole request.
     limit: usize,
 }
 
 impl Ops {
-    /// Creates an empty list of operations. `caller` identifies the ACL token that must authorize them. If it is `None`, the
-    /// realm checks no permissions.
+    /// Creates an empty list of operations. `caller` identifies the ACL token that must authorize
+    /// them. If it is `None`, the realm checks no permissions.
     pub fn new(new_id: Id, caller: Option<Caller>) -> Ops {
         let mut payload = vec![0];
         Caller::write(caller, &mut payload);
         Ops { payload, new_id, limit: PAYLOAD_MAX }
     }
 
-    /// Creates an empty list of operations that has no command header and no size limit, for restoring a snapshot.
+    /// Creates an empty list of operations that has no command header and no size limit, for
+    /// restoring a snapshot.
     pub fn without_header() -> Ops {
         Ops { payload: Vec::new(), new_id: [0; 16], limit: usize::MAX }
     }
@@ -58,7 +62,9 @@ impl Ops {
         if self.payload.len() <= limit {
             return Ok(());
         }
-        let text = format!("the request expands to more than {limit} bytes; shorten its names, or split it");
+        let text = format!(
+            "the request expands to more than {limit} bytes; shorten its names, or split it"
+        );
         Err(ApiError::new(413, text))
     }
 
@@ -68,7 +74,8 @@ impl Ops {
         std::iter::from_fn(move || Op::take(&mut fields))
     }
 
-    /// Selects transaction semantics: unmet conditions are errors, and the result includes the affected records.
+    /// Selects transaction semantics: unmet conditions are errors, and the result includes the
+    /// affected records.
     pub fn enable_txn_mode(&mut self) {
         self.payload[0] |= ops::FLAG_TXN;
     }
@@ -80,16 +87,23 @@ pub enum WritePlan {
     Commit(RespondFn),
     /// Send this response and commit nothing.
     Respond(Box<Reply>),
-    /// Reset the timer with this id on the leader, then run the handler again. See the module `refreshes`.
+    /// Reset the timer with this id on the leader, then run the handler again. See the module
+    /// `refreshes`.
     ResetTimer(u64),
-    /// Read the catalog, then dispatch the request again to a handler that takes the state. See `routes::action`.
+    /// Read the catalog, then dispatch the request again to a handler that takes the state. See
+    /// `routes::action`.
     NeedsState,
 }
 
 impl WritePlan {
-    /// Returns the plan to reset the timer, or the plan to respond if the request has already reset it.
+    /// Returns the plan to reset the timer, or the plan to respond if the request has already reset
+    /// it.
     pub fn reset_timer(request: &Request, timer: u64) -> WritePlan {
-        if request.reset_timer == timer { WritePlan::respond("") } else { WritePlan::ResetTimer(timer) }
+        if request.reset_timer == timer {
+            WritePlan::respond("")
+        } else {
+            WritePlan::ResetTimer(timer)
+        }
     }
 
     /// Responds with status 200 and this body.
@@ -109,23 +123,30 @@ pub type RespondFn = fn(&Request, &ApplyResult<'_>, &mut Reply) -> Result<(), Ap
 pub struct ApplyResult<'a> {
     /// Whether all conditions held.
     pub succeeded: bool,
-    /// The encoded records that the operations produced. If `is_rejected` is set, the body instead holds the position and the
-    /// error text of each failed operation.
+    /// The encoded records that the operations produced. If `is_rejected` is set, the body instead
+    /// holds the position and the error text of each failed operation.
     pub body: &'a [u8],
     pub is_rejected: bool,
 }
 
 impl<'a> ApplyResult<'a> {
     pub fn decode(mut bytes: &'a [u8]) -> Result<ApplyResult<'a>, ApiError> {
-        let reply = reply::Reply::decode(&mut bytes).ok_or_else(|| server_error("the catalog returned no result"))?;
+        let reply = reply::Reply::decode(&mut bytes)
+            .ok_or_else(|| server_error("the catalog returned no result"))?;
         if reply.status != Status::Ok {
             return Err(server_error(reply.status.to_string()));
         }
         if reply.flags & RESULTS_DROPPED != 0 {
-            return Err(server_error("the transaction took effect, but its results are too large to return"));
+            return Err(server_error(
+                "the transaction took effect, but its results are too large to return",
+            ));
         }
         let is_rejected = reply.flags & REJECTED != 0;
-        let result = ApplyResult { succeeded: reply.flags & CONDITION_FAILED == 0, body: reply.body, is_rejected };
+        let result = ApplyResult {
+            succeeded: reply.flags & CONDITION_FAILED == 0,
+            body: reply.body,
+            is_rejected,
+        };
         let is_unknown_token = result.failures().any(|(_, error)| error == ACL_NOT_FOUND);
         if is_unknown_token { Err(ApiError::new(403, ACL_NOT_FOUND)) } else { Ok(result) }
     }
@@ -135,11 +156,13 @@ impl<'a> ApplyResult<'a> {
         std::iter::from_fn(move || Some((u32::from_le_bytes(fields.array()?), fields.text()?)))
     }
 
-    /// Fails with the error of the first failed operation, if any. Except for a permission error, `prefix` is put before the
-    /// text, to match Consul's message.
+    /// Fails with the error of the first failed operation, if any. Except for a permission error,
+    /// `prefix` is put before the text, to match Consul's message.
     pub fn check(&self, prefix: &str) -> Result<(), ApiError> {
         match self.failures().next() {
-            Some((_, error)) if error.starts_with("Permission denied") => Err(ApiError::new(403, error.to_owned())),
+            Some((_, error)) if error.starts_with("Permission denied") => {
+                Err(ApiError::new(403, error.to_owned()))
+            }
             Some((_, error)) => Err(server_error(format!("{prefix}{error}"))),
             None => Ok(()),
         }
@@ -147,14 +170,21 @@ impl<'a> ApplyResult<'a> {
 
     /// Responds with the id of the session or prepared query that the command has created.
     pub fn respond_with_id(&self, record_kind: &str, reply: &mut Reply) -> Result<(), ApiError> {
-        let id = self.body.last_chunk().ok_or_else(|| server_error(format!("the {record_kind} has no id")))?;
+        let id = self
+            .body
+            .last_chunk()
+            .ok_or_else(|| server_error(format!("the {record_kind} has no id")))?;
         reply.body = format!(r#"{{"ID":"{}"}}"#, format_uuid(id)).into();
         Ok(())
     }
 }
 
 /// Responds with `true`, whether or not the conditions held.
-pub fn respond_true(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+pub fn respond_true(
+    _: &Request,
+    result: &ApplyResult<'_>,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     result.check("")?;
     reply.put_bool(true);
     Ok(())
@@ -176,7 +206,9 @@ pub fn write_ops(cx: &mut Cx<'_>, token: u64, payload: &[u8]) {
 
 /// Makes the catalog discard the records that the snapshot upload `id` has logged so far.
 pub fn abort_restore(cx: &mut Cx<'_>, id: u64) {
-    cx.write(&catalog_header(ops::STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ops::ABORT_RESTORE, &[]));
+    cx.write(&catalog_header(ops::STAGE_RESTORE), 0, |out| {
+        encode_stage_restore(out, id, ops::ABORT_RESTORE, &[])
+    });
 }
 
 /// Requests a view of the catalog. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`.

@@ -1,5 +1,6 @@
-//! Authorization. Each entry in `ROUTES` declares the permission that its route needs. Handlers that list rows call
-//! `Context::can_read` for each row. The realm authorizes writes in log order. All three checks use `Authorizer`.
+//! Authorization. Each entry in `ROUTES` declares the permission that its route needs. Handlers
+//! that list rows call `Context::can_read` for each row. The realm authorizes writes in log order.
+//! All three checks use `Authorizer`.
 
 use quorate_door::ClusterView;
 use quorate_realms::catalog::State;
@@ -16,8 +17,8 @@ pub use quorate_realms::catalog::rules::{Access, Resource};
 pub use crate::config::AclMode;
 pub use crate::request::Permission;
 
-/// A write's JSON body that exceeds this many bytes is parsed only if the caller has at least one permission that the request
-/// could use.
+/// A write's JSON body that exceeds this many bytes is parsed only if the caller has at least one
+/// permission that the request could use.
 pub const UNCHECKED_BODY_MAX: usize = 8 << 10;
 
 /// Whether the client has sent a valid token other than the anonymous one.
@@ -26,8 +27,8 @@ pub fn has_own_token(request: &Request, config: &Config, state: &State) -> bool 
         && state.grant_id_by_name(AclKind::Token, &request.token).is_some_and(|id| id != ANONYMOUS)
 }
 
-/// Resolves the request's token, and checks the permissions that apply to the whole route. This crate's README lists them in a
-/// table.
+/// Resolves the request's token, and checks the permissions that apply to the whole route. This
+/// crate's README lists them in a table.
 pub fn authorize<'a>(
     request: &Request,
     config: &'a Config,
@@ -37,18 +38,25 @@ pub fn authorize<'a>(
     let Permission(resource, access) = request.route.permission;
     let context = match Context::new(config, cluster_view).with_token(&request.token, state) {
         // A public route needs no token, so an invalid token is ignored.
-        Err(_) if resource == Resource::Public => Context::new(config, cluster_view).with_token("", state)?,
+        Err(_) if resource == Resource::Public => {
+            Context::new(config, cluster_view).with_token("", state)?
+        }
         context => context?,
     };
     match resource {
-        Resource::Acl | Resource::Keyring | Resource::Operator => context.require(resource, access, "")?,
+        Resource::Acl | Resource::Keyring | Resource::Operator => {
+            context.require(resource, access, "")?
+        }
         Resource::Agent if request.route.path == "/v1/agent/self" => {
-            let node = request.param("node").map_or_else(|| context.host(request, state).name, Into::into);
+            let node =
+                request.param("node").map_or_else(|| context.host(request, state).name, Into::into);
             context.require(resource, access, state.stored_name(&node))?
         }
         // The other agent routes apply to the server itself.
         Resource::Agent => context.require(resource, access, context.local_name())?,
-        Resource::Event if access == Access::ToWrite => context.require(resource, access, request.key())?,
+        Resource::Event if access == Access::ToWrite => {
+            context.require(resource, access, request.key())?
+        }
         Resource::Public => {}
         _ if access == Access::ToWrite
             && request.body.len() > UNCHECKED_BODY_MAX

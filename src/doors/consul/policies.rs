@@ -33,8 +33,11 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
                     Rule { resource, name: name.as_bytes(), is_exact, level }.write(&mut rules);
                 }
             }
-            Some(resource) if kind == name && resource != Resource::Public && value.as_str() != Some("") => {
-                Rule { resource, name: b"", is_exact: false, level: parse_level(resource, value)? }.write(&mut rules);
+            Some(resource)
+                if kind == name && resource != Resource::Public && value.as_str() != Some("") =>
+            {
+                Rule { resource, name: b"", is_exact: false, level: parse_level(resource, value)? }
+                    .write(&mut rules);
             }
             _ => {}
         }
@@ -42,15 +45,16 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
     Ok(rules)
 }
 
-/// Collects the labelled blocks, such as `key "a" { ... }`, from an object or an array of objects. Returns each label with its
-/// block.
+/// Collects the labelled blocks, such as `key "a" { ... }`, from an object or an array of objects.
+/// Returns each label with its block.
 fn blocks(value: &Value) -> Vec<(&String, &Value)> {
     match value {
-        // If a label is repeated, its value is a list of blocks. Return all of them, so that a later block cannot replace a
-        // denial.
-        Value::Object(items) => {
-            items.iter().flat_map(|(label, value)| as_list(value).iter().map(move |block| (label, block))).collect()
-        }
+        // If a label is repeated, its value is a list of blocks. Return all of them, so that a
+        // later block cannot replace a denial.
+        Value::Object(items) => items
+            .iter()
+            .flat_map(|(label, value)| as_list(value).iter().map(move |block| (label, block)))
+            .collect(),
         Value::Array(items) => items.iter().flat_map(blocks).collect(),
         _ => Vec::new(),
     }
@@ -58,7 +62,10 @@ fn blocks(value: &Value) -> Vec<(&String, &Value)> {
 
 fn parse_level(resource: Resource, value: &Value) -> Result<AccessLevel, String> {
     let text = value.as_str().unwrap_or_default();
-    let level = AccessLevel::ALL.into_iter().find(|(_, name)| text.eq_ignore_ascii_case(name)).map(|(level, _)| level);
+    let level = AccessLevel::ALL
+        .into_iter()
+        .find(|(_, name)| text.eq_ignore_ascii_case(name))
+        .map(|(level, _)| level);
     level
         .filter(|level| *level != AccessLevel::List || resource == Resource::Key)
         .ok_or_else(|| format!("Invalid {} policy: {value}", resource.as_str()))
@@ -72,11 +79,19 @@ pub fn register_builtins(ops: &mut Ops) {
     ] {
         let text = policy_for_all_resources(level);
         let rules = compile(&text).expect("the built-in policies are valid");
-        let description = format!("A built-in policy that grants {description} to all Consul features");
-        let body =
-            hashed_body(schema::POLICY, &json!({ "Description": description, "Rules": text }), &[name.as_bytes()]);
-        let policy =
-            Grant { name, rules: &rules, body: &body.expect("the fields match the schema"), ..Grant::default() };
+        let description =
+            format!("A built-in policy that grants {description} to all Consul features");
+        let body = hashed_body(
+            schema::POLICY,
+            &json!({ "Description": description, "Rules": text }),
+            &[name.as_bytes()],
+        );
+        let policy = Grant {
+            name,
+            rules: &rules,
+            body: &body.expect("the fields match the schema"),
+            ..Grant::default()
+        };
         ops.push(&Op::Grant(Verb::Cas, AclKind::Policy, id, policy));
     }
     let body = hashed_body(schema::TOKEN, &json!({ "Description": "Anonymous Token" }), &[])
@@ -87,13 +102,17 @@ pub fn register_builtins(ops: &mut Ops) {
 
 /// Returns the text of a policy that grants the access `level` on every resource.
 fn policy_for_all_resources(level: &str) -> String {
-    let prefix_rule = |resource: &str| format!("{resource}_prefix \"\" {{\n\tpolicy = \"{level}\"\n}}\n");
+    let prefix_rule =
+        |resource: &str| format!("{resource}_prefix \"\" {{\n\tpolicy = \"{level}\"\n}}\n");
     let global_rule = |resource: &str| format!("{resource} = \"{level}\"\n");
     let [agent, event, key, node, query, session] =
         ["agent", "event", "key", "node", "query", "session"].map(prefix_rule);
-    let [acl, keyring, operator, mesh, peering] = ["acl", "keyring", "operator", "mesh", "peering"].map(global_rule);
-    let service = format!("service_prefix \"\" {{\n\tpolicy = \"{level}\"\n\tintentions = \"{level}\"\n}}\n");
-    let rules = [acl, agent, event, key, keyring, node, operator, mesh, peering, query, service, session];
+    let [acl, keyring, operator, mesh, peering] =
+        ["acl", "keyring", "operator", "mesh", "peering"].map(global_rule);
+    let service =
+        format!("service_prefix \"\" {{\n\tpolicy = \"{level}\"\n\tintentions = \"{level}\"\n}}\n");
+    let rules =
+        [acl, agent, event, key, keyring, node, operator, mesh, peering, query, service, session];
     format!("\n{}", rules.concat().trim_end())
 }
 
@@ -102,8 +121,9 @@ mod tests {
     use super::*;
 
     fn compile_rules(text: &str) -> Result<Vec<(Resource, String, bool, AccessLevel)>, String> {
-        let to_tuple =
-            |rule: Rule<'_>| (rule.resource, String::from_utf8_lossy(rule.name).into(), rule.is_exact, rule.level);
+        let to_tuple = |rule: Rule<'_>| {
+            (rule.resource, String::from_utf8_lossy(rule.name).into(), rule.is_exact, rule.level)
+        };
         Ok(Rule::decode_all(&compile(text)?).map(to_tuple).collect())
     }
 
@@ -136,7 +156,8 @@ mod tests {
 
     #[test]
     fn a_later_rule_does_not_replace_a_denial() {
-        let rules = compile_rules(r#"key "a" { policy = "deny" } key "a" { policy = "write" }"#).unwrap();
+        let rules =
+            compile_rules(r#"key "a" { policy = "deny" } key "a" { policy = "write" }"#).unwrap();
         assert!(rules.contains(&(Resource::Key, "a".into(), true, AccessLevel::Deny)));
     }
 }

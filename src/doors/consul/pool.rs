@@ -1,11 +1,13 @@
-//! A pool of slots that no single client can exhaust. A slot stands for a scarce resource, such as a thread.
+//! A pool of slots that no single client can exhaust. A slot stands for a scarce resource, such as
+//! a thread.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// A fair pool that charges each slot to two accounts, such as a token and an address. A request succeeds only if its two
-/// accounts together hold fewer slots than remain free, so no account can hold more than half of the pool. The last eighth of the
-/// pool is reserved for requests whose accounts hold no slot.
+/// A fair pool that charges each slot to two accounts, such as a token and an address. A request
+/// succeeds only if its two accounts together hold fewer slots than remain free, so no account can
+/// hold more than half of the pool. The last eighth of the pool is reserved for requests whose
+/// accounts hold no slot.
 #[derive(Clone, Debug, Default)]
 pub struct SlotPool<const SLOTS: usize> {
     usage: Arc<Mutex<Usage>>,
@@ -35,8 +37,12 @@ impl<const SLOTS: usize> SlotPool<SLOTS> {
     pub fn try_acquire(&self, accounts: [u64; 2]) -> Option<Slot> {
         let mut usage = lock(&self.usage);
         let size = self.limit.unwrap_or(SLOTS).min(SLOTS);
-        let held_slot_count: usize =
-            usage.counts.iter().zip(&accounts).filter_map(|(counts, account)| counts.get(account)).sum();
+        let held_slot_count: usize = usage
+            .counts
+            .iter()
+            .zip(&accounts)
+            .filter_map(|(counts, account)| counts.get(account))
+            .sum();
         let reserve = if held_slot_count == 0 { 0 } else { size / 8 };
         if usage.total + held_slot_count + reserve >= size {
             return None;
@@ -69,7 +75,9 @@ mod tests {
     fn greedy_clients_leave_a_slot_for_a_new_one() {
         let pool = &SlotPool::<256>::default();
         let take_all = |client_count| {
-            (0..client_count).flat_map(|client| std::iter::from_fn(move || pool.try_acquire([client; 2]))).collect()
+            (0..client_count)
+                .flat_map(|client| std::iter::from_fn(move || pool.try_acquire([client; 2])))
+                .collect()
         };
         let slots: Vec<Slot> = take_all(30);
         assert!(pool.try_acquire([30; 2]).is_some());

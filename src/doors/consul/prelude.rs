@@ -1,4 +1,5 @@
-//! The names that most handlers need: their arguments and results, errors, catalog operations, permissions and JSON.
+//! The names that most handlers need: their arguments and results, errors, catalog operations,
+//! permissions and JSON.
 
 pub use quorate_realms::catalog::State;
 pub use quorate_realms::catalog::ops::{Op, Verb};

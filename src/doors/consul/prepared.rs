@@ -1,4 +1,5 @@
-//! Resolves a prepared query and selects the instances that it matches. Both the HTTP API and the DNS door use this module.
+//! Resolves a prepared query and selects the instances that it matches. Both the HTTP API and the
+//! DNS door use this module.
 
 use quorate_base::Nanos;
 use quorate_realms::catalog::State;
@@ -33,9 +34,13 @@ impl<'a> PreparedQuery<'a> {
     pub fn find(state: &'a State, name: &str) -> Result<Option<PreparedQuery<'a>>, String> {
         let by_id = parse_uuid(name).and_then(|id| Some((id, state.query(&id)?)));
         if by_id.is_some_and(|(_, record)| record.is_template == 1) {
-            return Err("prepared query templates can only be resolved up by name, not by ID".into());
+            return Err(
+                "prepared query templates can only be resolved up by name, not by ID".into()
+            );
         }
-        let Some((id, record)) = by_id.or_else(|| state.query_by_name(name)) else { return Ok(None) };
+        let Some((id, record)) = by_id.or_else(|| state.query_by_name(name)) else {
+            return Ok(None);
+        };
         let mut body = parse_fields(record.body);
         if record.is_template == 1 {
             render_template(&mut body, record.name, name)?;
@@ -50,15 +55,23 @@ impl<'a> PreparedQuery<'a> {
 
     /// Resolves a query for an HTTP request.
     pub fn find_or_404(state: &'a State, name: &str) -> Result<PreparedQuery<'a>, ApiError> {
-        PreparedQuery::find(state, name).map_err(server_error)?.ok_or_else(|| ApiError::new(404, NOT_FOUND))
+        PreparedQuery::find(state, name)
+            .map_err(server_error)?
+            .ok_or_else(|| ApiError::new(404, NOT_FOUND))
     }
 
-    /// Builds the calls that try this query in its failover datacenters, until one of them returns an instance. Returns `None` if
-    /// the query has no known failover datacenter.
-    pub fn failover_calls(&self, datacenters: &Datacenters, token: &str, params: &str) -> Option<CallPlan> {
+    /// Builds the calls that try this query in its failover datacenters, until one of them returns
+    /// an instance. Returns `None` if the query has no known failover datacenter.
+    pub fn failover_calls(
+        &self,
+        datacenters: &Datacenters,
+        token: &str,
+        params: &str,
+    ) -> Option<CallPlan> {
         let failover = &self.body["Service"]["Failover"];
         let failover_list = |name: &str| failover[name].as_array().into_iter().flatten();
-        let nearest_names = datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
+        let nearest_names =
+            datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
         let configured_names = failover_list("Datacenters")
             .chain(failover_list("Targets").map(|target| &target["Datacenter"]))
             .filter_map(Value::as_str);
@@ -80,7 +93,12 @@ impl<'a> PreparedQuery<'a> {
         });
         let queue = calls.collect();
         let has_nodes = |response: &Value| response["Nodes"].get(0).is_some();
-        Some(CallPlan { queue, is_read_only: true, timeout: FAILOVER_TIMEOUT, validator: Some(has_nodes) })
+        Some(CallPlan {
+            queue,
+            is_read_only: true,
+            timeout: FAILOVER_TIMEOUT,
+            validator: Some(has_nodes),
+        })
     }
 
     fn service_field(&self, name: &str) -> &str {
@@ -100,7 +118,8 @@ impl<'a> PreparedQuery<'a> {
         self.service_field("Service")
     }
 
-    /// The name of the node whose distance determines the order of the results. It is empty if the query sets no `Near`.
+    /// The name of the node whose distance determines the order of the results. It is empty if the
+    /// query sets no `Near`.
     pub fn near(&self) -> &str {
         self.service_field("Near")
     }
@@ -126,15 +145,20 @@ impl<'a> PreparedQuery<'a> {
         let criteria = &self.body["Service"];
         let only_passing = criteria["OnlyPassing"] == true;
         let has_meta = |key: &str, body: &str| {
-            let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else { return true };
+            let Some(pairs) = criteria[key].as_object().filter(|pairs| !pairs.is_empty()) else {
+                return true;
+            };
             let meta = &parse_fields(body)["Meta"];
             pairs.iter().all(|(name, value)| meta.get(name) == Some(value))
         };
         let tags = crate::catalog::lowercase_tags(service);
         let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
-        let is_selected =
-            |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded_tag| !has_tag(excluded_tag));
-        // This server has no service mesh, so a query that asks for `Connect` instances matches nothing.
+        let is_selected = |tag: &str| {
+            tag.strip_prefix('!')
+                .map_or_else(|| has_tag(tag), |excluded_tag| !has_tag(excluded_tag))
+        };
+        // This server has no service mesh, so a query that asks for `Connect` instances matches
+        // nothing.
         criteria["Connect"] != true
             && health_reader.read(state, node.name, service.id).is_healthy(only_passing)
             && has_meta("NodeMeta", node.body)
@@ -151,7 +175,10 @@ impl<'a> PreparedQuery<'a> {
 pub fn render_template(body: &mut JsonObject, prefix: &str, name: &str) -> Result<(), String> {
     let template = body["Template"].clone();
     if template["Type"] != "name_prefix_match" {
-        return Err(format!("Bad Template.Type '{}'", template["Type"].as_str().unwrap_or_default()));
+        return Err(format!(
+            "Bad Template.Type '{}'",
+            template["Type"].as_str().unwrap_or_default()
+        ));
     }
     let service = &mut body["Service"];
     TemplateScope::new(&template, prefix, name)?.render_all(service)?;

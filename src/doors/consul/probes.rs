@@ -1,5 +1,6 @@
-//! A server's background work for the catalog: sending heartbeats to the leader, and running the health checks assigned to the
-//! server. This module schedules probes and interprets their results. The runtime does the I/O.
+//! A server's background work for the catalog: sending heartbeats to the leader, and running the
+//! health checks assigned to the server. This module schedules probes and interprets their results.
+//! The runtime does the I/O.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -37,38 +38,44 @@ use crate::context::Context;
 use crate::definitions::OUTPUT_MAX;
 use crate::inbox::ProbeResult;
 use crate::ops::{
-    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog, write_ops,
+    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog,
+    write_ops,
 };
 use crate::{host, tokens};
 
-/// The interval at which the server reads the catalog and sends a heartbeat. A server counts as dead after it misses four
-/// heartbeats.
+/// The interval at which the server reads the catalog and sends a heartbeat. A server counts as
+/// dead after it misses four heartbeats.
 const POLL_INTERVAL: Nanos = Nanos(200_000_000);
-/// The interval at which the catalog is scanned for this server's checks, even if no check has changed.
+/// The interval at which the catalog is scanned for this server's checks, even if no check has
+/// changed.
 const FULL_SCAN_INTERVAL: Nanos = Nanos(60_000_000_000);
 /// How long a server that was asked to leave waits for the record of its departure to be committed.
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of checks or probe results handled in one turn.
 const CHECKS_PER_TURN: usize = 500;
-/// The maximum number of probe results in one command. This many fit into a command even with the longest names and outputs.
+/// The maximum number of probe results in one command. This many fit into a command even with the
+/// longest names and outputs.
 const RESULTS_PER_COMMAND: usize = 100;
 
 /// A check's key in the catalog.
 type Key = Vec<u8>;
 
-/// Keeps this server registered in the catalog and runs the health checks assigned to it. Each node has one maintainer, on edge
-/// 0.
+/// Keeps this server registered in the catalog and runs the health checks assigned to it. Each node
+/// has one maintainer, on edge 0.
 #[derive(Default)]
 pub struct Maintainer {
     next_poll: Nanos,
     is_polling: bool,
     is_registering: bool,
-    /// Whether this server's node record in the catalog has matched the server's configuration at some point since startup.
+    /// Whether this server's node record in the catalog has matched the server's configuration at
+    /// some point since startup.
     is_node_current: bool,
-    /// The name of this server's node in the catalog. It is empty until the catalog has been read for the first time.
+    /// The name of this server's node in the catalog. It is empty until the catalog has been read
+    /// for the first time.
     local_name: String,
     is_on_loopback: bool,
-    /// The index of `Topic::Probes` and the time at which the last scan for this server's checks began.
+    /// The index of `Topic::Probes` and the time at which the last scan for this server's checks
+    /// began.
     last_scan: (u64, Nanos),
     scan: Option<Scan>,
     trackers: BTreeMap<Key, CheckTracker>,
@@ -89,15 +96,16 @@ pub struct Maintainer {
     completed_writes: u64,
     /// The value of `completed_writes` when the last catalog read began.
     completed_writes_at_read: u64,
-    /// The time at which the server stops even if its departure has not been committed. It is `None` until the server is asked to
-    /// leave.
+    /// The time at which the server stops even if its departure has not been committed. It is
+    /// `None` until the server is asked to leave.
     stop_deadline: Option<Nanos>,
 }
 
 /// A scan of all checks that finds those assigned to this server.
 struct Scan {
     state: Arc<State>,
-    /// How many of this server's commands with probe results had been applied when `state` was read.
+    /// How many of this server's commands with probe results had been applied when `state` was
+    /// read.
     applied_writes: u64,
     start_key: Key,
     assigned_keys: BTreeSet<Key>,
@@ -121,19 +129,26 @@ impl Maintainer {
         if config.leave_requested.load(Ordering::Acquire) {
             return self.stop_deadline.unwrap_or(Nanos(0));
         }
-        if self.scan.is_some() || self.can_evaluate_aliases() || config.probe_results.has_results() {
+        if self.scan.is_some() || self.can_evaluate_aliases() || config.probe_results.has_results()
+        {
             return Nanos(0);
         }
         let next_probe_at = self.probe_queue.first().map_or(Nanos::MAX, |(time, _)| *time);
         if self.is_polling { next_probe_at } else { next_probe_at.min(self.next_poll) }
     }
 
-    pub fn on_deadline<S>(&mut self, now: Nanos, config: &Config, sessions: &mut impl SessionAccess<S>) {
+    pub fn on_deadline<S>(
+        &mut self,
+        now: Nanos,
+        config: &Config,
+        sessions: &mut impl SessionAccess<S>,
+    ) {
         if config.leave_requested.load(Ordering::Acquire) {
             return self.leave(now, config, sessions);
         }
         let results = config.probe_results.take(CHECKS_PER_TURN);
-        let updates = results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
+        let updates =
+            results.into_iter().filter_map(|result| self.on_probe_result(now, result)).collect();
         self.write_results(updates, sessions);
         self.continue_scan(now, config);
         self.evaluate_aliases(now, sessions);
@@ -141,7 +156,8 @@ impl Maintainer {
         if !self.is_polling && self.next_poll <= now {
             self.next_poll = now.plus(POLL_INTERVAL);
             sessions.with_door_context(|cx| {
-                if cx.cluster_view().leader.is_some() && cx.cluster_view().local_member().is_some() {
+                if cx.cluster_view().leader.is_some() && cx.cluster_view().local_member().is_some()
+                {
                     self.is_polling = true;
                     self.completed_writes_at_read = self.completed_writes;
                     read_catalog(cx, Consistency::Local, TOKEN_MAINTAINER, QUERY_STATE);
@@ -150,8 +166,8 @@ impl Maintainer {
         }
     }
 
-    /// Records in the catalog that this server is leaving, so that other servers do not report it as failed, and then stops the
-    /// server.
+    /// Records in the catalog that this server is leaving, so that other servers do not report it
+    /// as failed, and then stops the server.
     fn leave<S>(&mut self, now: Nanos, config: &Config, sessions: &mut impl SessionAccess<S>) {
         if let Some(deadline) = self.stop_deadline {
             if deadline <= now {
@@ -187,33 +203,44 @@ impl Maintainer {
         });
         let (scanned_index, scanned_at) = self.last_scan;
         if self.scan.is_none()
-            && (state.topic_index(Topic::Probes) != scanned_index || scanned_at.plus(FULL_SCAN_INTERVAL) <= now)
+            && (state.topic_index(Topic::Probes) != scanned_index
+                || scanned_at.plus(FULL_SCAN_INTERVAL) <= now)
         {
             self.last_scan = (state.topic_index(Topic::Probes), now);
             let state = state.clone();
             let applied_writes = self.completed_writes_at_read;
-            self.scan = Some(Scan { state, applied_writes, start_key: Key::new(), assigned_keys: BTreeSet::new() });
+            self.scan = Some(Scan {
+                state,
+                applied_writes,
+                start_key: Key::new(),
+                assigned_keys: BTreeSet::new(),
+            });
         }
         let change_index = state.topic_index(Topic::Checks).max(state.topic_index(Topic::Services));
-        if self.alias_scan.is_none() && std::mem::replace(&mut self.aliases_index, change_index) != change_index {
+        if self.alias_scan.is_none()
+            && std::mem::replace(&mut self.aliases_index, change_index) != change_index
+        {
             self.alias_scan = Some(AliasScan::new(state.clone(), config.acl_mode != AclMode::Off));
             self.evaluate_aliases(now, sessions);
         }
     }
 
-    /// Sends the leader a heartbeat, and registers this server and the built-in ACL records if they are missing. `new_id` is an
-    /// unused id for a record that may have to be created.
+    /// Sends the leader a heartbeat, and registers this server and the built-in ACL records if they
+    /// are missing. `new_id` is an unused id for a record that may have to be created.
     fn send_heartbeat(&mut self, cx: &mut Cx<'_>, new_id: Id, config: &Config, state: &State) {
         let context = Context::new(config, cx.cluster_view());
         self.local_name = context.local_name();
         self.is_on_loopback = context.is_on_loopback();
         let mut ops = Ops::new(new_id, None);
         let has_rejoined = self.stop_deadline.is_none() && host::has_left(state, &self.local_name);
-        // Compare the stored node with the configuration, because the configured id or metadata may have changed while the server
-        // was stopped.
-        let is_as_configured = |node: Node<'_>| state.node(node.name).is_some_and(|old| old.same_content(&node));
-        self.is_node_current = self.is_node_current || host::with_local_node(&context, is_as_configured);
-        match state.server_timer(&self.local_name).filter(|_| !has_rejoined && self.is_node_current) {
+        // Compare the stored node with the configuration, because the configured id or metadata may
+        // have changed while the server was stopped.
+        let is_as_configured =
+            |node: Node<'_>| state.node(node.name).is_some_and(|old| old.same_content(&node));
+        self.is_node_current =
+            self.is_node_current || host::with_local_node(&context, is_as_configured);
+        match state.server_timer(&self.local_name).filter(|_| !has_rejoined && self.is_node_current)
+        {
             Some(timer) => cx.keep_alive(RealmId::Catalog, timer),
             None => host::register(&context, &mut ops),
         }
@@ -227,8 +254,8 @@ impl Maintainer {
         self.is_registering = false;
     }
 
-    /// Handles the outcome of a command with probe results. Schedules a new scan if the outcome is unknown or the command has
-    /// failed, for example because the disks are full.
+    /// Handles the outcome of a command with probe results. Schedules a new scan if the outcome is
+    /// unknown or the command has failed, for example because the disks are full.
     pub fn on_results_written(&mut self, is_applied: bool) {
         self.completed_writes += 1;
         if !is_applied {
@@ -247,7 +274,9 @@ impl Maintainer {
             scanned_check_count += 1;
             let (node, _) = split_key(&key);
             let is_local = |owner: &&str| *owner == self.local_name;
-            if !check.probe.is_empty() && owners(&servers, node, check.id).iter().flatten().any(is_local) {
+            if !check.probe.is_empty()
+                && owners(&servers, node, check.id).iter().flatten().any(is_local)
+            {
                 self.track(now, config, &scan, &key, &check);
                 scan.assigned_keys.insert(key.clone());
             }
@@ -257,8 +286,12 @@ impl Maintainer {
             self.scan = Some(scan);
             return;
         }
-        let unassigned_keys: Vec<Key> =
-            self.trackers.keys().filter(|key| !scan.assigned_keys.contains(*key)).cloned().collect();
+        let unassigned_keys: Vec<Key> = self
+            .trackers
+            .keys()
+            .filter(|key| !scan.assigned_keys.contains(*key))
+            .cloned()
+            .collect();
         unassigned_keys.iter().for_each(|key| self.untrack(key));
     }
 
@@ -266,16 +299,19 @@ impl Maintainer {
     fn track(&mut self, now: Nanos, config: &Config, scan: &Scan, key: &Key, check: &Check<'_>) {
         let (node, _) = split_key(key);
         let Some(node) = scan.state.node(node) else { return };
-        let has_same_definition =
-            |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
+        let has_same_definition = |tracker: &&mut CheckTracker| {
+            tracker.probe == check.probe && tracker.address == node.address
+        };
         if let Some(tracker) = self.trackers.get_mut(key).filter(has_same_definition) {
-            // An alias has no next probe that would correct the catalog, so it must be evaluated again.
+            // An alias has no next probe that would correct the catalog, so it must be evaluated
+            // again.
             if tracker.plan.alias.is_some() && !tracker.agrees_with(check) {
                 self.aliases_index = 0;
             }
 
-            // The stored status can differ from the tracker's for two reasons: the scanned state may not include this server's
-            // last write yet, or a client may have overwritten the status. A later scan tells the two cases apart.
+            // The stored status can differ from the tracker's for two reasons: the scanned state
+            // may not include this server's last write yet, or a client may have overwritten the
+            // status. A later scan tells the two cases apart.
             if !tracker.reconcile(check, scan.applied_writes) {
                 self.last_scan = (0, Nanos(0));
             }
@@ -296,7 +332,8 @@ impl Maintainer {
         } else {
             self.probe_queue.insert((first_probe_at, key.clone()));
         }
-        self.trackers.insert(key.clone(), CheckTracker::new(check, node.address, plan, now, first_probe_at));
+        self.trackers
+            .insert(key.clone(), CheckTracker::new(check, node.address, plan, now, first_probe_at));
     }
 
     fn untrack(&mut self, key: &Key) {
@@ -318,11 +355,16 @@ impl Maintainer {
             self.probe_count += 1;
             let number = self.probe_count;
             let inbox = config.probe_results.clone();
-            let is_local = self.is_on_loopback || split_key(&key).0.eq_ignore_ascii_case(&self.local_name);
-            let policy =
-                AddressPolicy { allows_all: tracker.plan.is_local && is_local, nets: config.probe_networks.clone() };
+            let is_local =
+                self.is_on_loopback || split_key(&key).0.eq_ignore_ascii_case(&self.local_name);
+            let policy = AddressPolicy {
+                allows_all: tracker.plan.is_local && is_local,
+                nets: config.probe_networks.clone(),
+            };
             let result_key = key.clone();
-            let on_done = move |status, output| inbox.push(ProbeResult { key: result_key, number, status, output });
+            let on_done = move |status, output| {
+                inbox.push(ProbeResult { key: result_key, number, status, output })
+            };
             self.probe_slots.limit = config.check_threads;
             match tracker.start(&self.probe_slots, now, number, policy, on_done) {
                 Some(probe) => (hooks.probe)(probe),
@@ -331,10 +373,17 @@ impl Maintainer {
         }
     }
 
-    /// Records a probe's result and schedules the check's next probe. If the catalog must be updated, returns the check's key,
-    /// status and output.
-    fn on_probe_result(&mut self, now: Nanos, result: ProbeResult) -> Option<(Key, String, String)> {
-        let tracker = self.trackers.get_mut(&result.key).filter(|tracker| tracker.in_flight == Some(result.number))?;
+    /// Records a probe's result and schedules the check's next probe. If the catalog must be
+    /// updated, returns the check's key, status and output.
+    fn on_probe_result(
+        &mut self,
+        now: Nanos,
+        result: ProbeResult,
+    ) -> Option<(Key, String, String)> {
+        let tracker = self
+            .trackers
+            .get_mut(&result.key)
+            .filter(|tracker| tracker.in_flight == Some(result.number))?;
         tracker.in_flight = None;
         tracker.next_probe_at = now.plus(tracker.plan.interval);
         self.probe_queue.insert((tracker.next_probe_at, result.key.clone()));
@@ -342,8 +391,8 @@ impl Maintainer {
         Some((result.key, status, output))
     }
 
-    /// Whether a pass over the aliases can go on. It waits for its last command, so that its results cannot crowd out the writes
-    /// of clients.
+    /// Whether a pass over the aliases can go on. It waits for its last command, so that its
+    /// results cannot crowd out the writes of clients.
     fn can_evaluate_aliases(&self) -> bool {
         self.alias_scan.is_some() && self.completed_writes >= self.last_alias_write
     }
@@ -358,7 +407,8 @@ impl Maintainer {
         for key in self.aliases.range(std::mem::take(&mut scan.next_key)..) {
             let Some(tracker) = self.trackers.get_mut(key) else { continue };
             let Some((node, service)) = &tracker.plan.alias else { continue };
-            let result = (updates.len() < RESULTS_PER_COMMAND).then(|| scan.evaluate(split_key(key), node, service));
+            let result = (updates.len() < RESULTS_PER_COMMAND)
+                .then(|| scan.evaluate(split_key(key), node, service));
             let Some((status, output)) = result.flatten() else {
                 scan.next_key = key.clone();
                 self.alias_scan = Some(scan);
@@ -374,15 +424,26 @@ impl Maintainer {
         }
     }
 
-    fn write_results<S>(&mut self, updates: Vec<(Key, String, String)>, sessions: &mut impl SessionAccess<S>) {
+    fn write_results<S>(
+        &mut self,
+        updates: Vec<(Key, String, String)>,
+        sessions: &mut impl SessionAccess<S>,
+    ) {
         for updates in updates.chunks(RESULTS_PER_COMMAND) {
             self.submitted_writes += 1;
             let mut ops = Ops::new([0; 16], None);
             for (key, status, output) in updates {
-                self.trackers.get_mut(key).into_iter().for_each(|tracker| tracker.last_command = self.submitted_writes);
+                self.trackers
+                    .get_mut(key)
+                    .into_iter()
+                    .for_each(|tracker| tracker.last_command = self.submitted_writes);
                 let (node, id) = split_key(key);
                 let output = truncate_output(output);
-                ops.push(&Op::ProbeResult(&self.local_name, node, Check { id, status, output, ..Check::default() }));
+                ops.push(&Op::ProbeResult(
+                    &self.local_name,
+                    node,
+                    Check { id, status, output, ..Check::default() },
+                ));
             }
             sessions.with_door_context(|cx| write_ops(cx, TOKEN_PROBE_RESULTS, &ops.payload));
         }

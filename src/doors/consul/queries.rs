@@ -11,18 +11,34 @@ use crate::prepared::{META, NOT_FOUND, PreparedQuery, render_template};
 use crate::query_permissions;
 use crate::records::{REDACTED, parse_fields, parse_uuid};
 
-pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Queries));
-    reply.list(request, &[], &ListSource::by_names(state, TableId::Queries, &[]), |rows, id, record| {
-        let query = Query::open(record).filter(|query| query_permissions::is_listed(context, query));
-        if let (Some(id), Some(query)) = (id.last_chunk(), query) {
-            rows.add(|out| query_permissions::put_redacted(out, context, id, &query));
-        }
-    })
+    reply.list(
+        request,
+        &[],
+        &ListSource::by_names(state, TableId::Queries, &[]),
+        |rows, id, record| {
+            let query =
+                Query::open(record).filter(|query| query_permissions::is_listed(context, query));
+            if let (Some(id), Some(query)) = (id.last_chunk(), query) {
+                rows.add(|out| query_permissions::put_redacted(out, context, id, &query));
+            }
+        },
+    )
 }
 
 /// Handles `/v1/query/ID`, `/v1/query/NAME/execute` and `/v1/query/NAME/explain`.
-pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn get(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing query")?;
     reply.set_index(1);
     if let Some(name) = name.strip_suffix("/execute") {
@@ -42,17 +58,24 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
     let query = state.query(&id).ok_or_else(|| ApiError::new(404, NOT_FOUND))?;
     query_permissions::check_read(context, &query, true)?;
     ready!(reply.block_on_topic(request, state, Topic::Queries));
-    put_list(&mut reply.body, [query], |out, query| query_permissions::put_redacted(out, context, &id, &query));
+    put_list(&mut reply.body, [query], |out, query| {
+        query_permissions::put_redacted(out, context, &id, &query)
+    });
     Ok(Progress::Done)
 }
 
 fn parse_id(text: &str, prefix: &str) -> Result<Id, ApiError> {
-    let error_text = || format!("{prefix}failed prepared query lookup: index error: UUID must be 36 characters");
+    let error_text =
+        || format!("{prefix}failed prepared query lookup: index error: UUID must be 36 characters");
     parse_uuid(text).ok_or_else(|| server_error(error_text()))
 }
 
 /// Returns the id in the path, if that query exists and the caller may change it.
-fn writable_query_id(request: &Request, context: &Context<'_>, state: &State) -> Result<Id, ApiError> {
+fn writable_query_id(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+) -> Result<Id, ApiError> {
     let text = request.required_name("Missing query")?;
     let id = parse_id(text, "Prepared Query lookup failed: ")?;
     let not_found = || server_error(format!("Cannot modify non-existent prepared query: '{text}'"));
@@ -60,7 +83,12 @@ fn writable_query_id(request: &Request, context: &Context<'_>, state: &State) ->
     Ok(id)
 }
 
-pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn create(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = decode(&request.body)?;
     if schema::text(&object, "ID") != Ok("") {
         return Err(server_error("ID must be empty when creating a new prepared query"));
@@ -69,14 +97,28 @@ pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut
     Ok(WritePlan::Commit(respond_created))
 }
 
-pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn update(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
     put(&object, Verb::Cas, &writable_query_id(request, context, state)?, context, state, ops)?;
     Ok(WritePlan::Commit(respond_changed))
 }
 
-pub fn delete(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    ops.push(&Op::Query(Verb::Delete, writable_query_id(request, context, state)?, Query::default()));
+pub fn delete(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
+    ops.push(&Op::Query(
+        Verb::Delete,
+        writable_query_id(request, context, state)?,
+        Query::default(),
+    ));
     Ok(WritePlan::Commit(respond_changed))
 }
 
@@ -91,15 +133,25 @@ fn put(
     let name = schema::text(object, "Name").unwrap_or_default();
     let template = schema::get(object, "Template").as_object();
     let is_template = template.is_some_and(|template| schema::text(template, "Type") != Ok(""));
-    query_permissions::check_write(context, &Query { name, is_template: is_template.into(), ..Query::default() })?;
+    query_permissions::check_write(
+        context,
+        &Query { name, is_template: is_template.into(), ..Query::default() },
+    )?;
     if parse_uuid(name).is_some_and(|id| state.query(&id).is_some()) {
-        return Err(server_error(format!("raft apply failed: name '{name}' aliases an existing query ID")));
+        return Err(server_error(format!(
+            "raft apply failed: name '{name}' aliases an existing query ID"
+        )));
     }
     put_definition(object, verb, id, ops)
 }
 
 /// Validates a query's definition and appends the operation that stores it.
-pub fn put_definition(object: &JsonObject, verb: Verb, id: &Id, ops: &mut Ops) -> Result<(), ApiError> {
+pub fn put_definition(
+    object: &JsonObject,
+    verb: Verb,
+    id: &Id,
+    ops: &mut Ops,
+) -> Result<(), ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
     let name = text("Name")?;
     let session = text("Session")?;
@@ -119,7 +171,11 @@ pub fn put_definition(object: &JsonObject, verb: Verb, id: &Id, ops: &mut Ops) -
     }
     let session = session_id.as_ref().map_or(&[][..], |id| id);
     let is_template = is_template.into();
-    ops.push(&Op::Query(verb, *id, Query { name, session, is_template, body: &body, ..Query::default() }));
+    ops.push(&Op::Query(
+        verb,
+        *id,
+        Query { name, session, is_template, body: &body, ..Query::default() },
+    ));
     Ok(())
 }
 
@@ -127,13 +183,15 @@ fn validate(fields: &JsonObject, is_unbound: bool) -> Result<(), String> {
     let service = &fields["Service"];
     let ttl = fields["DNS"]["TTL"].as_str().unwrap_or_default();
     let failover = &service["Failover"];
-    let is_non_empty = |name: &str| failover[name].as_array().is_some_and(|items| !items.is_empty());
+    let is_non_empty =
+        |name: &str| failover[name].as_array().is_some_and(|items| !items.is_empty());
     let nearest_count = failover["NearestN"].as_i64().unwrap_or(0);
     match () {
         () if is_unbound => Err("Must be bound to a session".into()),
-        () if fields["Token"] == REDACTED => {
-            Err(format!("Bad Token '{REDACTED}', it looks like a query definition with a redacted token was submitted"))
-        }
+        () if fields["Token"] == REDACTED => Err(format!(
+            "Bad Token '{REDACTED}', it looks like a query definition with a redacted token was \
+             submitted"
+        )),
         () if service["Service"] == "" => Err("Must provide a Service name to query".into()),
         () if nearest_count < 0 => Err(format!("Bad NearestN '{nearest_count}', must be >= 0")),
         () if is_non_empty("Targets") && (nearest_count != 0 || is_non_empty("Datacenters")) => {
@@ -146,7 +204,11 @@ fn validate(fields: &JsonObject, is_unbound: bool) -> Result<(), String> {
     }
 }
 
-fn respond_created(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+fn respond_created(
+    _: &Request,
+    result: &ApplyResult<'_>,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     result.check("raft apply failed: ")?;
     result.respond_with_id("query", reply)
 }

@@ -1,5 +1,6 @@
-//! Permissions on prepared queries. As in Consul, rules apply to a query's name. An unnamed query is omitted from lists but can
-//! be read by id. A query's token is shown only to callers who may write ACLs.
+//! Permissions on prepared queries. As in Consul, rules apply to a query's name. An unnamed query
+//! is omitted from lists but can be read by id. A query's token is shown only to callers who may
+//! write ACLs.
 
 use quorate_realms::catalog::records::{Id, Query};
 use quorate_realms::catalog::rules::{Access, Resource};
@@ -11,19 +12,20 @@ use crate::json::JsonObject;
 use crate::records::{REDACTED, parse_fields, put_query};
 use crate::schema;
 
-/// Returns the name that ACL rules apply to, or `None` for an unnamed query. A template's empty name counts as a name, because it
-/// matches all names.
+/// Returns the name that ACL rules apply to, or `None` for an unnamed query. A template's empty
+/// name counts as a name, because it matches all names.
 fn acl_name<'a>(query: &Query<'a>) -> Option<&'a str> {
     (!query.name.is_empty() || query.is_template == 1).then_some(query.name)
 }
 
 /// Whether the caller may see the query in the response to `GET /v1/query`.
 pub fn is_listed(context: &Context<'_>, query: &Query<'_>) -> bool {
-    context.can_read_secrets() || acl_name(query).is_some_and(|name| context.can_read(Resource::Query, name))
+    context.can_read_secrets()
+        || acl_name(query).is_some_and(|name| context.can_read(Resource::Query, name))
 }
 
-/// Checks that the caller may read the query. `by_id` is true for a lookup by id, which needs no permission if the query is
-/// unnamed.
+/// Checks that the caller may read the query. `by_id` is true for a lookup by id, which needs no
+/// permission if the query is unnamed.
 pub fn check_read(context: &Context<'_>, query: &Query<'_>, by_id: bool) -> Result<(), ApiError> {
     match acl_name(query) {
         _ if context.can_read_secrets() => Ok(()),
@@ -33,8 +35,8 @@ pub fn check_read(context: &Context<'_>, query: &Query<'_>, by_id: bool) -> Resu
     }
 }
 
-/// Checks that the caller may change the query, before any work is done for the change. The realm checks again in log order,
-/// except for templates with an empty name, which are checked only here.
+/// Checks that the caller may change the query, before any work is done for the change. The realm
+/// checks again in log order, except for templates with an empty name, which are checked only here.
 pub fn check_write(context: &Context<'_>, query: &Query<'_>) -> Result<(), ApiError> {
     acl_name(query).map_or(Ok(()), |name| context.require(Resource::Query, Access::ToWrite, name))
 }

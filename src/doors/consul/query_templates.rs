@@ -1,5 +1,6 @@
-//! Expands the variables of prepared query templates. Any string in the query's `Service` may contain `${name.full}`,
-//! `${name.prefix}`, `${name.suffix}`, `${agent.segment}` and `${match(N)}`.
+//! Expands the variables of prepared query templates. Any string in the query's `Service` may
+//! contain `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${agent.segment}` and
+//! `${match(N)}`.
 
 use std::cell::Cell;
 
@@ -20,7 +21,11 @@ pub struct TemplateScope<'a> {
 }
 
 impl<'a> TemplateScope<'a> {
-    pub fn new(template: &Value, prefix: &'a str, name: &'a str) -> Result<TemplateScope<'a>, String> {
+    pub fn new(
+        template: &Value,
+        prefix: &'a str,
+        name: &'a str,
+    ) -> Result<TemplateScope<'a>, String> {
         let pattern = template["Regexp"].as_str().unwrap_or_default();
         let pattern = pattern::compile(pattern).map_err(|error| format!("Bad Regexp: {error}"))?;
         let capture_groups = pattern.captures(name).unwrap_or_default();
@@ -31,12 +36,16 @@ impl<'a> TemplateScope<'a> {
         Some(match expression {
             "name.full" => self.name,
             "name.prefix" => self.prefix,
-            // Remove the prefix by its length, because the requested name may spell it in a different case.
+            // Remove the prefix by its length, because the requested name may spell it in a
+            // different case.
             "name.suffix" => self.name.get(self.prefix.len()..).unwrap_or_default(),
             "agent.segment" => "",
             _ => {
                 let group_number = expression.strip_prefix("match(")?.strip_suffix(')')?.trim();
-                self.capture_groups.get(group_number.parse::<usize>().ok()?).copied().unwrap_or_default()
+                self.capture_groups
+                    .get(group_number.parse::<usize>().ok()?)
+                    .copied()
+                    .unwrap_or_default()
             }
         })
     }
@@ -51,14 +60,19 @@ impl<'a> TemplateScope<'a> {
                 rest = after;
                 continue;
             }
-            let format_error =
-                || format!("Bad format '{text}' in Service: only names and match(N) are allowed in ${{}}");
+            let format_error = || {
+                format!(
+                    "Bad format '{text}' in Service: only names and match(N) are allowed in ${{}}"
+                )
+            };
             let (expression, after) = after.split_once('}').ok_or_else(format_error)?;
             out.push_str(before);
             let value = self.value(expression.trim()).ok_or_else(format_error)?;
             self.expanded_bytes.set(self.expanded_bytes.get() + value.len());
             if self.expanded_bytes.get() > EXPANDED_MAX {
-                return Err(format!("The template adds more than {EXPANDED_MAX} bytes; use a shorter name"));
+                return Err(format!(
+                    "The template adds more than {EXPANDED_MAX} bytes; use a shorter name"
+                ));
             }
             out.push_str(value);
             rest = after;
@@ -71,7 +85,9 @@ impl<'a> TemplateScope<'a> {
         match value {
             Value::String(text) if text.contains("${") => *text = self.render(text)?,
             Value::Array(items) => items.iter_mut().try_for_each(|item| self.render_all(item))?,
-            Value::Object(items) => items.values_mut().try_for_each(|item| self.render_all(item))?,
+            Value::Object(items) => {
+                items.values_mut().try_for_each(|item| self.render_all(item))?
+            }
             _ => {}
         }
         Ok(())
@@ -97,7 +113,9 @@ mod tests {
             service,
             json!({"Service": "db-main", "Tags": ["eu", "", "a db-main-eu, geo-, geo-db-main-eu", "${x}"]})
         );
-        assert!(scope.render_all(&mut json!("${nix}")).unwrap_err().starts_with("Bad format '${nix}'"));
+        assert!(
+            scope.render_all(&mut json!("${nix}")).unwrap_err().starts_with("Bad format '${nix}'")
+        );
         assert!(TemplateScope::new(&json!({"Regexp": "("}), "", "").is_err());
     }
 }

@@ -95,7 +95,12 @@ pub fn put_instance(out: &mut Vec<u8>, node: &Node<'_>, service: &Service<'_>) {
     object.raw("ServiceTags", service.tags);
     let mut service_fields = parse_fields(service.body);
     // This endpoint always includes these fields, and shows missing metadata as an empty object.
-    let defaults = [("Kind", "".into()), ("Port", 0.into()), ("SocketPath", "".into()), ("Meta", Map::new().into())];
+    let defaults = [
+        ("Kind", "".into()),
+        ("Port", 0.into()),
+        ("SocketPath", "".into()),
+        ("Meta", Map::new().into()),
+    ];
     for (name, default) in defaults {
         let value = service_fields.entry(name).or_insert(Value::Null);
         if value.is_null() {

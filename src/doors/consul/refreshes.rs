@@ -1,9 +1,9 @@
-//! Batches refreshes, which are updates of TTL checks that change neither status nor output. A refresh only resets the check's
-//! timer on the leader and is not logged (see `catalog::heartbeats`). If the timer has just expired, the update is logged after
-//! all.
+//! Batches refreshes, which are updates of TTL checks that change neither status nor output. A
+//! refresh only resets the check's timer on the leader and is not logged (see
+//! `catalog::heartbeats`). If the timer has just expired, the update is logged after all.
 //!
-//! Each refresh needs a quorum to confirm the leader, so concurrent refreshes are sent together as one round. A client that is
-//! alone in refreshing is not delayed.
+//! Each refresh needs a quorum to confirm the leader, so concurrent refreshes are sent together as
+//! one round. A client that is alone in refreshing is not delayed.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,8 @@ const ROUND_INTERVAL: Nanos = Nanos(10_000_000);
 
 #[derive(Default)]
 pub struct RefreshBatcher {
-    /// The recent refreshes, each with its arrival time, its timer's id, and the payload of the equivalent logged write.
+    /// The recent refreshes, each with its arrival time, its timer's id, and the payload of the
+    /// equivalent logged write.
     recent_updates: VecDeque<(Nanos, u64, Vec<u8>)>,
     /// The refreshes that wait for the next round, each as its connection and its timer's id.
     next_round: Vec<(ConnId, u64)>,
@@ -33,7 +34,9 @@ impl RefreshBatcher {
         }
         self.next_round.push((conn, timer));
         let is_old = |(time, ..): &(Nanos, u64, Vec<u8>)| time.plus(RETENTION) < now;
-        while self.recent_updates.len() >= RECENT_UPDATES_MAX || self.recent_updates.front().is_some_and(is_old) {
+        while self.recent_updates.len() >= RECENT_UPDATES_MAX
+            || self.recent_updates.front().is_some_and(is_old)
+        {
             self.recent_updates.pop_front();
         }
         self.recent_updates.push_back((now, timer, payload.to_vec()));
@@ -50,9 +53,11 @@ impl RefreshBatcher {
         round
     }
 
-    /// Removes the latest update of an expired timer, and returns the payload of the equivalent write.
+    /// Removes the latest update of an expired timer, and returns the payload of the equivalent
+    /// write.
     pub fn take_payload(&mut self, timer: u64) -> Option<Vec<u8>> {
-        let index = self.recent_updates.iter().rposition(|(_, entry_timer, _)| *entry_timer == timer)?;
+        let index =
+            self.recent_updates.iter().rposition(|(_, entry_timer, _)| *entry_timer == timer)?;
         self.recent_updates.remove(index).map(|(.., payload)| payload)
     }
 }

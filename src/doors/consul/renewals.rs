@@ -1,4 +1,5 @@
-//! Batches an edge's renewals of Consul sessions into one command. After a quiet period, a renewal is sent immediately.
+//! Batches an edge's renewals of Consul sessions into one command. After a quiet period, a renewal
+//! is sent immediately.
 
 use std::collections::VecDeque;
 
@@ -15,7 +16,8 @@ use crate::ops::{TOKEN_RENEWALS, catalog_header};
 use crate::records::put_session;
 use crate::reply::Reply;
 
-/// The minimum interval between two renewal commands, unless renewals are left over from a full batch.
+/// The minimum interval between two renewal commands, unless renewals are left over from a full
+/// batch.
 const BATCH_INTERVAL: Nanos = Nanos(40_000_000);
 /// The maximum number of renewals in one command.
 const BATCH_MAX: usize = 256;
@@ -44,7 +46,8 @@ impl RenewalBatcher {
     }
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
-        let batch = self.next_batch.drain(..self.next_batch.len().min(BATCH_MAX)).collect::<Vec<_>>();
+        let batch =
+            self.next_batch.drain(..self.next_batch.len().min(BATCH_MAX)).collect::<Vec<_>>();
         cx.write(&catalog_header(ops::RENEW), TOKEN_RENEWALS, |out| {
             for Renewal { caller, id, .. } in &batch {
                 Caller::write(*caller, out);
@@ -57,22 +60,32 @@ impl RenewalBatcher {
         }
     }
 
-    /// Calls `respond` for each renewal of the oldest command. The reply is `None` if the outcome is unknown.
-    pub fn on_outcome(&mut self, outcome: Outcome<'_>, mut respond: impl FnMut(ConnId, Option<Reply>)) {
+    /// Calls `respond` for each renewal of the oldest command. The reply is `None` if the outcome
+    /// is unknown.
+    pub fn on_outcome(
+        &mut self,
+        outcome: Outcome<'_>,
+        mut respond: impl FnMut(ConnId, Option<Reply>),
+    ) {
         let batch = self.in_flight.pop_front().unwrap_or_default();
         let result = outcome.reply().filter(|reply| reply.status == Status::Ok);
         let mut fields = FieldReader(result.map_or(&[], |result| result.body));
         for Renewal { conn, id, .. } in batch {
-            // In the realm's reply, each renewal starts with a byte: 1 for renewed, 2 for denied, and any other value for not
-            // found.
+            // In the realm's reply, each renewal starts with a byte: 1 for renewed, 2 for denied,
+            // and any other value for not found.
             let response = match fields.byte() {
                 Some(1) => records::Session::take(&mut fields).map(|session| {
                     let mut reply = Reply::default();
-                    put_list(&mut reply.body, [session], |out, session| put_session(out, &id, &session));
+                    put_list(&mut reply.body, [session], |out, session| {
+                        put_session(out, &id, &session)
+                    });
                     reply
                 }),
                 Some(2) => fields.text().map(|error| ApiError::new(403, error.to_owned()).into()),
-                Some(_) => Some(ApiError::new(404, format!("Session id '{}' not found", format_uuid(&id))).into()),
+                Some(_) => Some(
+                    ApiError::new(404, format!("Session id '{}' not found", format_uuid(&id)))
+                        .into(),
+                ),
                 None => None,
             };
             respond(conn, response);

@@ -40,10 +40,11 @@ pub struct Reply {
     index: Option<u64>,
     /// Whether `index` can decrease. See `block_on_unordered`.
     is_unordered: bool,
-    /// Whether the requested record does not exist, and did not exist at the index that the client has seen.
+    /// Whether the requested record does not exist, and did not exist at the index that the client
+    /// has seen.
     pub is_missing: bool,
-    /// Work that the handler has done beyond what the body's length reflects. The caller charges it to the turn through
-    /// `Cx::spend`.
+    /// Work that the handler has done beyond what the body's length reflects. The caller charges it
+    /// to the turn through `Cx::spend`.
     pub work: usize,
     headers: Vec<(&'static str, Cow<'static, str>)>,
     pub(super) cursor: ListCursor,
@@ -60,15 +61,21 @@ pub struct Encoding {
 impl Encoding {
     fn new(request: &Request, reply: &Reply, is_complete: bool) -> Encoding {
         let is_json = reply.content_type.is_empty() && !reply.body.is_empty();
-        let should_compress =
-            request.accepts_gzip && reply.archive.is_none() && (!is_complete || reply.body.len() >= GZIP_BYTES_MIN);
+        let should_compress = request.accepts_gzip
+            && reply.archive.is_none()
+            && (!is_complete || reply.body.len() >= GZIP_BYTES_MIN);
         Encoding {
             indenter: (is_json && request.has_param("pretty")).then(Indenter::default),
             gzip: should_compress.then(GzipStream::default),
         }
     }
 
-    fn encode<'a>(&mut self, compressor: &mut Compressor, part: &'a [u8], is_last: bool) -> Cow<'a, [u8]> {
+    fn encode<'a>(
+        &mut self,
+        compressor: &mut Compressor,
+        part: &'a [u8],
+        is_last: bool,
+    ) -> Cow<'a, [u8]> {
         let mut part = Cow::Borrowed(part);
         if let Some(indenter) = &mut self.indenter {
             let mut indented_part = Vec::with_capacity(part.len() * 2);
@@ -109,16 +116,24 @@ impl Reply {
             + self.archive.as_ref().map_or(0, |_| COMPRESSOR_BYTES)
     }
 
-    /// Sets the response's index to `index`, the index of the data's last change. If the request is a blocking query that has
-    /// already seen that index, returns `Progress::Wait` with `notifications`.
-    pub fn block_on(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
+    /// Sets the response's index to `index`, the index of the data's last change. If the request is
+    /// a blocking query that has already seen that index, returns `Progress::Wait` with
+    /// `notifications`.
+    pub fn block_on(
+        &mut self,
+        request: &Request,
+        index: u64,
+        notifications: &[Notification<'_>],
+    ) -> Progress {
         let index = index.max(1); // A client that received 0 would never block.
         self.index = Some(index);
         if request.index == 0 || request.is_wait_over || index > request.index {
             return Progress::Done;
         }
         let mut encoded_notifications = Vec::new();
-        notifications.iter().for_each(|notification| notification.write(&mut encoded_notifications));
+        notifications
+            .iter()
+            .for_each(|notification| notification.write(&mut encoded_notifications));
         Progress::Wait(encoded_notifications)
     }
 
@@ -127,15 +142,21 @@ impl Reply {
         self.block_on(request, state.topic_index(topic), &[Notification::Topic(topic as u8)])
     }
 
-    /// Like `block_on_topic`, for an index that is not monotonic: any different index counts as a change.
+    /// Like `block_on_topic`, for an index that is not monotonic: any different index counts as a
+    /// change.
     pub fn block_on_unordered(&mut self, request: &Request, index: u64, topic: Topic) -> Progress {
         self.is_unordered = true;
-        let request = Request { index: if index == request.index { index } else { 0 }, ..request.clone() };
+        let request =
+            Request { index: if index == request.index { index } else { 0 }, ..request.clone() };
         self.block_on(&request, index, &[Notification::Topic(topic as u8)])
     }
 
-    /// Calls `step` to write the next part of a snapshot archive. `step` must return true when it has written the last part.
-    pub fn write_archive(&mut self, mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> bool) -> Progress {
+    /// Calls `step` to write the next part of a snapshot archive. `step` must return true when it
+    /// has written the last part.
+    pub fn write_archive(
+        &mut self,
+        mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> bool,
+    ) -> Progress {
         let is_last = step(self.archive.get_or_insert_default(), &mut self.body);
         if !self.body.is_empty() {
             self.cursor.has_started = true;
@@ -148,8 +169,8 @@ impl Reply {
         self.index = Some(index);
     }
 
-    /// Like `block_on`, for a record of `topic` that does not exist. A query that is waiting for the record's creation keeps
-    /// waiting, even if the topic's index has grown.
+    /// Like `block_on`, for a record of `topic` that does not exist. A query that is waiting for
+    /// the record's creation keeps waiting, even if the topic's index has grown.
     pub fn block_on_missing(
         &mut self,
         request: &Request,
@@ -157,11 +178,16 @@ impl Reply {
         topic: Topic,
         notification: Notification<'_>,
     ) -> Progress {
-        // If this node lags behind the client's index, the client may have seen the record, and then waits for its deletion.
+        // If this node lags behind the client's index, the client may have seen the record, and
+        // then waits for its deletion.
         self.is_missing = state.index().max(1) >= request.index;
 
         let index = state.topic_index(topic);
-        let index = if request.was_missing && !request.is_wait_over { request.index.min(index) } else { index };
+        let index = if request.was_missing && !request.is_wait_over {
+            request.index.min(index)
+        } else {
+            index
+        };
         self.block_on(request, index, &[notification])
     }
 
@@ -173,8 +199,9 @@ impl Reply {
         self.body = error.text.into_owned().into_bytes();
     }
 
-    /// Returns the response's index. The response satisfies the blocking queries whose `?index` is lower. `None` means that the
-    /// response has no monotonic index, and then it satisfies all of them.
+    /// Returns the response's index. The response satisfies the blocking queries whose `?index` is
+    /// lower. `None` means that the response has no monotonic index, and then it satisfies all of
+    /// them.
     pub fn index(&self) -> Option<u64> {
         self.index.filter(|_| !self.is_unordered)
     }
@@ -183,12 +210,14 @@ impl Reply {
         self.headers.push((name, value.into()));
     }
 
-    /// Adds `FILTERED_HEADER` if ACLs have hidden rows from the caller. Anonymous callers do not receive this header.
+    /// Adds `FILTERED_HEADER` if ACLs have hidden rows from the caller. Anonymous callers do not
+    /// receive this header.
     pub fn report_filtered(&mut self, request: &Request, context: &Context<'_>) {
         let is_reported = self.headers.iter().any(|(name, _)| *name == FILTERED_HEADER);
         // `/v1/txn` gets no header, because a transaction reports hidden rows in its body.
         let is_txn = request.route.path == "/v1/txn";
-        if context.authorizer.has_filtered() && !request.token.is_empty() && !is_reported && !is_txn {
+        if context.authorizer.has_filtered() && !request.token.is_empty() && !is_reported && !is_txn
+        {
             self.add_header(FILTERED_HEADER, "true");
         }
     }
@@ -207,14 +236,21 @@ impl Reply {
     }
 
     /// Appends the complete response to `out`.
-    pub fn write(&self, request: &Request, status: NodeStatus<'_>, compressor: &mut Compressor, out: &mut Vec<u8>) {
+    pub fn write(
+        &self,
+        request: &Request,
+        status: NodeStatus<'_>,
+        compressor: &mut Compressor,
+        out: &mut Vec<u8>,
+    ) {
         let mut encoding = Encoding::new(request, self, true);
         let body = encoding.encode(compressor, &self.body, true);
         self.put_head(request, status, &encoding, out);
         http1::put_body(out, &body);
     }
 
-    /// Appends the body written so far to `out` and clears it. The first call also writes the head and initializes `encoding`.
+    /// Appends the body written so far to `out` and clears it. The first call also writes the head
+    /// and initializes `encoding`.
     pub fn write_part(
         &mut self,
         request: &Request,
@@ -227,7 +263,8 @@ impl Reply {
         let encoding = encoding.get_or_insert_with(|| {
             let encoding = Encoding::new(request, self, false);
             self.put_head(request, status, &encoding, out);
-            let framing: &[u8] = if request.is_http10 { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" };
+            let framing: &[u8] =
+                if request.is_http10 { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" };
             out.extend_from_slice(framing);
             encoding
         });
@@ -243,19 +280,29 @@ impl Reply {
         self.body.clear();
     }
 
-    fn put_head(&self, request: &Request, status: NodeStatus<'_>, encoding: &Encoding, out: &mut Vec<u8>) {
+    fn put_head(
+        &self,
+        request: &Request,
+        status: NodeStatus<'_>,
+        encoding: &Encoding,
+        out: &mut Vec<u8>,
+    ) {
         http1::put_status(out, if self.status == 0 { 200 } else { self.status });
         if encoding.gzip.is_some() {
             out.extend_from_slice(b"Content-Encoding: gzip\r\n");
         }
-        // Send the content type if there is a body, and also for an empty value that was read with `?raw`.
-        if !self.body.is_empty() || !self.content_type.is_empty() && self.content_type != PLAIN_TEXT {
+        // Send the content type if there is a body, and also for an empty value that was read with
+        // `?raw`.
+        if !self.body.is_empty() || !self.content_type.is_empty() && self.content_type != PLAIN_TEXT
+        {
             let content_type = if self.content_type.is_empty() { JSON } else { self.content_type };
             http1::put_header(out, "Content-Type", content_type.as_bytes());
         }
         put_api_headers(status.acl_mode, out);
         match self.index {
-            Some(index) if self.is_unordered => http1::put_header(out, "X-Consul-Index", index.to_string().as_bytes()),
+            Some(index) if self.is_unordered => {
+                http1::put_header(out, "X-Consul-Index", index.to_string().as_bytes())
+            }
             Some(index) => self.put_read_headers(request, status, index, out),
             None => {}
         }
@@ -265,11 +312,19 @@ impl Reply {
     }
 
     /// Writes the headers that report a read's index, consistency and staleness.
-    fn put_read_headers(&self, request: &Request, status: NodeStatus<'_>, index: u64, out: &mut Vec<u8>) {
+    fn put_read_headers(
+        &self,
+        request: &Request,
+        status: NodeStatus<'_>,
+        index: u64,
+        out: &mut Vec<u8>,
+    ) {
         let NodeStatus { cluster_view, now, .. } = status;
         let is_error = self.content_type == PLAIN_TEXT;
         if !is_error
-            && ["/v1/catalog/", "/v1/health/", "/v1/query/"].iter().any(|prefix| request.route.path.starts_with(prefix))
+            && ["/v1/catalog/", "/v1/health/", "/v1/query/"]
+                .iter()
+                .any(|prefix| request.route.path.starts_with(prefix))
         {
             let level = match () {
                 () if request.is_cached() => "leader",
@@ -285,7 +340,14 @@ impl Reply {
         out.extend_from_slice(b"\r\nX-Consul-Knownleader: ");
         out.extend_from_slice(known_leader);
         out.extend_from_slice(b"\r\nX-Consul-Lastcontact: ");
-        put_decimal(out, if request.is_stale { cluster_view.time_since_leader_contact(now).0 / 1_000_000 } else { 0 });
+        put_decimal(
+            out,
+            if request.is_stale {
+                cluster_view.time_since_leader_contact(now).0 / 1_000_000
+            } else {
+                0
+            },
+        );
         out.extend_from_slice(b"\r\nX-Consul-Query-Backend: blocking-query\r\n");
         if request.is_cached() {
             out.extend_from_slice(b"X-Cache: HIT\r\nAge: 0\r\n");

@@ -17,14 +17,15 @@ const WAIT_MAX: Nanos = Nanos(600_000_000_000);
 const DEFAULT_WAIT: Nanos = Nanos(300_000_000_000);
 
 /// The routes that support `?cached` in Consul.
-const CACHED_ROUTES: &[&str] = &["/v1/catalog/services", "/v1/catalog/service/", "/v1/health/service/", "/v1/query/"];
+const CACHED_ROUTES: &[&str] =
+    &["/v1/catalog/services", "/v1/catalog/service/", "/v1/health/service/", "/v1/query/"];
 
 /// The permission that a route needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Permission(pub Resource, pub Access);
 
-/// The route that a request has matched. Unlike `routes::Route`, this type omits the handler, so that this module does not depend
-/// on the handlers.
+/// The route that a request has matched. Unlike `routes::Route`, this type omits the handler, so
+/// that this module does not depend on the handlers.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint {
     /// The route's position in `ROUTES`.
@@ -34,7 +35,8 @@ pub struct Endpoint {
     pub permission: Permission,
 }
 
-/// The client's address. The wrapper is opaque, which forces handlers to read the address through `Request::client_ip`.
+/// The client's address. The wrapper is opaque, which forces handlers to read the address through
+/// `Request::client_ip`.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(IpAddr);
 
@@ -43,7 +45,8 @@ pub const AGENT_HEADER: &str = "X-Quorate-Agent";
 /// The header for the server's admin token, which a request may carry in addition to an ACL token.
 pub const ADMIN_TOKEN_HEADER: &str = "X-Quorate-Admin-Token";
 
-/// How a request has reached this server. Clients can forge this value, so it must never widen their permissions.
+/// How a request has reached this server. Clients can forge this value, so it must never widen
+/// their permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Via {
     Direct,
@@ -65,7 +68,8 @@ pub struct Request {
     pub(super) path: Vec<u8>,
     pub(super) key_offset: usize,
     pub(super) query: String,
-    /// Three offsets into `query` for each parameter: its start, the end of its name, and the end of its value.
+    /// Three offsets into `query` for each parameter: its start, the end of its name, and the end
+    /// of its value.
     pub(super) params: Vec<[u32; 3]>,
     pub body: Vec<u8>,
     pub accepts_gzip: bool,
@@ -74,23 +78,27 @@ pub struct Request {
     pub token: String,
     /// The value of the header `ADMIN_TOKEN_HEADER`.
     pub admin_token: String,
-    /// Whether the request is being retried with a linearizable read, because the local state may be stale.
+    /// Whether the request is being retried with a linearizable read, because the local state may
+    /// be stale.
     pub is_retry: bool,
     pub(super) client_address: ClientAddress,
     pub received_at: Nanos,
-    /// The value of `?index`, which is the index that the client of a blocking query has already seen. It is 0 for other
-    /// requests.
+    /// The value of `?index`, which is the index that the client of a blocking query has already
+    /// seen. It is 0 for other requests.
     pub index: u64,
-    /// Whether the requested record was missing when the blocking query began to wait. If so, its continued absence does not end
-    /// the wait.
+    /// Whether the requested record was missing when the blocking query began to wait. If so, its
+    /// continued absence does not end the wait.
     pub was_missing: bool,
-    /// Whether the blocking query's wait has ended. If so, the handler responds even if nothing has changed.
+    /// Whether the blocking query's wait has ended. If so, the handler responds even if nothing has
+    /// changed.
     pub is_wait_over: bool,
-    /// Whether the request is served from this server's state without a quorum check, so that the response may be stale.
+    /// Whether the request is served from this server's state without a quorum check, so that the
+    /// response may be stale.
     pub is_stale: bool,
     /// Whether the client prefers plain text to JSON.
     pub accepts_text: bool,
-    /// The id of the TTL timer that this request has already reset, or 0. See `WritePlan::ResetTimer`.
+    /// The id of the TTL timer that this request has already reset, or 0. See
+    /// `WritePlan::ResetTimer`.
     pub reset_timer: u64,
 }
 
@@ -134,13 +142,18 @@ fn split_query(query: &str) -> Vec<[u32; 3]> {
 }
 
 /// Rejects namespaces and partitions, which only Consul Enterprise has.
-fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> Result<(), ApiError> {
+fn check_enterprise(
+    route: &Endpoint,
+    query: &str,
+    headers: Headers<'_, '_>,
+) -> Result<(), ApiError> {
     if ["/v1/agent/", "/v1/status/"].iter().any(|start| route.path.starts_with(start)) {
         return Ok(());
     }
-    for (param, header, feature) in
-        [("ns=", "X-Consul-Namespace", "Namespaces"), ("partition=", "X-Consul-Partition", "Partitions")]
-    {
+    for (param, header, feature) in [
+        ("ns=", "X-Consul-Namespace", "Namespaces"),
+        ("partition=", "X-Consul-Partition", "Partitions"),
+    ] {
         let is_set = |part: &str| part.strip_prefix(param).is_some_and(|value| !value.is_empty());
         let kind = match () {
             () if !query.is_empty() && query.split('&').any(is_set) => {
@@ -149,29 +162,36 @@ fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> 
             () if !headers.get(header).is_empty() => format!("header: {header:?}"),
             () => continue,
         };
-        return Err(bad_request(format!("Invalid {kind} - {feature} are a Consul Enterprise feature")));
+        return Err(bad_request(format!(
+            "Invalid {kind} - {feature} are a Consul Enterprise feature"
+        )));
     }
     Ok(())
 }
 
-/// Strips the scheme and the host from a request target. Clients include them when they talk to a proxy.
+/// Strips the scheme and the host from a request target. Clients include them when they talk to a
+/// proxy.
 pub fn origin_form(target: &str) -> &str {
-    let after_scheme = ["http://", "https://"].iter().find_map(|scheme| target.strip_prefix(scheme));
+    let after_scheme =
+        ["http://", "https://"].iter().find_map(|scheme| target.strip_prefix(scheme));
     after_scheme.map_or(target, |rest| rest.find(['/', '?']).map_or("/", |offset| &rest[offset..]))
 }
 
-/// Whether the request comes from a web page of another host. A browser on the server's host could send such a request without
-/// the user's knowledge, across origins or through DNS rebinding.
+/// Whether the request comes from a web page of another host. A browser on the server's host could
+/// send such a request without the user's knowledge, across origins or through DNS rebinding.
 pub fn is_cross_site(headers: Headers<'_, '_>) -> bool {
     let header_host = |name| {
         let value = String::from_utf8_lossy(headers.get(name));
         let host = value.split_once("://").map_or(&*value, |(_, host)| host);
-        let port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+        let port = host
+            .rsplit_once(':')
+            .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
         port.map_or(host, |(host, _)| host).to_ascii_lowercase()
     };
     let host = header_host("host");
     let origin = header_host("origin");
-    let is_literal_host = host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let is_literal_host =
+        host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_browser = !origin.is_empty() || headers.get("user-agent").starts_with(b"Mozilla/");
     is_browser && (!is_literal_host || !origin.is_empty() && origin != host)
 }
@@ -189,8 +209,15 @@ pub fn token_from_headers<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
 impl Request {
     pub fn memory_bytes(&self) -> usize {
         let agent_bytes = if let Via::Agent(name) = &self.via { name.len() } else { 0 };
-        let string_bytes = self.path.len() + self.query.len() + self.token.len() + self.admin_token.len() + agent_bytes;
-        size_of::<Request>() + string_bytes + self.params.capacity() * size_of::<[u32; 3]>() + self.body.capacity()
+        let string_bytes = self.path.len()
+            + self.query.len()
+            + self.token.len()
+            + self.admin_token.len()
+            + agent_bytes;
+        size_of::<Request>()
+            + string_bytes
+            + self.params.capacity() * size_of::<[u32; 3]>()
+            + self.body.capacity()
     }
 
     pub fn new(
@@ -201,7 +228,8 @@ impl Request {
     ) -> Result<Request, ApiError> {
         let target = origin_form(http.target);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let path = percent_decode(path.as_bytes(), false).ok_or_else(|| ApiError::unrouted(400, "400 Bad Request"))?;
+        let path = percent_decode(path.as_bytes(), false)
+            .ok_or_else(|| ApiError::unrouted(400, "400 Bad Request"))?;
         if path.iter().any(|byte| *byte < b' ' || *byte == 0x7f) {
             return Err(ApiError::unrouted(400, ""));
         }
@@ -244,8 +272,10 @@ impl Request {
             reset_timer: 0,
         };
         let query_token = request.non_empty_param("token").map(Cow::into_owned);
-        request.token = query_token.unwrap_or_else(|| token_from_headers(http.headers).into_owned());
-        request.index = request.number_param("index").map_err(|_| bad_request("Invalid index"))?.unwrap_or(0);
+        request.token =
+            query_token.unwrap_or_else(|| token_from_headers(http.headers).into_owned());
+        request.index =
+            request.number_param("index").map_err(|_| bad_request("Invalid index"))?.unwrap_or(0);
         Ok(request)
     }
 
@@ -259,12 +289,14 @@ impl Request {
         String::from_utf8_lossy(self.key())
     }
 
-    /// Returns the method and the target in the form of an HTTP request line without the version, for forwarding the request.
+    /// Returns the method and the target in the form of an HTTP request line without the version,
+    /// for forwarding the request.
     pub fn request_line(&self) -> String {
         format!("{} {}?{}", self.route.method, http1::percent_encode(&self.path), self.query)
     }
 
-    /// Returns the route's argument as a string. Fails with the text `missing_message` if the argument is empty.
+    /// Returns the route's argument as a string. Fails with the text `missing_message` if the
+    /// argument is empty.
     pub fn required_name(&self, missing_message: &'static str) -> Result<&str, ApiError> {
         match std::str::from_utf8(self.key()) {
             Ok("") => Err(bad_request(missing_message)),
@@ -276,7 +308,10 @@ impl Request {
     fn params(&self) -> impl Iterator<Item = (&str, &str)> {
         self.params.iter().map(|param| {
             let [start, name_end, end] = param.map(|offset| offset as usize);
-            (&self.query[start..name_end], self.query[name_end..end].strip_prefix('=').unwrap_or(""))
+            (
+                &self.query[start..name_end],
+                self.query[name_end..end].strip_prefix('=').unwrap_or(""),
+            )
         })
     }
 
@@ -298,8 +333,10 @@ impl Request {
     pub fn param_values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
         self.params().filter(move |(key, _)| *key == name).map(|(_, value)| {
             let is_unescaped = !value.bytes().any(|byte| matches!(byte, b'%' | b'+'));
-            let decoded_value = if is_unescaped { None } else { percent_decode(value.as_bytes(), true) };
-            decoded_value.map_or(value.into(), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
+            let decoded_value =
+                if is_unescaped { None } else { percent_decode(value.as_bytes(), true) };
+            decoded_value
+                .map_or(value.into(), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
         })
     }
 
@@ -309,7 +346,8 @@ impl Request {
         if text.is_empty() && name == "index" {
             return Ok(None);
         }
-        let syntax_error = |_| server_error(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
+        let syntax_error =
+            |_| server_error(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
         text.parse().map(Some).map_err(syntax_error)
     }
 
@@ -320,25 +358,29 @@ impl Request {
         }
         let mut pairs: Vec<_> = self.params().collect();
         pairs.sort_by_key(|(name, _)| *name);
-        let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let pairs: Vec<String> =
+            pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
         Err(bad_request(format!("Conflicting flags: {}", pairs.join("&"))))
     }
 
-    /// Returns the consistency level that the request needs. `time_since_contact` is the time since this server last heard from
-    /// the leader. If it exceeds `?max_stale`, even a stale read must be linearizable.
+    /// Returns the consistency level that the request needs. `time_since_contact` is the time since
+    /// this server last heard from the leader. If it exceeds `?max_stale`, even a stale read must
+    /// be linearizable.
     pub fn consistency_level(&self, time_since_contact: Nanos) -> Result<Consistency, ApiError> {
         if self.query.is_empty() {
             return Ok(Consistency::Linearizable);
         }
         let mut max_stale = Nanos(0);
         if let Some(text) = self.non_empty_param("max_stale") {
-            max_stale =
-                parse_duration_or_zero(&text).map_err(|_| bad_request(format!("Invalid max_stale value {text:?}")))?;
+            max_stale = parse_duration_or_zero(&text)
+                .map_err(|_| bad_request(format!("Invalid max_stale value {text:?}")))?;
         }
         let allows_stale = self.has_param("stale") || max_stale > Nanos(0);
         for (is_set, name) in [(allows_stale, "stale"), (self.has_param("cached"), "cached")] {
             if is_set && self.has_param("consistent") {
-                return Err(bad_request(format!("Cannot specify ?{name} with ?consistent, conflicting semantics.")));
+                return Err(bad_request(format!(
+                    "Cannot specify ?{name} with ?consistent, conflicting semantics."
+                )));
             }
         }
         self.wait_timeout()?;
@@ -347,7 +389,8 @@ impl Request {
         Ok(if is_local { Consistency::Local } else { Consistency::Linearizable })
     }
 
-    /// Whether the client accepts a response from an agent's cache. The server's local state serves as that cache.
+    /// Whether the client accepts a response from an agent's cache. The server's local state serves
+    /// as that cache.
     pub fn is_cached(&self) -> bool {
         self.has_param("cached") && CACHED_ROUTES.contains(&self.route.path)
     }
@@ -360,26 +403,37 @@ impl Request {
         Ok(if wait == Nanos(0) { DEFAULT_WAIT } else { wait.min(WAIT_MAX) })
     }
 
-    /// The client's address. A blocking query may use it only if `depends_on_host` is true, because otherwise its response is
-    /// shared with clients on other hosts.
+    /// The client's address. A blocking query may use it only if `depends_on_host` is true, because
+    /// otherwise its response is shared with clients on other hosts.
     pub fn client_ip(&self) -> IpAddr {
         let is_blocking = self.route.method == "GET" && self.index > 0;
-        debug_assert!(!is_blocking || self.depends_on_host(), "{} is shared between hosts", self.route.path);
+        debug_assert!(
+            !is_blocking || self.depends_on_host(),
+            "{} is shared between hosts",
+            self.route.path
+        );
         self.client_address.0
     }
 
     /// Whether the response depends on the client's host.
     fn depends_on_host(&self) -> bool {
-        ["/v1/agent/", "/v1/event/list", "/v1/query/"].iter().any(|path| self.route.path.starts_with(path))
+        ["/v1/agent/", "/v1/event/list", "/v1/query/"]
+            .iter()
+            .any(|path| self.route.path.starts_with(path))
             || self.param("near").is_some_and(|near| near == "_agent")
     }
 
-    /// Returns the key by which blocking queries are grouped. Queries with equal keys share one response, so the key covers
-    /// everything that the response depends on: caller, path, parameters and encoding. It omits `?index` and `?wait`.
+    /// Returns the key by which blocking queries are grouped. Queries with equal keys share one
+    /// response, so the key covers everything that the response depends on: caller, path,
+    /// parameters and encoding. It omits `?index` and `?wait`.
     pub fn group_key(&self) -> Vec<u8> {
-        let encoding = [self.accepts_gzip, self.accepts_text, self.is_http10, self.was_missing].map(u8::from);
-        let host =
-            if self.depends_on_host() { format!("{} {:?}", self.client_address.0, self.via) } else { String::new() };
+        let encoding =
+            [self.accepts_gzip, self.accepts_text, self.is_http10, self.was_missing].map(u8::from);
+        let host = if self.depends_on_host() {
+            format!("{} {:?}", self.client_address.0, self.via)
+        } else {
+            String::new()
+        };
         let params = self.params().filter(|(name, _)| !matches!(*name, "index" | "wait"));
         let params = params.flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let mut group_key = encoding.to_vec();
@@ -398,10 +452,11 @@ mod tests {
     #[test]
     fn query_parameters_are_parsed() {
         let parse = |query: &str| {
-            let offsets = split_query(query).into_iter().map(|param| param.map(|offset| offset as usize));
-            Vec::from_iter(
-                offsets.map(|[start, name_end, end]| format!("{}|{}", &query[start..name_end], &query[name_end..end])),
-            )
+            let offsets =
+                split_query(query).into_iter().map(|param| param.map(|offset| offset as usize));
+            Vec::from_iter(offsets.map(|[start, name_end, end]| {
+                format!("{}|{}", &query[start..name_end], &query[name_end..end])
+            }))
         };
         assert_eq!(parse("stale&&index=7&a=b=c&=x&"), ["stale|", "index|=7", "a|=b=c", "|=x"]);
         assert_eq!(parse(""), [""; 0]);
@@ -409,16 +464,22 @@ mod tests {
 
     #[test]
     fn paths_are_cleaned_like_go() {
-        for (path, expected_path) in
-            [("/v1//kv/a", "/v1/kv/a"), ("/a/./b/../c/", "/a/c/"), ("/..", "/"), ("", "/"), ("/a/", "/a/")]
-        {
+        for (path, expected_path) in [
+            ("/v1//kv/a", "/v1/kv/a"),
+            ("/a/./b/../c/", "/a/c/"),
+            ("/..", "/"),
+            ("", "/"),
+            ("/a/", "/a/"),
+        ] {
             assert_eq!(clean_path(path.as_bytes()), expected_path.as_bytes(), "{path}");
             assert_eq!(is_clean(path.as_bytes()), path == expected_path, "{path}");
             assert!(is_clean(expected_path.as_bytes()), "{expected_path}");
         }
-        for (target, path) in
-            [("http://x:8500/v1/kv/a?b", "/v1/kv/a?b"), ("https://x", "/"), ("/http://x/", "/http://x/")]
-        {
+        for (target, path) in [
+            ("http://x:8500/v1/kv/a?b", "/v1/kv/a?b"),
+            ("https://x", "/"),
+            ("/http://x/", "/http://x/"),
+        ] {
             assert_eq!(origin_form(target), path);
         }
     }

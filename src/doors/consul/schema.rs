@@ -1,5 +1,5 @@
-//! Schemas of the API's JSON objects. Input is normalized to its schema once, when it arrives. Field names are matched without
-//! regard to case and underscores, and unknown fields are ignored.
+//! Schemas of the API's JSON objects. Input is normalized to its schema once, when it arrives.
+//! Field names are matched without regard to case and underscores, and unknown fields are ignored.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -27,7 +27,8 @@ enum FieldType {
     Object(&'static [Field]),
     /// A map of objects with these fields.
     ObjectMap(&'static [Field]),
-    /// A duration, given in nanoseconds or as a string such as `10s`. The output is always a string.
+    /// A duration, given in nanoseconds or as a string such as `10s`. The output is always a
+    /// string.
     Duration,
     /// Any JSON value. The string is the JSON that is used if the field is missing.
     Any(&'static str),
@@ -46,7 +47,8 @@ const fn field(name: &'static str, kind: FieldType) -> Field {
 }
 
 /// A node's fields, except `ID`, `Node` and `Address`.
-pub const NODE: &[Field] = &[field("Datacenter", Text), field("TaggedAddresses", StringMap), field("Meta", StringMap)];
+pub const NODE: &[Field] =
+    &[field("Datacenter", Text), field("TaggedAddresses", StringMap), field("Meta", StringMap)];
 
 const ADDRESS: &[Field] = &[field("Address", Text), field("Port", Number)];
 const WEIGHTS: &[Field] = &[field("Passing", NumberOr(1)), field("Warning", NumberOr(1))];
@@ -78,8 +80,11 @@ pub const CHECK: &[Field] = &[
 ];
 
 /// A policy's fields, except `ID` and `Name`.
-pub const POLICY: &[Field] =
-    &[field("Description", Text), field("Rules", Text), field("Datacenters", OmitEmpty(&Any("null")))];
+pub const POLICY: &[Field] = &[
+    field("Description", Text),
+    field("Rules", Text),
+    field("Datacenters", OmitEmpty(&Any("null"))),
+];
 
 /// A role's fields, except `ID`, `Name` and its links to policies.
 pub const ROLE: &[Field] = &[
@@ -149,7 +154,8 @@ pub const QUERY: &[Field] = &[
     field("DNS", Object(&[field("TTL", Text)])),
 ];
 
-const TEMPLATE: &[Field] = &[field("Type", Text), field("Regexp", Text), field("RemoveEmptyTags", Bool)];
+const TEMPLATE: &[Field] =
+    &[field("Type", Text), field("Regexp", Text), field("RemoveEmptyTags", Bool)];
 
 const SERVICE_QUERY: &[Field] = &[
     field("Service", Text),
@@ -164,7 +170,8 @@ const SERVICE_QUERY: &[Field] = &[
     field("Peer", Text),
 ];
 
-const FAILOVER: &[Field] = &[field("NearestN", Number), field("Datacenters", List), field("Targets", Any("null"))];
+const FAILOVER: &[Field] =
+    &[field("NearestN", Number), field("Datacenters", List), field("Targets", Any("null"))];
 
 pub const AUTOPILOT: &[Field] = &[
     field("CleanupDeadServers", WithDefault(&Bool, "true")),
@@ -177,8 +184,8 @@ pub const AUTOPILOT: &[Field] = &[
     field("UpgradeVersionTag", Text),
 ];
 
-/// The settings of a probe, as `CheckDefinition` stores them. The stored fields `Local` and `Client` are not in this schema, so
-/// that clients cannot set them.
+/// The settings of a probe, as `CheckDefinition` stores them. The stored fields `Local` and
+/// `Client` are not in this schema, so that clients cannot set them.
 pub const PROBE: &[Field] = &[
     field("Kind", Text),
     field("Interval", OmitEmpty(&Duration)),
@@ -209,7 +216,9 @@ pub const PROBE: &[Field] = &[
 pub fn get<'a>(object: &'a JsonObject, name: &str) -> &'a Value {
     let is_match = |key: &str| {
         let letters = key.bytes().filter(|byte| *byte != b'_');
-        letters.map(|byte| byte.to_ascii_lowercase()).eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
+        letters
+            .map(|byte| byte.to_ascii_lowercase())
+            .eq(name.bytes().map(|byte| byte.to_ascii_lowercase()))
     };
     let find_inexact = || object.iter().find(|(key, _)| is_match(key)).map(|(_, value)| value);
     object.get(name).or_else(find_inexact).unwrap_or(&Value::Null)
@@ -231,7 +240,9 @@ pub fn list<'a>(object: &'a JsonObject, name: &str) -> &'a [Value] {
 
 /// The checks of a registration, from its fields `Check` and `Checks`.
 pub fn checks(registration: &JsonObject) -> impl Iterator<Item = &JsonObject> {
-    std::iter::once(get(registration, "Check")).chain(list(registration, "Checks")).filter_map(Value::as_object)
+    std::iter::once(get(registration, "Check"))
+        .chain(list(registration, "Checks"))
+        .filter_map(Value::as_object)
 }
 
 /// The elements of an array. Any other value counts as an array with one element.
@@ -249,7 +260,8 @@ pub fn string_list<'a>(object: &'a JsonObject, name: &str) -> Result<Option<Vec<
     match get(object, name) {
         Value::Null => Ok(None),
         Value::Array(items) => {
-            let as_str = |item: &'a Value| item.as_str().ok_or_else(|| type_error(name, item, "string"));
+            let as_str =
+                |item: &'a Value| item.as_str().ok_or_else(|| type_error(name, item, "string"));
             items.iter().map(as_str).collect::<Result<_, _>>().map(Some)
         }
         other => Err(type_error(name, other, "[]string")),
@@ -268,8 +280,8 @@ fn type_error(name: &str, value: &Value, expected: &str) -> String {
     format!("json: cannot unmarshal {actual} into Go struct field .{name} of type {expected}")
 }
 
-/// Normalizes an object according to `schema`. Returns its fields without the enclosing braces, which is the form of a record's
-/// `body`.
+/// Normalizes an object according to `schema`. Returns its fields without the enclosing braces,
+/// which is the form of a record's `body`.
 pub fn normalize(schema: &'static [Field], object: &JsonObject) -> Result<String, String> {
     let mut out = Vec::new();
     put_object(schema, object, &mut out)?;
@@ -283,7 +295,11 @@ pub fn normalize_value(schema: &'static [Field], value: &Value) -> Result<String
     normalize(schema, value.as_object().unwrap_or(&Map::new()))
 }
 
-fn put_object(schema: &'static [Field], object: &JsonObject, out: &mut Vec<u8>) -> Result<(), String> {
+fn put_object(
+    schema: &'static [Field],
+    object: &JsonObject,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
     let mut fields = ObjectWriter::begin(out);
     for Field { name, kind } in schema {
         let value = get(object, name);
@@ -313,23 +329,31 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn put_field(name: &str, kind: &'static FieldType, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
+fn put_field(
+    name: &str,
+    kind: &'static FieldType,
+    value: &Value,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
     let (has_expected_type, zero_value, expected) = match kind {
         Text => (value.is_string(), "\"\"", "string"),
         Bool => (value.is_boolean(), "false", "bool"),
         Number | NumberOr(_) => (value.is_i64() || value.is_u64(), "0", "int"),
         StringMap => {
-            let has_expected_type = value.as_object().is_some_and(|items| items.values().all(Value::is_string));
+            let has_expected_type =
+                value.as_object().is_some_and(|items| items.values().all(Value::is_string));
             (has_expected_type, "null", "map[string]string")
         }
         List => {
-            let has_expected_type = value.as_array().is_some_and(|items| items.iter().all(Value::is_string));
+            let has_expected_type =
+                value.as_array().is_some_and(|items| items.iter().all(Value::is_string));
             (has_expected_type, "null", "[]string")
         }
         Any(default) => (true, *default, ""),
         Object(_) | ObjectMap(_) => (value.is_object(), "{}", "object"),
         Duration => {
-            let nanos = parse_duration(value).ok_or_else(|| type_error(name, value, "time.Duration"))?;
+            let nanos =
+                parse_duration(value).ok_or_else(|| type_error(name, value, "time.Duration"))?;
             put_text(out, &format_duration(nanos));
             return Ok(());
         }
@@ -401,7 +425,11 @@ pub fn decode(body: &[u8]) -> Result<JsonObject, ApiError> {
 }
 
 /// Builds a record's body and appends a `Hash` field that covers the body and `extra_parts`.
-pub fn hashed_body(schema: &'static [Field], object: &Value, extra_parts: &[&[u8]]) -> Result<String, String> {
+pub fn hashed_body(
+    schema: &'static [Field],
+    object: &Value,
+    extra_parts: &[&[u8]],
+) -> Result<String, String> {
     let mut body = normalize_value(schema, object)?;
     let mut hash = Context::new(&SHA256);
     hash.update(body.as_bytes());
@@ -410,10 +438,15 @@ pub fn hashed_body(schema: &'static [Field], object: &Value, extra_parts: &[&[u8
     Ok(body)
 }
 
-/// Builds the `body` of a node's record. Its size is limited, because responses repeat it for each service of the node.
+/// Builds the `body` of a node's record. Its size is limited, because responses repeat it for each
+/// service of the node.
 pub fn node_body(object: &JsonObject) -> Result<String, String> {
     let body = normalize(NODE, object)?;
-    if body.len() > 64 << 10 { Err("a node's metadata and addresses may have at most 64 KiB".into()) } else { Ok(body) }
+    if body.len() > 64 << 10 {
+        Err("a node's metadata and addresses may have at most 64 KiB".into())
+    } else {
+        Ok(body)
+    }
 }
 
 #[cfg(test)]
@@ -428,17 +461,30 @@ mod tests {
     fn missing_fields_get_defaults_and_unknown_fields_are_dropped() {
         let node = normalize_json(NODE, r#"{"meta":{"a":"b"},"Foo":1}"#).unwrap();
         assert_eq!(node, r#""Datacenter":"","TaggedAddresses":null,"Meta":{"a":"b"}"#);
-        let service =
-            normalize_json(SERVICE, r#"{"port":8,"enable_tag_override":true,"Weights":{"Passing":3}}"#).unwrap();
+        let service = normalize_json(
+            SERVICE,
+            r#"{"port":8,"enable_tag_override":true,"Weights":{"Passing":3}}"#,
+        )
+        .unwrap();
         let expected = r#""Port":8,"Weights":{"Passing":3,"Warning":1},"EnableTagOverride":true"#;
         assert!(service.contains(expected), "{service}");
-        assert!(normalize_json(SERVICE, r#"{"Port":"x"}"#).unwrap_err().contains("cannot unmarshal string into"));
+        assert!(
+            normalize_json(SERVICE, r#"{"Port":"x"}"#)
+                .unwrap_err()
+                .contains("cannot unmarshal string into")
+        );
     }
 
     #[test]
     fn durations_are_formatted_like_go() {
-        let check =
-            normalize_json(CHECK, r#"{"Definition":{"Interval":"90s","Timeout":1500000000,"TTL":"0s"}}"#).unwrap();
-        assert!(check.ends_with(r#""Definition":{"Interval":"1m30s","Timeout":"1.5s"}"#), "{check}");
+        let check = normalize_json(
+            CHECK,
+            r#"{"Definition":{"Interval":"90s","Timeout":1500000000,"TTL":"0s"}}"#,
+        )
+        .unwrap();
+        assert!(
+            check.ends_with(r#""Definition":{"Interval":"1m30s","Timeout":"1.5s"}"#),
+            "{check}"
+        );
     }
 }

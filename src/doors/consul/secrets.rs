@@ -10,7 +10,8 @@ use ring::hmac;
 /// The node's secret material.
 #[derive(Clone, Default)]
 pub struct Secrets {
-    /// The key from which ids and token secrets are derived. It is generated randomly when the node starts.
+    /// The key from which ids and token secrets are derived. It is generated randomly when the node
+    /// starts.
     pub seed: [u8; 32],
     /// The secret of the initial management token. Empty if none is configured.
     pub management: String,
@@ -20,7 +21,8 @@ pub struct Secrets {
     pub admin: SharedToken,
 }
 
-/// A token's secret that can be replaced while the process runs. An empty secret means that no token is set.
+/// A token's secret that can be replaced while the process runs. An empty secret means that no
+/// token is set.
 #[derive(Clone, Default)]
 pub struct SharedToken(Arc<RwLock<String>>);
 

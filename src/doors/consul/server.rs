@@ -21,12 +21,13 @@ pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 }
 keys! {
     /// The settings of the Consul door.
     pub struct Args {
-        /// Address of the Consul HTTP API, or off [default: off; 127.0.0.1:8500 and up in `quorate dev`]
+        /// Address of the Consul HTTP API, or off [default: off; 127.0.0.1:8500 and up in
+        /// `quorate dev`]
         pub consul: Listen,
         /// Address of the Consul HTTP API over TLS
         pub consul_tls: SocketAddr,
-        /// Consul ACLs: `off`, or the default policy `deny` or `allow`, which applies if no rule matches. Consul's own
-        /// `default_policy` defaults to `allow` [default: off]
+        /// Consul ACLs: `off`, or the default policy `deny` or `allow`, which applies if no rule
+        /// matches. Consul's own `default_policy` defaults to `allow` [default: off]
         pub consul_acl: AclMode,
         /// File with the secret of a management token; the token is created if it does not exist
         pub consul_acl_initial_management: PathBuf,
@@ -34,22 +35,26 @@ keys! {
         pub consul_acl_reset: u64,
         /// The name of this cluster's datacenter; the same on all its servers [default: dc1]
         pub consul_datacenter: String,
-        /// The Consul HTTP addresses of other datacenters, as NAME=HOST[:PORT] or NAME=https://HOST[:PORT], nearest first. Repeat a
-        /// name for each of its servers [default: none]
+        /// The Consul HTTP addresses of other datacenters, as NAME=HOST[:PORT] or
+        /// NAME=https://HOST[:PORT], nearest first. Repeat a name for each of its servers [default:
+        /// none]
         #[arg(value_delimiter = ',')]
         pub consul_datacenters: Vec<String>,
-        /// `each`: every client host is a catalog node. `one`: all hosts except the servers share one node, for clients behind a
-        /// load balancer [default: each]
+        /// `each`: every client host is a catalog node. `one`: all hosts except the servers share
+        /// one node, for clients behind a load balancer [default: each]
         pub consul_hosts: HostMapping,
-        /// Allow script checks that an operator registers from the server's own host [default: false]
+        /// Allow script checks that an operator registers from the server's own host [default:
+        /// false]
         pub consul_script_checks: bool,
-        /// Without ACLs, let clients on the server's own host register checks of its loopback and link-local addresses without the
-        /// admin token. This includes remote clients of a proxy on that host [default: false; true in `quorate dev`]
+        /// Without ACLs, let clients on the server's own host register checks of its loopback and
+        /// link-local addresses without the admin token. This includes remote clients of a proxy on
+        /// that host [default: false; true in `quorate dev`]
         pub consul_loopback_checks: bool,
-        /// Networks that checks registered from other hosts may probe, such as 10.0.0.0/8,fd00::/8 [default: any but the server's
-        /// own loopback and link-local addresses]
+        /// Networks that checks registered from other hosts may probe, such as 10.0.0.0/8,fd00::/8
+        /// [default: any but the server's own loopback and link-local addresses]
         pub consul_check_nets: Networks,
-        /// Maximum Consul connections from one address, 0 for unlimited [default: 1000, or unlimited on loopback]
+        /// Maximum Consul connections from one address, 0 for unlimited [default: 1000, or
+        /// unlimited on loopback]
         pub consul_max_conns_per_address: u32,
     }
 }
@@ -97,15 +102,20 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Consul;
 
-    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+    fn validate(
+        args: &Args,
+        node: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Config), ConfigError> {
         if args.consul_tls.is_some() && !node.has_tls {
             return Err(config_error("consul-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
         let address = args.consul.and_then(Listen::address);
-        // Both listeners share one default connection limit. If either listener is reachable from other hosts, that listener's
-        // default applies to both.
-        let widest_address =
-            address.into_iter().chain(args.consul_tls).max_by_key(|address| !address.ip().is_loopback());
+        // Both listeners share one default connection limit. If either listener is reachable from
+        // other hosts, that listener's default applies to both.
+        let widest_address = address
+            .into_iter()
+            .chain(args.consul_tls)
+            .max_by_key(|address| !address.ip().is_loopback());
         let default_limit = widest_address.map_or(0, default_conns_per_address);
         let dns_address = node.args_of::<crate::dns::Args>().consul_dns.and_then(Listen::address);
         let config = Config {
@@ -113,7 +123,10 @@ impl quorate_door::Server for Server {
             datacenters: args.datacenters()?,
             dns_port: dns_address.map_or(0, |address| address.port()),
             single_host_node: args.consul_hosts == Some(HostMapping::One),
-            probe_networks: args.consul_check_nets.clone().map_or_else(Arc::default, |Networks(nets)| nets),
+            probe_networks: args
+                .consul_check_nets
+                .clone()
+                .map_or_else(Arc::default, |Networks(nets)| nets),
             enable_scripts: args.consul_script_checks.unwrap_or(false),
             loopback_checks: args.consul_loopback_checks.unwrap_or(false),
             acl_mode: args.consul_acl.unwrap_or_default(),
@@ -123,10 +136,19 @@ impl quorate_door::Server for Server {
             ..Config::default()
         };
         if config.acl_mode == AclMode::Off && config.management_token_file.is_some() {
-            return Err(config_error("consul-acl-initial-management", "it needs --consul-acl deny, or allow"));
+            return Err(config_error(
+                "consul-acl-initial-management",
+                "it needs --consul-acl deny, or allow",
+            ));
         }
         let plain_listener = address.map(|address| (LISTENER, address));
-        Ok((plain_listener.into_iter().chain(args.consul_tls.map(|address| (TLS_LISTENER, address))).collect(), config))
+        Ok((
+            plain_listener
+                .into_iter()
+                .chain(args.consul_tls.map(|address| (TLS_LISTENER, address)))
+                .collect(),
+            config,
+        ))
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
@@ -139,16 +161,22 @@ impl quorate_door::Server for Server {
         seed.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
         if let Some(path) = &config.management_token_file {
             let config_error = |error: String| config_error("consul-acl-initial-management", error);
-            let text = String::from_utf8((host.read_file)(path).map_err(config_error)?).unwrap_or_default();
+            let text = String::from_utf8((host.read_file)(path).map_err(config_error)?)
+                .unwrap_or_default();
             config.secrets.management = text.trim().into();
             if config.secrets.management.is_empty() {
                 let path = path.display();
-                return Err(config_error(format!("{path} is empty or not UTF-8; it must contain a token's secret")));
+                return Err(config_error(format!(
+                    "{path} is empty or not UTF-8; it must contain a token's secret"
+                )));
             }
         }
         if config.acl_mode != AclMode::Off {
-            let default_action = if config.acl_mode == AclMode::Allow { "allowed" } else { "denied" };
-            tracing::info!("Consul ACLs are enabled; requests that match no rule are {default_action}");
+            let default_action =
+                if config.acl_mode == AclMode::Allow { "allowed" } else { "denied" };
+            tracing::info!(
+                "Consul ACLs are enabled; requests that match no rule are {default_action}"
+            );
         }
         Ok(Server(Arc::new(config)))
     }

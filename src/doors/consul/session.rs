@@ -27,20 +27,22 @@ use crate::ops::RespondFn;
 use crate::reply::{NodeStatus, Reply};
 use crate::request::Request;
 
-/// The time allowed for receiving a request. A snapshot upload may take longer, but must make progress in each period of this
-/// length.
+/// The time allowed for receiving a request. A snapshot upload may take longer, but must make
+/// progress in each period of this length.
 const READ_TIMEOUT: Nanos = Nanos(30_000_000_000);
 
-/// The interval at which the edge recomputes the memory use of a client that is slow to read a shared response. The response's
-/// memory is divided among its readers, so that client's share grows as the others finish.
+/// The interval at which the edge recomputes the memory use of a client that is slow to read a
+/// shared response. The response's memory is divided among its readers, so that client's share
+/// grows as the others finish.
 const SHARE_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
 
-/// One HTTP connection, which handles its requests in order. This type is unrelated to Consul's lock sessions, which are in the
-/// module `sessions`.
+/// One HTTP connection, which handles its requests in order. This type is unrelated to Consul's
+/// lock sessions, which are in the module `sessions`.
 pub struct Session {
     pub(crate) remote_ip: IpAddr,
     acl_mode: AclMode,
-    /// Whether the client has sent a token with the current request. The default token does not count.
+    /// Whether the client has sent a token with the current request. The default token does not
+    /// count.
     has_sent_token: bool,
     request_reader: RequestReader,
     pending: Pending,
@@ -69,13 +71,16 @@ enum Pending {
     Outcome(Box<Request>, RespondFn),
     /// Waiting for a batch of session renewals.
     Renewal(Box<Request>),
-    /// Waiting for the next round in which the edge sends timer resets of TTL checks. See `RefreshBatcher`.
+    /// Waiting for the next round in which the edge sends timer resets of TTL checks. See
+    /// `RefreshBatcher`.
     Refresh(Box<Request>),
-    /// Waiting as a blocking query. The fields are the id of its group in `BlockingQueries`, and its deadline.
+    /// Waiting as a blocking query. The fields are the id of its group in `BlockingQueries`, and
+    /// its deadline.
     Blocked(u32, Nanos),
     /// Writing a long response in parts, as the client reads them.
     LongResponse(Box<LongResponse>),
-    /// Sending an encoded response that other connections may share. The number counts the bytes sent so far.
+    /// Sending an encoded response that other connections may share. The number counts the bytes
+    /// sent so far.
     SharedResponse(Arc<Vec<u8>>, usize),
     /// Waiting for more bytes of a snapshot.
     Restoring(Box<Restore>),
@@ -115,26 +120,46 @@ impl Session {
             Pending::LongResponse(long_response) => {
                 (long_response.request.memory_bytes(), long_response.reply.memory_bytes())
             }
-            Pending::SharedResponse(response, _) => (0, response.capacity() / Arc::strong_count(response)),
+            Pending::SharedResponse(response, _) => {
+                (0, response.capacity() / Arc::strong_count(response))
+            }
             Pending::Restoring(restore) | Pending::Staged(restore) => {
                 (restore.request.memory_bytes() + restore.reader.memory_bytes(), 0)
             }
             // Count the request twice, because the call to the other datacenter holds a copy of it.
-            Pending::Forwarded(forwarded) => (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes()),
+            Pending::Forwarded(forwarded) => {
+                (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes())
+            }
         };
         let blocking_queries = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
-        Usage { requests: request_bytes + self.request_reader.memory_bytes(), responses, watches: 0, blocking_queries }
+        Usage {
+            requests: request_bytes + self.request_reader.memory_bytes(),
+            responses,
+            watches: 0,
+            blocking_queries,
+        }
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
         matches!(&self.pending, Pending::LongResponse(response) if revoked.contains(&response.state))
     }
 
-    fn respond(&mut self, cx: &mut Cx<'_>, request: &Request, reply: &Reply, compressor: &mut Compressor) {
+    fn respond(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: &Request,
+        reply: &Reply,
+        compressor: &mut Compressor,
+    ) {
         let now = cx.now;
         let (out, cluster_view) = cx.out_and_cluster_view();
         let start = out.len();
-        reply.write(request, NodeStatus { cluster_view, now, acl_mode: self.acl_mode }, compressor, out);
+        reply.write(
+            request,
+            NodeStatus { cluster_view, now, acl_mode: self.acl_mode },
+            compressor,
+            out,
+        );
         self.add_close_header(out, start);
         self.finish_request(cx);
     }
@@ -171,8 +196,8 @@ impl Session {
         }
     }
 
-    /// Sends the response from `offset` on, until the connection has `UNSENT_BYTES_MAX` bytes of unsent output. The rest follows
-    /// as the client reads.
+    /// Sends the response from `offset` on, until the connection has `UNSENT_BYTES_MAX` bytes of
+    /// unsent output. The rest follows as the client reads.
     fn send_shared(&mut self, cx: &mut Cx<'_>, response: Arc<Vec<u8>>, offset: usize) {
         let end = response.len().min(offset + UNSENT_BYTES_MAX.saturating_sub(cx.out_len()));
         let start = cx.out().len();
@@ -188,9 +213,12 @@ impl Session {
         self.pending = Pending::SharedResponse(response, end);
     }
 
-    /// The id of this connection's snapshot upload, if some of its records have already been logged.
+    /// The id of this connection's snapshot upload, if some of its records have already been
+    /// logged.
     pub fn staging_id(&self) -> Option<u64> {
-        let (Pending::Restoring(restore) | Pending::Staged(restore)) = &self.pending else { return None };
+        let (Pending::Restoring(restore) | Pending::Staged(restore)) = &self.pending else {
+            return None;
+        };
         restore.staging_id()
     }
 

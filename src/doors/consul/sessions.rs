@@ -12,10 +12,16 @@ use crate::records::{parse_uuid, put_session};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;
-/// The maximum size of a session's record, in bytes. It is small because every member copies the record for each renewal.
+/// The maximum size of a session's record, in bytes. It is small because every member copies the
+/// record for each renewal.
 const RECORD_MAX: usize = 16 << 10;
 
-pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn create(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = if request.body.is_empty() { Map::new() } else { decode(&request.body)? };
     let host = context.host(request, state);
     let node = schema::text(&object, "Node").map_err(decode_error)?;
@@ -30,8 +36,13 @@ pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut
     Ok(WritePlan::Commit(respond_created))
 }
 
-/// Validates a session's definition, and calls `f` with the catalog record of such a session on the node named `node`.
-pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'_>) -> T) -> Result<T, ApiError> {
+/// Validates a session's definition, and calls `f` with the catalog record of such a session on the
+/// node named `node`.
+pub fn with_session<T>(
+    object: &JsonObject,
+    node: &str,
+    f: impl FnOnce(Session<'_>) -> T,
+) -> Result<T, ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
     let name = text("Name")?;
     let ttl = text("TTL")?;
@@ -57,21 +68,38 @@ pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'
     let delete_keys = u64::from(behavior == "delete");
     // As in Consul, a session lives for twice its TTL. Clients rely on the extra time.
     let ttl = 2 * lifetime.0;
-    Ok(f(Session { node, ttl, lock_delay, delete_keys, checks: &checks.ids, body, ..Session::default() }))
+    Ok(f(Session {
+        node,
+        ttl,
+        lock_delay,
+        delete_keys,
+        checks: &checks.ids,
+        body,
+        ..Session::default()
+    }))
 }
 
-fn respond_created(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+fn respond_created(
+    _: &Request,
+    result: &ApplyResult<'_>,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     result.check("apply failed: ")?;
     result.respond_with_id("session", reply)
 }
 
-/// Parses `LockDelay`, a string or a number, into nanoseconds. As in Consul, a value below 1,000 is taken to mean seconds.
+/// Parses `LockDelay`, a string or a number, into nanoseconds. As in Consul, a value below 1,000 is
+/// taken to mean seconds.
 fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
-        Value::String(text) => parse_duration_or_zero(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0,
+        Value::String(text) => {
+            parse_duration_or_zero(text).map_err(|_| format!("time: invalid duration {text:?}"))?.0
+        }
         Value::Number(number) => number.as_f64().unwrap_or(0.0) as u64,
-        other => return Err(format!("json: cannot unmarshal {other} into Go struct field .LockDelay")),
+        other => {
+            return Err(format!("json: cannot unmarshal {other} into Go struct field .LockDelay"));
+        }
     };
     Ok(if nanos < 1_000 { nanos * SECOND } else { nanos })
 }
@@ -81,10 +109,14 @@ fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
     if ttl.is_empty() {
         return Ok(Nanos(0));
     }
-    let invalid_ttl = |_| server_error(format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
+    let invalid_ttl =
+        |_| server_error(format!("Session TTL '{ttl}' invalid: time: invalid duration {ttl:?}"));
     let duration = parse_duration_or_zero(ttl).map_err(invalid_ttl)?;
     if duration.0 > 0 && !(10 * SECOND..=86_400 * SECOND).contains(&duration.0) {
-        return Err(server_error(format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", duration.0)));
+        return Err(server_error(format!(
+            "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
+            duration.0
+        )));
     }
     Ok(duration)
 }
@@ -100,20 +132,24 @@ struct SessionChecks<'a> {
 fn parse_checks(object: &JsonObject) -> Result<SessionChecks<'_>, String> {
     let legacy_checks = schema::string_list(object, "Checks")?;
     let has_node_checks = object.keys().any(|name| name.eq_ignore_ascii_case("NodeChecks"));
-    let node_checks =
-        if has_node_checks { schema::string_list(object, "NodeChecks")? } else { Some(vec![SERF_CHECK_ID]) };
+    let node_checks = if has_node_checks {
+        schema::string_list(object, "NodeChecks")?
+    } else {
+        Some(vec![SERF_CHECK_ID])
+    };
     // `Checks` is the legacy name of `NodeChecks`. An empty `Checks` overrides the newer field.
     let node_checks = match legacy_checks {
         Some(legacy_checks) if legacy_checks.is_empty() || !has_node_checks => Some(legacy_checks),
         _ => node_checks,
     };
-    let service_ids = schema::get(object, "ServiceChecks")
-        .as_array()
-        .map(|items| Vec::from_iter(items.iter().map(|item| item["ID"].as_str().unwrap_or_default())));
+    let service_ids = schema::get(object, "ServiceChecks").as_array().map(|items| {
+        Vec::from_iter(items.iter().map(|item| item["ID"].as_str().unwrap_or_default()))
+    });
     let mut ids = Vec::new();
     node_checks.iter().chain(&service_ids).flatten().for_each(|id| ids.put_text(id));
     let to_json = |id| json!({"ID": id, "Namespace": ""});
-    let service_checks = service_ids.map_or(Value::Null, |ids| ids.into_iter().map(to_json).collect());
+    let service_checks =
+        service_ids.map_or(Value::Null, |ids| ids.into_iter().map(to_json).collect());
     Ok(SessionChecks { node_checks, service_checks, ids })
 }
 
@@ -125,37 +161,65 @@ pub fn destroy(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult
     Ok(WritePlan::Commit(respond_true))
 }
 
-pub fn info(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn info(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let id = parse_uuid(request.required_name("Missing session")?);
     let entry = id.and_then(|id| Some((id, state.session(&id)?)));
     ready!(match entry {
         Some(_) => reply.block_on_topic(request, state, Topic::Sessions),
-        None => reply.block_on_missing(request, state, Topic::Sessions, Notification::Topic(Topic::Sessions as u8)),
+        None => reply.block_on_missing(
+            request,
+            state,
+            Topic::Sessions,
+            Notification::Topic(Topic::Sessions as u8)
+        ),
     });
     let entry = entry.filter(|(_, session)| context.can_read(Resource::Session, session.node));
     put_list(&mut reply.body, entry, |out, (id, session)| put_session(out, &id, &session));
     Ok(Progress::Done)
 }
 
-pub fn list_for_node(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list_for_node(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let node = request.required_name("Missing node name")?;
     ready!(reply.block_on_topic(request, state, Topic::Sessions));
     let source = ListSource::by_names(state, TableId::SessionBindings, &[node, ""]);
     reply.list(request, &[], &source, |rows, key, _| {
         if let Some(id) = key.last_chunk()
-            && let Some(session) = state.session(id).filter(|session| context.can_read(Resource::Session, session.node))
+            && let Some(session) = state
+                .session(id)
+                .filter(|session| context.can_read(Resource::Session, session.node))
         {
             rows.add(|out| put_session(out, id, &session));
         }
     })
 }
 
-pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(reply.block_on_topic(request, state, Topic::Sessions));
-    reply.list(request, &[], &ListSource::by_names(state, TableId::Sessions, &[]), |rows, id, record| {
-        let session = Session::open(record).filter(|session| context.can_read(Resource::Session, session.node));
-        if let (Some(id), Some(session)) = (id.last_chunk(), session) {
-            rows.add(|out| put_session(out, id, &session));
-        }
-    })
+    reply.list(
+        request,
+        &[],
+        &ListSource::by_names(state, TableId::Sessions, &[]),
+        |rows, id, record| {
+            let session = Session::open(record)
+                .filter(|session| context.can_read(Resource::Session, session.node));
+            if let (Some(id), Some(session)) = (id.last_chunk(), session) {
+                rows.add(|out| put_session(out, id, &session));
+            }
+        },
+    )
 }

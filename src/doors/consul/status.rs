@@ -1,4 +1,5 @@
-//! `/v1/status/`: the addresses of the leader and its peers. Scripts poll these endpoints until there is a leader.
+//! `/v1/status/`: the addresses of the leader and its peers. Scripts poll these endpoints until
+//! there is a leader.
 
 use crate::host::display_address;
 use crate::prelude::*;
@@ -11,6 +12,8 @@ pub fn leader(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResu
 }
 
 pub fn peers(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    put_list(&mut reply.body, &context.cluster_view.members, |out, member| put_text(out, display_address(member)));
+    put_list(&mut reply.body, &context.cluster_view.members, |out, member| {
+        put_text(out, display_address(member))
+    });
     Ok(Progress::Done)
 }

@@ -9,8 +9,8 @@ use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::acl::{
-    find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links, respond_with_record,
-    route_kind,
+    find_record, is_builtin, kind_name, parse_request, put_record, required_id, resolve_links,
+    respond_with_record, route_kind,
 };
 use crate::config::{AclMode, Config};
 use crate::identities::identity_rules;
@@ -20,7 +20,12 @@ use crate::records::{parse_fields, parse_uuid};
 use crate::schema::hashed_body;
 
 /// Creates, updates or clones a token.
-pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn put_token(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     if let Some(path) = request.key().strip_suffix(b"/clone") {
         return clone_token(request, path, context, state, ops);
     }
@@ -29,7 +34,8 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     let accessor = text("AccessorID")?;
     let secret = text("SecretID")?;
     let not_found = |id| server_error(format!("Cannot find token {:?}", format_uuid(&id)));
-    let old_token = id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
+    let old_token =
+        id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
     let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
     let roles = resolve_links(state, AclKind::Role, &fields, "Roles")?;
     let rules = identity_rules(&fields, "token", context.datacenter()).map_err(server_error)?;
@@ -37,13 +43,19 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     let mut body_fields = fields.clone();
     let method = old_token.and_then(|old_token| parse_fields(old_token.body).remove("AuthMethod"));
     body_fields.insert("AuthMethod".into(), method.unwrap_or_default());
-    let body = hashed_body(schema::TOKEN, &body_fields.into(), &[&policies, &roles]).map_err(server_error)?;
-    let grant = Grant { policies: &policies, roles: &roles, rules: &rules, body: &body, ..Grant::default() };
+    let body = hashed_body(schema::TOKEN, &body_fields.into(), &[&policies, &roles])
+        .map_err(server_error)?;
+    let grant = Grant {
+        policies: &policies,
+        roles: &roles,
+        rules: &rules,
+        body: &body,
+        ..Grant::default()
+    };
     let expires_ms = match text("ExpirationTime")? {
         "" => 0,
-        time => {
-            date::parse(time).ok_or_else(|| server_error(format!("ExpirationTime {time:?} is not a valid date")))?
-        }
+        time => date::parse(time)
+            .ok_or_else(|| server_error(format!("ExpirationTime {time:?} is not a valid date")))?,
     };
     let ttl = schema::parse_duration(schema::get(&fields, "ExpirationTTL"))
         .ok_or_else(|| server_error("invalid ExpirationTTL"))?;
@@ -52,7 +64,10 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
             return Err(server_error("Changing a token's SecretID is not permitted"));
         }
         if ttl.0 > 0 || expires_ms > 0 && expires_ms != old_token.expires_ms {
-            return Err(server_error(format!("Cannot change expiration time of {}", format_uuid(&id))));
+            return Err(server_error(format!(
+                "Cannot change expiration time of {}",
+                format_uuid(&id)
+            )));
         }
         ops.push(&Op::Grant(Verb::Set, AclKind::Token, id, grant));
         return Ok(WritePlan::Commit(respond_with_record));
@@ -60,12 +75,21 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     if ttl.0 > 0 && expires_ms > 0 {
         return Err(server_error("Token Expiration TTL and Expiration Time cannot both be set"));
     }
-    let id = if accessor.is_empty() { ops.new_id } else { validate_chosen_id("AccessorID", accessor, state)? };
+    let id = if accessor.is_empty() {
+        ops.new_id
+    } else {
+        validate_chosen_id("AccessorID", accessor, state)?
+    };
     let secret = match secret {
         "" => context.config.secrets.derive(&ops.new_id),
         secret => format_uuid(&validate_chosen_id("SecretID", secret, state)?),
     };
-    ops.push(&Op::Grant(Verb::Cas, AclKind::Token, id, Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant }));
+    ops.push(&Op::Grant(
+        Verb::Cas,
+        AclKind::Token,
+        id,
+        Grant { name: &secret, expires_ms, ttl: ttl.0, ..grant },
+    ));
     Ok(WritePlan::Commit(respond_with_record))
 }
 
@@ -74,25 +98,38 @@ fn validate_chosen_id(field: &str, text: &str, state: &State) -> Result<Id, ApiE
     let token_error = |error: &str| server_error(format!("Invalid Token: {field} {error}"));
     let id = parse_uuid(text).ok_or_else(|| token_error("- not a valid UUID"))?;
     if is_builtin(&id) {
-        return Err(token_error("- UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved"));
+        return Err(token_error(
+            "- UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved",
+        ));
     }
-    let is_taken = state.grant(AclKind::Token, &id).is_some() || state.grant_id_by_name(AclKind::Token, text).is_some();
+    let is_taken = state.grant(AclKind::Token, &id).is_some()
+        || state.grant_id_by_name(AclKind::Token, text).is_some();
     if is_taken { Err(token_error("is already in use")) } else { Ok(id) }
 }
 
-fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+fn clone_token(
+    request: &Request,
+    path: &[u8],
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let id = std::str::from_utf8(path).ok().and_then(parse_uuid);
-    let old_token = id.and_then(|id| state.grant(AclKind::Token, &id)).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
+    let old_token = id
+        .and_then(|id| state.grant(AclKind::Token, &id))
+        .ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
     let overrides: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let mut fields = parse_fields(old_token.body);
     if fields.contains_key("AuthMethod") {
         return Err(server_error("Cannot clone a token created from an auth method"));
     }
-    if let Some(description) = overrides["Description"].as_str().filter(|description| !description.is_empty()) {
+    if let Some(description) =
+        overrides["Description"].as_str().filter(|description| !description.is_empty())
+    {
         fields.insert("Description".into(), description.into());
     }
-    let body =
-        hashed_body(schema::TOKEN, &fields.into(), &[old_token.policies, old_token.roles]).map_err(server_error)?;
+    let body = hashed_body(schema::TOKEN, &fields.into(), &[old_token.policies, old_token.roles])
+        .map_err(server_error)?;
     let name = context.config.secrets.derive(&ops.new_id);
     let grant = Grant { name: &name, body: &body, ttl: 0, ..old_token };
     ops.push(&Op::Grant(Verb::Cas, AclKind::Token, ops.new_id, grant));
@@ -103,11 +140,15 @@ fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &St
 pub fn delete(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let kind = route_kind(request);
     let record = find_record(state, kind, parse_uuid(required_id(request)?));
-    let (id, record) =
-        record.ok_or_else(|| ApiError::new(404, format!("Cannot find {} to delete", kind_name(kind))))?;
+    let (id, record) = record
+        .ok_or_else(|| ApiError::new(404, format!("Cannot find {} to delete", kind_name(kind))))?;
     if is_builtin(&id) {
         let is_policy = kind == AclKind::Policy;
-        let target = if is_policy { format!("builtin {} policy", record.name) } else { "anonymous token".into() };
+        let target = if is_policy {
+            format!("builtin {} policy", record.name)
+        } else {
+            "anonymous token".into()
+        };
         return Err(server_error(format!("Delete operation not permitted on the {target}")));
     }
     if kind == AclKind::Token && record.name == request.token {
@@ -117,31 +158,50 @@ pub fn delete(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) 
     Ok(WritePlan::Commit(respond_true))
 }
 
-/// Appends the operation that creates a management token. `last_index` is the index of the previous bootstrap, or 0 if there was
-/// none.
+/// Appends the operation that creates a management token. `last_index` is the index of the previous
+/// bootstrap, or 0 if there was none.
 fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Ops) {
-    let body = hashed_body(schema::TOKEN, &json!({ "Description": description }), &[&MANAGEMENT_POLICY_ID])
-        .expect("the fields match the schema");
-    let token = Grant { name: secret, policies: &MANAGEMENT_POLICY_ID, body: &body, ..Grant::default() };
+    let body = hashed_body(
+        schema::TOKEN,
+        &json!({ "Description": description }),
+        &[&MANAGEMENT_POLICY_ID],
+    )
+    .expect("the fields match the schema");
+    let token =
+        Grant { name: secret, policies: &MANAGEMENT_POLICY_ID, body: &body, ..Grant::default() };
     ops.push(&Op::Bootstrap(last_index, ops.new_id, token));
 }
 
-/// Creates the first management token. The request succeeds only once, unless the operator configures the reset index.
+/// Creates the first management token. The request succeeds only once, unless the operator
+/// configures the reset index.
 pub fn bootstrap(_: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let last_index = state.topic_index(Topic::Bootstrap);
     let reset_index = context.config.bootstrap_reset_index;
     if last_index > 0 && reset_index > 0 && last_index != reset_index {
-        let text = format!("Invalid bootstrap reset index (specified {reset_index}, reset index: {last_index})");
+        let text = format!(
+            "Invalid bootstrap reset index (specified {reset_index}, reset index: {last_index})"
+        );
         return Err(server_error(text));
     }
     let last_index = if last_index == reset_index { last_index } else { 0 };
-    push_bootstrap(last_index, &context.config.secrets.derive(&ops.new_id), "Bootstrap Token (Global Management)", ops);
+    push_bootstrap(
+        last_index,
+        &context.config.secrets.derive(&ops.new_id),
+        "Bootstrap Token (Global Management)",
+        ops,
+    );
     Ok(WritePlan::Commit(respond_bootstrapped))
 }
 
-fn respond_bootstrapped(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
+fn respond_bootstrapped(
+    _: &Request,
+    result: &ApplyResult<'_>,
+    reply: &mut Reply,
+) -> Result<(), ApiError> {
     result.check("")?;
-    if let Some(OpResult::Grant(kind, id, grant, names)) = OpResult::take(&mut FieldReader(result.body)) {
+    if let Some(OpResult::Grant(kind, id, grant, names)) =
+        OpResult::take(&mut FieldReader(result.body))
+    {
         put_record(&mut reply.body, kind, &id, &grant, names, true);
         // Older clients read the secret from the `ID` field.
         let legacy_id = format!("{{\"ID\":\"{}\",", grant.name);
@@ -150,8 +210,8 @@ fn respond_bootstrapped(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply
     Ok(())
 }
 
-/// If ACLs are enabled, appends the operations that create the built-in policies and the initial management token, unless they
-/// already exist.
+/// If ACLs are enabled, appends the operations that create the built-in policies and the initial
+/// management token, unless they already exist.
 pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
     let management_secret = &config.secrets.management;
     if config.acl_mode == AclMode::Off {
@@ -160,26 +220,40 @@ pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
     if state.grant_id_by_name(AclKind::Policy, "global-management").is_none() {
         policies::register_builtins(ops);
     }
-    if !management_secret.is_empty() && state.grant_id_by_name(AclKind::Token, management_secret).is_none() {
-        push_bootstrap(state.topic_index(Topic::Bootstrap), management_secret, "Initial Management Token", ops);
+    if !management_secret.is_empty()
+        && state.grant_id_by_name(AclKind::Token, management_secret).is_none()
+    {
+        push_bootstrap(
+            state.topic_index(Topic::Bootstrap),
+            management_secret,
+            "Initial Management Token",
+            ops,
+        );
     }
 }
 
 /// Reports for each permission in the body whether the caller has it.
-pub fn authorize(request: &Request, context: &Context<'_>, _: &State, reply: &mut Reply) -> ReadResult {
-    let decode_error = |error: String| bad_request(format!("Failed to decode request body: {error}"));
+pub fn authorize(
+    request: &Request,
+    context: &Context<'_>,
+    _: &State,
+    reply: &mut Reply,
+) -> ReadResult {
+    let decode_error =
+        |error: String| bad_request(format!("Failed to decode request body: {error}"));
     let mut entries: Vec<Value> =
         serde_json::from_slice(&request.body).map_err(|error| decode_error(error.to_string()))?;
     if entries.len() > 64 {
         return Err(bad_request("Refusing to process more than 64 authorizations at once"));
     }
     for entry in &mut entries {
-        let resource = Resource::ALL
-            .into_iter()
-            .find(|resource| *resource != Resource::Public && entry["Resource"] == resource.as_str());
+        let resource = Resource::ALL.into_iter().find(|resource| {
+            *resource != Resource::Public && entry["Resource"] == resource.as_str()
+        });
         let access = if entry["Access"] == "write" { Access::ToWrite } else { Access::ToRead };
         let name = entry["Segment"].as_str().unwrap_or_default();
-        let is_allowed = resource.is_some_and(|resource| context.require(resource, access, name).is_ok());
+        let is_allowed =
+            resource.is_some_and(|resource| context.require(resource, access, name).is_ok());
         if !entry.is_object() {
             return Err(decode_error("expected an object".into()));
         }

@@ -1,4 +1,5 @@
-//! `/v1/txn`: atomic operations on keys, nodes, services and checks. A read-only transaction bypasses the log.
+//! `/v1/txn`: atomic operations on keys, nodes, services and checks. A read-only transaction
+//! bypasses the log.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -56,28 +57,38 @@ struct ParsedTxn {
 }
 
 /// Parses the body and appends its valid operations to `ops`.
-fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<ParsedTxn, ApiError> {
+fn parse_ops(
+    request: &Request,
+    context: &Context<'_>,
+    ops: &mut Ops,
+) -> Result<ParsedTxn, ApiError> {
     let items: Vec<Value> = match serde_json::from_slice(&request.body) {
         Ok(items) => items,
         Err(_) if request.body.is_empty() => return Err(parse_error("EOF".into())),
         Err(error) => return Err(parse_error(error.to_string())),
     };
     if items.len() > OPS_MAX {
-        let text = format!("Transaction contains too many operations ({} > {OPS_MAX})", items.len());
+        let text =
+            format!("Transaction contains too many operations ({} > {OPS_MAX})", items.len());
         return Err(ApiError::new(413, text));
     }
     let mut is_read_only = true;
     let mut failures = Vec::new();
     for (index, item) in items.iter().enumerate() {
-        let object = item.as_object().ok_or_else(|| parse_error("json: an operation is not an object".into()))?;
+        let object = item
+            .as_object()
+            .ok_or_else(|| parse_error("json: an operation is not an object".into()))?;
         let kinds = ["KV", "Node", "Service", "Check"];
-        let kind = kinds.into_iter().find_map(|kind| Some((kind, schema::get(object, kind).as_object()?)));
+        let kind =
+            kinds.into_iter().find_map(|kind| Some((kind, schema::get(object, kind).as_object()?)));
         let Some((kind, fields)) = kind else {
-            let unknown_field = object.keys().next().map(|name| format!("json: unknown field {name:?}"));
+            let unknown_field =
+                object.keys().next().map(|name| format!("json: unknown field {name:?}"));
             return Err(parse_error(unknown_field.unwrap_or("no operation specified".into())));
         };
         let verb_name = schema::text(fields, "Verb").map_err(parse_error)?;
-        let Some(verb) = parse_verb(verb_name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8)
+        let Some(verb) = parse_verb(verb_name)
+            .filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8)
         else {
             failures.push((index as u32, format!("unknown {kind} verb {verb_name:?}")));
             continue;
@@ -87,15 +98,20 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
             "KV" => parse_key_op(verb, fields, ops)?,
             "Node" => parse_node_op(verb, fields, context.datacenter(), ops)?,
             "Service" => parse_service_op(verb, fields, ops)?,
-            _ => parse_check_op(verb, fields, Registrant { is_local: false, ..context.registrant(request) }, ops)?,
+            _ => parse_check_op(
+                verb,
+                fields,
+                Registrant { is_local: false, ..context.registrant(request) },
+                ops,
+            )?,
         };
         failures.extend(result.err().map(|error| (index as u32, error)));
     }
     Ok(ParsedTxn { is_read_only, failures })
 }
 
-/// The result of parsing one operation. The outer error rejects the whole request. The inner error is reported for this operation
-/// only.
+/// The result of parsing one operation. The outer error rejects the whole request. The inner error
+/// is reported for this operation only.
 type ParsedOp = Result<Result<(), String>, ApiError>;
 
 fn parse_error(error: String) -> ApiError {
@@ -105,9 +121,12 @@ fn parse_error(error: String) -> ApiError {
 fn parse_key_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
     let key = schema::text(fields, "Key").map_err(parse_error)?;
     let value = schema::text(fields, "Value").map_err(parse_error)?;
-    let value = STANDARD.decode(value).map_err(|error| parse_error(format!("illegal base64 data: {error}")))?;
+    let value = STANDARD
+        .decode(value)
+        .map_err(|error| parse_error(format!("illegal base64 data: {error}")))?;
     if value.len() > VALUE_MAX {
-        let text = format!("Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)", value.len());
+        let text =
+            format!("Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)", value.len());
         return Err(ApiError::new(413, text));
     }
     if key.is_empty() && !matches!(verb, Verb::DeleteTree | Verb::GetTree) {
@@ -126,7 +145,8 @@ fn parse_key_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
     Ok(Ok(()))
 }
 
-/// Returns the node, service or check in the field `name` of an operation, and the `ModifyIndex` that the operation expects.
+/// Returns the node, service or check in the field `name` of an operation, and the `ModifyIndex`
+/// that the operation expects.
 fn operand(fields: &JsonObject, name: &str) -> (JsonObject, u64) {
     let operand = schema::get(fields, name).as_object().cloned().unwrap_or_default();
     let index = schema::get(&operand, "ModifyIndex").as_u64().unwrap_or(0);
@@ -155,7 +175,12 @@ fn parse_service_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp 
     Ok(Ok(()))
 }
 
-fn parse_check_op(verb: Verb, fields: &JsonObject, registrant: Registrant, ops: &mut Ops) -> ParsedOp {
+fn parse_check_op(
+    verb: Verb,
+    fields: &JsonObject,
+    registrant: Registrant,
+    ops: &mut Ops,
+) -> ParsedOp {
     let (check, modify) = operand(fields, "Check");
     let node = schema::text(&check, "Node").map_err(parse_error)?;
     let parts = CheckParts::parse(&check, registrant)?;
@@ -181,7 +206,9 @@ fn put_result(out: &mut Vec<u8>, result: OpResult<'_>) {
         OpResult::Key(key, entry) => put_entry(object.field("KV"), key, &entry),
         OpResult::Node(node) => put_node(object.field("Node"), &node),
         OpResult::Service(service) => put_service(object.field("Service"), &service),
-        OpResult::Check(node, check, service) => put_check(object.field("Check"), node, &check, &service),
+        OpResult::Check(node, check, service) => {
+            put_check(object.field("Check"), node, &check, &service)
+        }
         OpResult::Grant(..) => {} // Transactions have no ACL operations.
     }
     object.end();
@@ -200,8 +227,14 @@ fn respond(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(
     Ok(())
 }
 
-/// Runs a read-only transaction. Its response is written over several turns, as fast as the client reads it.
-pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Runs a read-only transaction. Its response is written over several turns, as fast as the client
+/// reads it.
+pub fn run_read_only(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     if !reply.cursor.has_started {
         let mut ops = Ops::without_header();
         parse_ops(request, context, &mut ops)?;
@@ -214,7 +247,9 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
             let authorizer = &context.authorizer;
             let view = state.should_pause().then(|| state.view());
             let state = view.as_ref().unwrap_or(state);
-            let result = state.authorize(authorizer, &op).and_then(|()| execute_read(state, authorizer, &op, |_| {}));
+            let result = state
+                .authorize(authorizer, &op)
+                .and_then(|()| execute_read(state, authorizer, &op, |_| {}));
             failures.extend(result.err().map(|error| (index, error)));
         }
         if !failures.is_empty() {
@@ -232,10 +267,12 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
     end_read_only(request, reply)
 }
 
-/// Writes as many results as one turn allows. No operation can fail here, because `run_read_only` has already checked each of
-/// them against this state.
+/// Writes as many results as one turn allows. No operation can fail here, because `run_read_only`
+/// has already checked each of them against this state.
 fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Progress {
-    let Reply { cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, .. } = reply;
+    let Reply {
+        cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, ..
+    } = reply;
     let mut append_result = |body: &mut Vec<u8>, result: OpResult<'_>| {
         body.extend((*row_count > 0).then_some(b','));
         *row_count += 1;
@@ -249,8 +286,8 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
             return Progress::Continue;
         }
         if let Op::Key(Verb::GetTree, prefix, _) = op {
-            // If the caller may read no key under the prefix, visit only the first key. That is enough to record that ACLs
-            // filtered the results.
+            // If the caller may read no key under the prefix, visit only the first key. That is
+            // enough to record that ACLs filtered the results.
             let limit = if context.authorizer.can_read_any_under(prefix) { usize::MAX } else { 1 };
             for (key, entry) in state.entries(prefix, &std::mem::take(next_key)).take(limit) {
                 if visits == SCANS_PER_TURN || body.len() >= len_max || state.should_pause() {
@@ -263,7 +300,8 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
                 }
             }
         } else {
-            let _ = execute_read(state, &context.authorizer, &op, |result| append_result(body, result));
+            let _ =
+                execute_read(state, &context.authorizer, &op, |result| append_result(body, result));
         }
         *op_offset = ops.len() - fields.0.len();
     }

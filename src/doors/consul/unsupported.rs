@@ -1,5 +1,5 @@
-//! Endpoints of unsupported features: the service mesh, its configuration entries, and peering. They respond as if these
-//! features were disabled, so that clients continue without them.
+//! Endpoints of unsupported features: the service mesh, its configuration entries, and peering.
+//! They respond as if these features were disabled, so that clients continue without them.
 
 use quorate_realms::catalog::tables::key;
 
@@ -16,10 +16,20 @@ pub fn empty_list(request: &Request, _: &Context<'_>, _: &State, reply: &mut Rep
     Ok(Progress::Done)
 }
 
-/// Lists a service's mesh instances, of which there are never any. A blocking query still wakes when the service changes.
-pub fn mesh_instances(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Lists a service's mesh instances, of which there are never any. A blocking query still wakes
+/// when the service changes.
+pub fn mesh_instances(
+    request: &Request,
+    _: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let name = request.required_name("Missing service name")?;
-    ready!(reply.block_on(request, state.service_index(name), &[Notification::Service(&key(&[name]))]));
+    ready!(reply.block_on(
+        request,
+        state.service_index(name),
+        &[Notification::Service(&key(&[name]))]
+    ));
     reply.body.extend_from_slice(b"[]");
     Ok(Progress::Done)
 }
@@ -38,7 +48,12 @@ const CONFIG_ENTRY_KINDS: &[&str] = &[
     "exported-services",
 ];
 
-pub fn config_entries(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn config_entries(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let path = std::str::from_utf8(request.key()).unwrap_or_default();
     let (kind, name) = path.split_once('/').unwrap_or((path, ""));
     if !kind.is_empty() && !CONFIG_ENTRY_KINDS.contains(&kind) {
@@ -53,7 +68,9 @@ pub fn config_entries(request: &Request, context: &Context<'_>, state: &State, r
 
 pub fn put_entry(request: &Request, _: &Context<'_>, _: &mut Ops) -> WriteResult {
     decode(&request.body)?;
-    Err(server_error("configuration entries are not supported, because this server has no service mesh"))
+    Err(server_error(
+        "configuration entries are not supported, because this server has no service mesh",
+    ))
 }
 
 pub fn delete_entry(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
@@ -63,7 +80,10 @@ pub fn delete_entry(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResu
 
 pub fn discovery_chain(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
     let name = request.key_text();
-    Err(ApiError::new(404, format!("there is no discovery chain for {name:?}: there is no service mesh")))
+    Err(ApiError::new(
+        404,
+        format!("there is no discovery chain for {name:?}: there is no service mesh"),
+    ))
 }
 
 pub fn read_peering(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {

@@ -36,14 +36,16 @@ pub fn cluster_version() -> String {
 pub struct Config {
     /// The client URLs of this node, separated by commas.
     pub client_urls: Option<String>,
-    /// The member name of this node. If it is `None`, the name is `node-` followed by the node's id.
+    /// The member name of this node. If it is `None`, the name is `node-` followed by the node's
+    /// id.
     pub name: Option<String>,
     /// Whether peer URLs use `https`.
     pub has_peer_tls: bool,
-    /// A random key, new in each process. It becomes the cluster's key for signing tokens if authentication is enabled through
-    /// this node.
+    /// A random key, new in each process. It becomes the cluster's key for signing tokens if
+    /// authentication is enabled through this node.
     pub secret: [u8; 32],
-    /// The JWT settings. Without them, the cluster issues what etcd calls simple tokens, which are opaque to clients.
+    /// The JWT settings. Without them, the cluster issues what etcd calls simple tokens, which are
+    /// opaque to clients.
     pub jwt_options: Option<JwtOptions>,
     /// The signer and verifier built from `jwt_options`.
     pub jwt: Option<Arc<Jwt>>,
@@ -59,24 +61,26 @@ pub struct Config {
     pub has_v2: bool,
     /// The interval between progress notifications of an idle watch.
     pub progress_interval: Nanos,
-    /// The storage quota and history retention that this node proposes at startup. The proposal that is applied last holds for
-    /// the whole cluster.
+    /// The storage quota and history retention that this node proposes at startup. The proposal
+    /// that is applied last holds for the whole cluster.
     pub storage_policy: Option<StoragePolicy>,
     /// The origins allowed by CORS. An empty list allows all origins.
     pub cors_origins: Vec<String>,
-    /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
-    /// all names.
+    /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding
+    /// (CVE-2018-5702). An empty list accepts all names.
     pub allowed_hosts: Vec<String>,
-    /// Whether to reject a membership change that would leave no majority of members with stable connections (etcd's
-    /// `--strict-reconfig-check`).
+    /// Whether to reject a membership change that would leave no majority of members with stable
+    /// connections (etcd's `--strict-reconfig-check`).
     pub is_reconfig_strict: bool,
-    /// The node's metrics, which show which links to peers are up. They are set once the pipeline has started.
+    /// The node's metrics, which show which links to peers are up. They are set once the pipeline
+    /// has started.
     pub node_metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
     /// The memory limit for requests that this node forwards to the source cluster during a move.
     pub forward_budget: quorate_door::Budget,
-    /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the edge does this work.
+    /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the
+    /// edge does this work.
     pub scan_queue: Option<Arc<crate::jobs::JobQueue>>,
     /// The memory that a hash may use.
     pub hash_bytes_max: usize,
@@ -96,10 +100,12 @@ impl Config {
 
     /// Whether a request without TLS may have `host` in its `Host` header.
     pub(crate) fn allows_host(&self, host: &str) -> bool {
-        self.allowed_hosts.is_empty() || self.allowed_hosts.iter().any(|allowed_host| allowed_host == host_of(host))
+        self.allowed_hosts.is_empty()
+            || self.allowed_hosts.iter().any(|allowed_host| allowed_host == host_of(host))
     }
 
-    /// The value of `Access-Control-Allow-Origin` for a request from `origin`. The value is empty if the origin is not allowed.
+    /// The value of `Access-Control-Allow-Origin` for a request from `origin`. The value is empty
+    /// if the origin is not allowed.
     pub(crate) fn cors_origin(&self, origin: Option<String>) -> String {
         if self.cors_origins.is_empty() {
             return "*".into();

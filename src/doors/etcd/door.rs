@@ -6,11 +6,14 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::exchange::ToMover;
 use quorate_door::{
-    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage,
+    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
+    TlsMode, Usage,
 };
 use quorate_state::RealmId;
 
-use crate::realm::{TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of};
+use crate::realm::{
+    TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of,
+};
 use crate::services::status;
 use crate::state::edge::Etcd;
 use crate::state::relays::Caller;
@@ -23,10 +26,34 @@ impl Door for Etcd {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec { name: "etcd", tls: TlsMode::ClientAuth, http2: true, dev_port: Some(2379), datagrams: false },
-        ListenerSpec { name: "etcd", tls: TlsMode::Off, http2: true, dev_port: None, datagrams: false },
-        ListenerSpec { name: "metrics", tls: TlsMode::ClientAuth, http2: true, dev_port: None, datagrams: false },
-        ListenerSpec { name: "metrics", tls: TlsMode::Off, http2: true, dev_port: None, datagrams: false },
+        ListenerSpec {
+            name: "etcd",
+            tls: TlsMode::ClientAuth,
+            http2: true,
+            dev_port: Some(2379),
+            datagrams: false,
+        },
+        ListenerSpec {
+            name: "etcd",
+            tls: TlsMode::Off,
+            http2: true,
+            dev_port: None,
+            datagrams: false,
+        },
+        ListenerSpec {
+            name: "metrics",
+            tls: TlsMode::ClientAuth,
+            http2: true,
+            dev_port: None,
+            datagrams: false,
+        },
+        ListenerSpec {
+            name: "metrics",
+            tls: TlsMode::Off,
+            http2: true,
+            dev_port: None,
+            datagrams: false,
+        },
     ];
 
     fn open(
@@ -49,13 +76,26 @@ impl Door for Etcd {
         session.on_bytes(self, cx, bytes)
     }
 
-    fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
-        if !matches!(outcome, Outcome::Done { reply, .. } if self.try_forward_call(cx.conn, token, reply)) {
+    fn on_outcome(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    ) {
+        if !matches!(outcome, Outcome::Done { reply, .. } if self.try_forward_call(cx.conn, token, reply))
+        {
             session.on_outcome(self, cx, token, outcome);
         }
     }
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        result: ReadResult<'_>,
+    ) {
         match result {
             ReadResult::Reply(reply) if token >> 32 == TOKEN_LEASE >> 32 => {
                 session.on_remaining_time(cx, token as u32, reply)
@@ -94,7 +134,10 @@ impl Door for Etcd {
         }
         if cx.cluster_view().leader.is_some() && !std::mem::replace(&mut self.has_announced, true) {
             announce(cx, &self.config);
-            self.config.storage_policy.into_iter().for_each(|policy| status::propose_storage_policy(cx, policy));
+            self.config
+                .storage_policy
+                .into_iter()
+                .for_each(|policy| status::propose_storage_policy(cx, policy));
         }
     }
 
@@ -112,7 +155,11 @@ impl Door for Etcd {
             || self.v2_waiters.has_woken()
             || !self.orphaned_keys.is_empty()
             || self.relays.has_messages()
-            || self.config.scan_queue.as_ref().is_some_and(|queue| queue.has_results(self.edge_index))
+            || self
+                .config
+                .scan_queue
+                .as_ref()
+                .is_some_and(|queue| queue.has_results(self.edge_index))
             || self.passwords.has_results(self.edge_index);
         if has_work { Nanos(0) } else { self.renewals.deadline() }
     }
@@ -128,10 +175,15 @@ impl Door for Etcd {
         }
         let has_jwt = self.config.jwt.is_some();
         for (caller, result) in self.passwords.take_results(self.edge_index) {
-            sessions.with_session(caller.conn, |session, cx| session.on_job_done(cx, caller.stream, result, has_jwt));
+            sessions.with_session(caller.conn, |session, cx| {
+                session.on_job_done(cx, caller.stream, result, has_jwt)
+            });
         }
-        for (caller, _) in self.config.scan_queue.iter().flat_map(|queue| queue.take_results(self.edge_index)) {
-            sessions.with_session(caller.conn, |session, cx| session.on_scan_step(cx, caller.stream));
+        for (caller, _) in
+            self.config.scan_queue.iter().flat_map(|queue| queue.take_results(self.edge_index))
+        {
+            sessions
+                .with_session(caller.conn, |session, cx| session.on_scan_step(cx, caller.stream));
         }
         while self.v2_waiters.has_woken() && sessions.has_budget(0) {
             let Some((conn, stream)) = self.v2_waiters.pop_woken() else { break };
@@ -145,18 +197,32 @@ impl Door for Etcd {
         }
     }
 
-    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         let reply = reply_of(outcome);
         if token & TOKEN_MOVER != 0 {
-            self.relays.send(ToMover::Outcome { id: token as u32, reply: reply.map(<[u8]>::to_vec) });
-        } else if !reply.is_some_and(|reply| self.try_forward(Caller { conn: None, token }, reply)) {
+            self.relays
+                .send(ToMover::Outcome { id: token as u32, reply: reply.map(<[u8]>::to_vec) });
+        } else if !reply.is_some_and(|reply| self.try_forward(Caller { conn: None, token }, reply))
+        {
             self.on_internal_result(token, outcome, sessions);
         }
     }
 
-    fn on_internal_read(&mut self, token: u64, result: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_read(
+        &mut self,
+        token: u64,
+        result: ReadResult<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         match result {
-            ReadResult::Reply(reply) if token == TOKEN_LEASE => self.renewals.on_leader_reply(reply, sessions),
+            ReadResult::Reply(reply) if token == TOKEN_LEASE => {
+                self.renewals.on_leader_reply(reply, sessions)
+            }
             _ => self.respond_to_mover(token as u32, result),
         }
     }
@@ -180,8 +246,15 @@ impl Door for Etcd {
         self.watches.resync_all(sessions);
     }
 
-    // The door ignores the expiry of a lease, because the client finds out when it next tries to renew the lease.
-    fn on_expired(&mut self, _realm: RealmId, _id: u64, _sessions: &mut impl SessionAccess<Session>) {}
+    // The door ignores the expiry of a lease, because the client finds out when it next tries to
+    // renew the lease.
+    fn on_expired(
+        &mut self,
+        _realm: RealmId,
+        _id: u64,
+        _sessions: &mut impl SessionAccess<Session>,
+    ) {
+    }
 
     fn serves(&self, realm: RealmId) -> bool {
         matches!(realm, RealmId::Kv | RealmId::V2)
@@ -189,15 +262,15 @@ impl Door for Etcd {
 }
 
 impl Etcd {
-    /// Forwards a client's call to the mover if the realm's `reply` has the status `Moved`. Returns true if the call was
-    /// forwarded. Requests of the v2 API are never forwarded.
+    /// Forwards a client's call to the mover if the realm's `reply` has the status `Moved`. Returns
+    /// true if the call was forwarded. Requests of the v2 API are never forwarded.
     #[inline]
     fn try_forward_call(&mut self, conn: ConnId, token: u64, reply: &[u8]) -> bool {
         token & TOKEN_V2_API == 0 && self.try_forward(Caller { conn: Some(conn), token }, reply)
     }
 
-    /// Handles the outcome of a write that the door has issued outside any session. The outcome comes from the realm or from the
-    /// mover.
+    /// Handles the outcome of a write that the door has issued outside any session. The outcome
+    /// comes from the realm or from the mover.
     pub(crate) fn on_internal_result(
         &mut self,
         token: u64,

@@ -8,7 +8,9 @@ use quorate_wire::server::Event;
 use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};
 use crate::codec::methods::RequestHeaders;
-use crate::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of};
+use crate::realm::{
+    TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of,
+};
 use crate::respond::output_capacity;
 use crate::services::watch::TOKEN_WATCH_MASK;
 use crate::state::call::{Phase, orphaned_key};
@@ -45,7 +47,8 @@ impl Session {
             match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out()) {
                 Ok(Event::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
                 Ok(Event::Request { stream, mut headers, end_stream }) => match headers.as_http() {
-                    // This listener does not serve gRPC. The empty request matches no route, so the client gets a 404.
+                    // This listener does not serve gRPC. The empty request matches no route, so the
+                    // client gets a 404.
                     None if !self.serves_calls() => {
                         self.on_http_head(door, cx, stream, HttpRequest::default(), end_stream)
                     }
@@ -65,9 +68,12 @@ impl Session {
                 Ok(Event::Data { stream, bytes, end_stream }) if self.is_http(stream) => {
                     self.on_body(door, cx, stream, bytes, end_stream);
                 }
-                Ok(Event::Data { stream, bytes, end_stream }) => self.on_data(door, cx, stream, bytes, end_stream),
+                Ok(Event::Data { stream, bytes, end_stream }) => {
+                    self.on_data(door, cx, stream, bytes, end_stream)
+                }
                 Ok(Event::Reset { stream }) => self.cancel(door, cx, stream),
-                Ok(Event::WindowUpdate) => has_window_update = true, // One flush after the loop serves all updates.
+                // One flush after the loop serves all updates.
+                Ok(Event::WindowUpdate) => has_window_update = true,
                 Ok(Event::StreamRefused) => door.metrics.limits.streams_rejected.add(1),
                 Err(error) => {
                     self.conn().server.send_goaway(&error, cx.out());
@@ -82,8 +88,8 @@ impl Session {
         Consumed { bytes: bytes.len() - rest.len(), stop: stop_reason }
     }
 
-    /// Sends buffered output as far as flow control allows, then resumes the calls and watches that were waiting for buffer
-    /// space.
+    /// Sends buffered output as far as flow control allows, then resumes the calls and watches that
+    /// were waiting for buffer space.
     fn flush(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let capacity = output_capacity(cx);
         if self.conn().server.flush(capacity, cx.out()) {
@@ -98,14 +104,23 @@ impl Session {
     /// Cleans up after the connection has closed. Returns the lock and election keys to delete.
     pub fn on_closed(&mut self, v2_waiters: &mut V2Waiters, id: ConnId) -> Vec<OrphanedKey> {
         let Some(conn) = &mut self.conn else { return Vec::new() };
-        let waiters = conn.http_streams.iter_mut().filter_map(|(stream, http)| http.v2_request()?.waiter(id, *stream));
+        let waiters = conn
+            .http_streams
+            .iter_mut()
+            .filter_map(|(stream, http)| http.v2_request()?.waiter(id, *stream));
         waiters.for_each(|waiter| v2_waiters.remove(&waiter));
         let streams: Vec<u32> = conn.server.calls_mut().map(|(stream, _)| stream).collect();
         streams.into_iter().for_each(|stream| conn.record_call_end(None, stream, code::CANCELED));
         conn.server.calls_mut().filter_map(|(_, call)| orphaned_key(call)).collect()
     }
 
-    pub fn on_outcome(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
+    pub fn on_outcome(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    ) {
         if token & TOKEN_IGNORED != 0 {
             return;
         }
@@ -126,8 +141,15 @@ impl Session {
         }
     }
 
-    pub fn on_read_result(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, read_result: ReadResult<'_>) {
-        let reply_bytes = if let ReadResult::Reply(bytes) = read_result { Some(bytes) } else { None };
+    pub fn on_read_result(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        token: u64,
+        read_result: ReadResult<'_>,
+    ) {
+        let reply_bytes =
+            if let ReadResult::Reply(bytes) = read_result { Some(bytes) } else { None };
         if token & watch::TOKEN_BIT != 0 {
             return door.watches.on_read_result(self, cx, token, reply_bytes);
         }
@@ -145,13 +167,18 @@ impl Session {
             return self.on_lookup(door, cx, stream, token & TOKEN_PRECHECK != 0, reply_bytes);
         }
         let result = match read_result {
-            ReadResult::Reply(reply) if token & TOKEN_PRECHECK != 0 => self.on_precheck(door, cx, stream, reply),
+            ReadResult::Reply(reply) if token & TOKEN_PRECHECK != 0 => {
+                self.on_precheck(door, cx, stream, reply)
+            }
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
             ReadResult::KvView(view) => self.on_view(door, cx, stream, view),
-            ReadResult::MemberChange(outcome) => self.on_member_change_result(door, cx, stream, outcome),
-            ReadResult::Unconfirmed | ReadResult::Found(..) | ReadResult::CatalogView(_) | ReadResult::TreeView(..) => {
-                Err(TIMED_OUT)
+            ReadResult::MemberChange(outcome) => {
+                self.on_member_change_result(door, cx, stream, outcome)
             }
+            ReadResult::Unconfirmed
+            | ReadResult::Found(..)
+            | ReadResult::CatalogView(_)
+            | ReadResult::TreeView(..) => Err(TIMED_OUT),
         };
         if let Err(rejection) = result {
             self.fail(door, cx, stream, &rejection);
@@ -164,18 +191,20 @@ impl Session {
             self.expire_calls(door, cx);
         }
         self.on_progress_tick(door, cx);
-        self.unpark(door, cx); // Resume the parked calls first, because a range scan may use up the turn.
+        // Resume the parked calls first, because a range scan may use up the turn.
+        self.unpark(door, cx);
         self.step_next_scan(door, cx);
         self.flush(door, cx);
         self.set_alarm(cx);
     }
 
-    /// Fails the calls that have passed their deadline. If the node has had no leader for too long, also fails the calls that
-    /// require a leader. Retries a queued hash.
+    /// Fails the calls that have passed their deadline. If the node has had no leader for too long,
+    /// also fails the calls that require a leader. Retries a queued hash.
     fn expire_calls(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let now = cx.now;
         let conn = self.conn();
-        let is_leader_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
+        let is_leader_lost =
+            now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
         let mut next_deadline = Nanos::MAX;
         let mut expired_calls = Vec::new();
         let mut call_count = 0;
@@ -183,14 +212,21 @@ impl Session {
         for (stream, call) in conn.server.calls_mut() {
             call_count += 1;
             if call.deadline <= now && call.has_client_deadline {
-                expired_calls.push((stream, rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded")));
+                expired_calls.push((
+                    stream,
+                    rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded"),
+                ));
             } else if call.deadline <= now {
                 expired_calls.push((stream, TIMED_OUT));
             } else if is_leader_lost && call.requires_leader {
                 expired_calls.push((stream, NO_LEADER));
             } else {
                 let awaits_leader = call.requires_leader && !cx.is_serving;
-                let timeout = if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
+                let timeout = if awaits_leader {
+                    conn.leaderless_since.plus(NO_LEADER_TIMEOUT)
+                } else {
+                    Nanos::MAX
+                };
                 next_deadline = next_deadline.min(call.deadline).min(timeout);
                 if let Phase::QueuedHash { not_before } = call.phase {
                     queued_hash = queued_hash.or((not_before <= now).then_some(stream));
@@ -198,11 +234,12 @@ impl Session {
                 }
             }
             if let Phase::RangeScan(scan) = &mut call.phase {
-                next_deadline = next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
+                next_deadline =
+                    next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
             }
         }
-        // This function visits every call, so a connection with many calls runs it less often. The minimum interval is 1 ms per
-        // 256 calls, which is 39 ms for 10,000 calls.
+        // This function visits every call, so a connection with many calls runs it less often. The
+        // minimum interval is 1 ms per 256 calls, which is 39 ms for 10,000 calls.
         conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
         cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
         if let Some(stream) = queued_hash {
@@ -212,7 +249,9 @@ impl Session {
             if self.conn().server.is_response_complete(stream) {
                 continue;
             }
-            if let Some(reason) = self.conn().timeout_reason(stream).filter(|_| rejection != NO_LEADER) {
+            if let Some(reason) =
+                self.conn().timeout_reason(stream).filter(|_| rejection != NO_LEADER)
+            {
                 cx.log_timeout(reason);
             }
             self.fail(door, cx, stream, &rejection);

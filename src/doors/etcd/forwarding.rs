@@ -1,5 +1,6 @@
-//! Forwards requests to the source etcd cluster while that cluster is the primary of a live move. The door passes the requests to
-//! the mover and delivers their results as if they came from the realm, so the services need no code for a move.
+//! Forwards requests to the source etcd cluster while that cluster is the primary of a live move.
+//! The door passes the requests to the mover and delivers their results as if they came from the
+//! realm, so the services need no code for a move.
 
 use quorate_base::Index;
 use quorate_door::exchange::{RelayResult, ToEdge, ToMover};
@@ -15,12 +16,13 @@ use crate::state::relays::Caller;
 use crate::state::session::Session;
 
 impl Etcd {
-    /// Forwards the request to the mover if `reply` has the status `Moved`. Returns true if the request was forwarded; its result
-    /// arrives later.
+    /// Forwards the request to the mover if `reply` has the status `Moved`. Returns true if the
+    /// request was forwarded; its result arrives later.
     #[inline]
     pub(crate) fn try_forward(&mut self, caller: Caller, mut reply: &[u8]) -> bool {
         reply.starts_with(&(Status::Moved as u16).to_le_bytes())
-            && Reply::decode(&mut reply).is_some_and(|reply| self.relays.forward(caller, reply.body))
+            && Reply::decode(&mut reply)
+                .is_some_and(|reply| self.relays.forward(caller, reply.body))
     }
 
     /// Sends the mover the read view that it has requested, or tells it that the read has failed.
@@ -42,7 +44,9 @@ impl Etcd {
                     }
                 }
                 Some(ToEdge::Write { id, payload }) => sessions.with_door_context(|cx| {
-                    cx.write(&kv_command(MOVE), TOKEN_MOVER | u64::from(id), |out| out.extend_from_slice(&payload));
+                    cx.write(&kv_command(MOVE), TOKEN_MOVER | u64::from(id), |out| {
+                        out.extend_from_slice(&payload)
+                    });
                     cx.spend(payload.len());
                 }),
                 Some(ToEdge::ReadView { id }) => sessions.with_door_context(|cx| {
@@ -54,7 +58,8 @@ impl Etcd {
         }
     }
 
-    /// Passes the mover's result to the caller, or issues the request again if the mover has not executed it.
+    /// Passes the mover's result to the caller, or issues the request again if the mover has not
+    /// executed it.
     fn deliver(
         &mut self,
         caller: Caller,
@@ -67,12 +72,20 @@ impl Etcd {
             RelayResult::Reply(reply) => Outcome::Done { index: Index(0), reply },
             RelayResult::Unknown => Outcome::Unknown,
             RelayResult::Retry | RelayResult::CaughtUp => {
-                let consistency =
-                    if *result == RelayResult::CaughtUp { Consistency::Local } else { Consistency::Linearizable };
+                let consistency = if *result == RelayResult::CaughtUp {
+                    Consistency::Local
+                } else {
+                    Consistency::Linearizable
+                };
                 match conn {
-                    Some(conn) => _ = sessions.with_session(conn, |_, cx| reissue(cx, token, request, consistency)),
+                    Some(conn) => {
+                        _ = sessions
+                            .with_session(conn, |_, cx| reissue(cx, token, request, consistency))
+                    }
                     None if request.kind == ops::RENEW => self.renewals.requeue(token),
-                    None => sessions.with_door_context(|cx| reissue(cx, token, request, consistency)),
+                    None => {
+                        sessions.with_door_context(|cx| reissue(cx, token, request, consistency))
+                    }
                 }
                 return;
             }
@@ -80,7 +93,9 @@ impl Etcd {
         let Some(conn) = conn else { return self.on_internal_result(token, outcome, sessions) };
         sessions.with_session(conn, |session, cx| match outcome {
             _ if request.kind != QUERY => session.on_outcome(self, cx, token, outcome),
-            Outcome::Done { reply, .. } => session.on_read_result(self, cx, token, ReadResult::Reply(reply)),
+            Outcome::Done { reply, .. } => {
+                session.on_read_result(self, cx, token, ReadResult::Reply(reply))
+            }
             Outcome::Unknown => session.on_read_result(self, cx, token, ReadResult::Unconfirmed),
         });
     }
@@ -91,6 +106,12 @@ fn reissue(cx: &mut Cx<'_>, token: u64, request: &ForwardedRequest<'_>, consiste
     cx.user = request.user;
     match request.kind {
         QUERY => cx.read(RealmId::Kv, consistency, token, write_payload),
-        kind => _ = cx.write(&WriteHeader { principal: request.user, ..kv_command(kind) }, token, write_payload),
+        kind => {
+            _ = cx.write(
+                &WriteHeader { principal: request.user, ..kv_command(kind) },
+                token,
+                write_payload,
+            )
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Plain HTTP/1.1 and HTTP/2 requests: the JSON gateway, probes and metrics.
 //!
-//! Each request is an ordinary call, with an additional `HttpStream` that determines how its messages are read and written.
+//! Each request is an ordinary call, with an additional `HttpStream` that determines how its
+//! messages are read and written.
 
 use quorate_base::host_of;
 use quorate_door::{Consistency, Consumed, Cx, StopReason};
@@ -25,8 +26,8 @@ use crate::state::edge::Etcd;
 use crate::state::http::{HttpStream, Route, V2Request};
 use crate::state::session::Session;
 
-/// The maximum number of JSON values in a request body. It bounds the work of converting the body to protobuf, which must finish
-/// in one turn.
+/// The maximum number of JSON values in a request body. It bounds the work of converting the body
+/// to protobuf, which must finish in one turn.
 const JSON_VALUES_MAX: usize = 10_000;
 
 fn not_found() -> Route {
@@ -37,7 +38,11 @@ fn not_found() -> Route {
 fn debug_vars(cx: &Cx<'_>) -> String {
     let cluster_view = cx.cluster_view();
     let header = Header::new(cx.cluster_view());
-    let state = if cluster_view.leader == Some(cluster_view.node_id) { "StateLeader" } else { "StateFollower" };
+    let state = if cluster_view.leader == Some(cluster_view.node_id) {
+        "StateLeader"
+    } else {
+        "StateFollower"
+    };
     let leader = cluster_view.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
     let status = json!({
         "id": format!("{:x}", header.member),
@@ -59,7 +64,9 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
     }
     if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
         return match schema::call(path) {
-            Some(call) if verb == "POST" => Route::Call { call, headers_sent: false, response: None },
+            Some(call) if verb == "POST" => {
+                Route::Call { call, headers_sent: false, response: None }
+            }
             Some(_) => error_route(501, code::UNIMPLEMENTED, "Method Not Allowed"),
             None => error_route(404, code::NOT_FOUND, "Not Found"),
         };
@@ -87,9 +94,10 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
 /// etcd's error text for an unknown `Host`.
 fn unknown_host_text(host: &str) -> String {
     format!(
-        "\netcd received your request, but the Host header was unrecognized.\n\nTo fix this, choose one of the following \
-         options:\n- Enable TLS, then any HTTPS request will be allowed.\n- Add the hostname you want to use to the whitelist \
-         in settings.\n  - e.g. etcd --host-whitelist {host:?}\n\nThis requirement has been added to help prevent \"DNS \
+        "\netcd received your request, but the Host header was unrecognized.\n\nTo fix this, \
+         choose one of the following options:\n- Enable TLS, then any HTTPS request will be \
+         allowed.\n- Add the hostname you want to use to the whitelist in settings.\n  - e.g. etcd \
+         --host-whitelist {host:?}\n\nThis requirement has been added to help prevent \"DNS \
          Rebinding\" attacks (CVE-2018-5702).\n\n"
     )
 }
@@ -177,11 +185,17 @@ impl Session {
             _ => None,
         };
         let response = match &route {
-            Route::Immediate(status, content_type, text) => Some((*status, *content_type, text.clone())),
+            Route::Immediate(status, content_type, text) => {
+                Some((*status, *content_type, text.clone()))
+            }
             _ => None,
         };
-        let http_stream =
-            HttpStream { route, body: Vec::new(), is_head: verb == "HEAD", headers: cors_headers(origin) };
+        let http_stream = HttpStream {
+            route,
+            body: Vec::new(),
+            is_head: verb == "HEAD",
+            headers: cors_headers(origin),
+        };
         self.conn().http_streams.insert(stream, http_stream);
         self.on_request(door, cx, stream, RequestHeaders::from_gateway(method, token), end_stream);
         if let Some((status, content_type, text)) = response {
@@ -195,21 +209,35 @@ impl Session {
     }
 
     /// Handles a part of a request body, or one WebSocket message.
-    pub(crate) fn on_body(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], is_last: bool) {
+    pub(crate) fn on_body(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: &[u8],
+        is_last: bool,
+    ) {
         let conn = self.conn();
         let is_websocket = conn.http1.as_ref().is_some_and(|http1| http1.websocket.is_some());
-        // `call_mut` also makes the HTTP/2 server recompute the call's memory usage, which the body is about to increase.
+        // `call_mut` also makes the HTTP/2 server recompute the call's memory usage, which the body
+        // is about to increase.
         if conn.server.call_mut(stream).is_none() {
             return;
         }
-        let Some(HttpStream { route, body, .. }) = conn.http_streams.get_mut(&stream) else { return };
+        let Some(HttpStream { route, body, .. }) = conn.http_streams.get_mut(&stream) else {
+            return;
+        };
         let call = match route {
             Route::Call { call, .. } => Some(*call),
             Route::V2(_) => None,
             _ => return,
         };
         if body.len() + bytes.len() > BODY_MAX {
-            return self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"));
+            return self.reject(
+                cx,
+                stream,
+                &rpc_error(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"),
+            );
         }
         body.extend_from_slice(bytes);
         if !is_last && !is_websocket {
@@ -217,27 +245,43 @@ impl Session {
         }
         let body = std::mem::take(body);
         conn.needs_permit |= call.is_none() && !cx.can_admit();
-        let Some(GatewayRoute { method, request, .. }) = call else { return self.execute_v2(door, cx, stream, &body) };
-        // Estimate the number of JSON values by counting punctuation. etcd's keys and values cannot distort the count, because
-        // they are in base64.
+        let Some(GatewayRoute { method, request, .. }) = call else {
+            return self.execute_v2(door, cx, stream, &body);
+        };
+        // Estimate the number of JSON values by counting punctuation. etcd's keys and values cannot
+        // distort the count, because they are in base64.
         let value_count = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
         if value_count > JSON_VALUES_MAX {
-            let text = format!("etcdserver: request is too large: more than {JSON_VALUES_MAX} JSON values");
+            let text = format!(
+                "etcdserver: request is too large: more than {JSON_VALUES_MAX} JSON values"
+            );
             return self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, text));
         }
         match json_to_grpc(request, &body, method.is_bidi_stream()) {
             // On a WebSocket, a streaming method stays open for more messages.
-            Ok(content) => self.on_data(door, cx, stream, &content, is_last || !method.is_bidi_stream()),
+            Ok(content) => {
+                self.on_data(door, cx, stream, &content, is_last || !method.is_bidi_stream())
+            }
             Err(error) => self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, error.0)),
         }
     }
 
-    /// Handles the result of the read for a health check or a metrics scrape. `response` is `None` if the read has failed.
-    pub(crate) fn on_probe_read(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, response: Option<&[u8]>) {
+    /// Handles the result of the read for a health check or a metrics scrape. `response` is `None`
+    /// if the read has failed.
+    pub(crate) fn on_probe_read(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        response: Option<&[u8]>,
+    ) {
         let Some(http_stream) = self.conn().http_streams.get(&stream) else { return };
         if let Route::Metrics = http_stream.route {
-            let scrape = Scrape::new(cx.cluster_view(), cx.applied().0, response.unwrap_or_default());
-            if let Err(rejection) = self.submit_job(door, cx, stream, Job::RenderMetrics(scrape.into())) {
+            let scrape =
+                Scrape::new(cx.cluster_view(), cx.applied().0, response.unwrap_or_default());
+            if let Err(rejection) =
+                self.submit_job(door, cx, stream, Job::RenderMetrics(scrape.into()))
+            {
                 self.reject_json(cx, stream, &rejection);
             }
             return;
@@ -248,8 +292,8 @@ impl Session {
     }
 }
 
-/// Converts the JSON objects of a body into framed gRPC messages. A unary call uses only the first object, and treats an empty
-/// body as an empty message.
+/// Converts the JSON objects of a body into framed gRPC messages. A unary call uses only the first
+/// object, and treats an empty body as an empty message.
 fn json_to_grpc(schema: &Schema, body: &[u8], is_stream: bool) -> Result<Vec<u8>, DecodeError> {
     let mut frames = Vec::new();
     for value in json::parse_values(body).take(if is_stream { usize::MAX } else { 1 }) {

@@ -1,8 +1,8 @@
-//! The job queue of a worker thread. One thread hashes passwords, which is slow by design, and renders the metrics page. Another one
-//! scans the history, and may wait for the disk.
+//! The job queue of a worker thread. One thread hashes passwords, which is slow by design, and
+//! renders the metrics page. Another one scans the history, and may wait for the disk.
 //!
-//! Scheduling is round-robin across client addresses, and across the connections of one address. The queue holds only weak
-//! references to jobs, so ending a call cancels its queued job.
+//! Scheduling is round-robin across client addresses, and across the connections of one address.
+//! The queue holds only weak references to jobs, so ending a call cancels its queued job.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -27,7 +27,8 @@ pub struct Caller {
 
 struct Task {
     caller: Caller,
-    /// The number of jobs that the same connection had in the queue when this task was added. Tasks with a lower rank run first.
+    /// The number of jobs that the same connection had in the queue when this task was added. Tasks
+    /// with a lower rank run first.
     rank: usize,
     job: Weak<Job>,
 }
@@ -49,7 +50,8 @@ struct TaskQueues {
 impl TaskQueues {
     fn pop(&mut self) -> Option<(Caller, Arc<Job>)> {
         loop {
-            let next_queues = self.queues.range((self.last_address.map_or(Unbounded, Excluded), Unbounded));
+            let next_queues =
+                self.queues.range((self.last_address.map_or(Unbounded, Excluded), Unbounded));
             let address = *next_queues.chain(&self.queues).next()?.0;
             let queue = self.queues.get_mut(&address)?;
             while let Some(task) = queue.pop_front() {
@@ -77,8 +79,8 @@ pub enum Job {
 /// Writes the node-wide metrics, which a single edge cannot access.
 pub type MetricsCallback = Box<dyn Fn(&mut MetricsWriter, &Scrape) + Send + Sync>;
 
-/// A job's result: the new hash, the hash that the password matches, or the metrics page. It is `None` if the job failed or the
-/// password was wrong.
+/// A job's result: the new hash, the hash that the password matches, or the metrics page. It is
+/// `None` if the job failed or the password was wrong.
 pub type JobResult = Option<Vec<u8>>;
 
 /// The queues between a node's edges and one worker thread.
@@ -98,7 +100,8 @@ struct Completions {
     has_results: AtomicBool,
 }
 
-/// The maximum number of queued jobs per client address and per connection. A call that would exceed either limit is rejected.
+/// The maximum number of queued jobs per client address and per connection. A call that would
+/// exceed either limit is rejected.
 const JOBS_PER_ADDRESS_MAX: usize = 1000;
 const JOBS_PER_CONNECTION_MAX: usize = 64;
 
@@ -124,13 +127,15 @@ impl JobQueue {
         let _ = self.write_metrics.set(write_metrics);
     }
 
-    /// Queues a job. Returns false if the client's address or connection already has the maximum number of queued jobs.
+    /// Queues a job. Returns false if the client's address or connection already has the maximum
+    /// number of queued jobs.
     pub fn submit(&self, address: IpAddr, caller: Caller, job: &Arc<Job>) -> bool {
         let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
         let queue = tasks.queues.entry(address).or_default();
         queue.retain(Task::is_live);
-        let is_same_conn =
-            |task: &&Task| (task.caller.edge_index, task.caller.conn) == (caller.edge_index, caller.conn);
+        let is_same_conn = |task: &&Task| {
+            (task.caller.edge_index, task.caller.conn) == (caller.edge_index, caller.conn)
+        };
         let rank = queue.iter().filter(is_same_conn).count();
         if queue.len() >= JOBS_PER_ADDRESS_MAX || rank >= JOBS_PER_CONNECTION_MAX {
             return false;
@@ -147,7 +152,8 @@ impl JobQueue {
     /// Takes the results of an edge's finished jobs.
     pub fn take_results(&self, edge_index: u8) -> Vec<(Caller, JobResult)> {
         let completions = &self.completions[usize::from(edge_index)];
-        // Clear the flag before taking the results. The worker sets it after each push, so no result is missed.
+        // Clear the flag before taking the results. The worker sets it after each push, so no
+        // result is missed.
         if !completions.has_results.swap(false, Ordering::Acquire) {
             return Vec::new();
         }
@@ -174,7 +180,9 @@ impl JobQueue {
         };
         drop(tasks);
         let result = match &*job {
-            Job::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
+            Job::Hash { password } => {
+                bcrypt::hash(password, self.cost).ok().map(String::into_bytes)
+            }
             Job::Verify { password, hash } => {
                 let hash_text = std::str::from_utf8(hash).unwrap_or_default();
                 bcrypt::verify(password, hash_text).unwrap_or(false).then(|| hash.clone())
@@ -186,7 +194,10 @@ impl JobQueue {
             Job::RenderMetrics(scrape) => {
                 let mut writer = MetricsWriter::default();
                 scrape.write(&mut writer);
-                self.write_metrics.get().into_iter().for_each(|write_metrics| write_metrics(&mut writer, scrape));
+                self.write_metrics
+                    .get()
+                    .into_iter()
+                    .for_each(|write_metrics| write_metrics(&mut writer, scrape));
                 Some(writer.finish().into_bytes())
             }
         };

@@ -1,5 +1,5 @@
-//! JSON Web Tokens (RFC 7519), compatible with etcd's. A token holds a user name, the auth revision at login and an expiry time.
-//! Any holder of the signing key can issue tokens.
+//! JSON Web Tokens (RFC 7519), compatible with etcd's. A token holds a user name, the auth revision
+//! at login and an expiry time. Any holder of the signing key can issue tokens.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -92,11 +92,15 @@ static HMAC_METHODS: [(&str, hmac::Algorithm); 3] =
     [("HS256", hmac::HMAC_SHA256), ("HS384", hmac::HMAC_SHA384), ("HS512", hmac::HMAC_SHA512)];
 
 fn method_names() -> impl Iterator<Item = &'static str> {
-    ASYMMETRIC_METHODS.iter().map(|(name, _)| *name).chain(HMAC_METHODS.iter().map(|(name, _)| *name))
+    ASYMMETRIC_METHODS
+        .iter()
+        .map(|(name, _)| *name)
+        .chain(HMAC_METHODS.iter().map(|(name, _)| *name))
 }
 
 impl JwtOptions {
-    /// Parses etcd's `--auth-token` syntax. Returns `None` for `simple`, which selects opaque tokens instead of JWTs.
+    /// Parses etcd's `--auth-token` syntax. Returns `None` for `simple`, which selects opaque
+    /// tokens instead of JWTs.
     pub fn parse(text: &str) -> Result<Option<JwtOptions>, JwtError> {
         let mut parts = text.split(',');
         match parts.next() {
@@ -104,8 +108,12 @@ impl JwtOptions {
             Some("jwt") => {}
             _ => return Err(JwtError::UnknownTokenKind(text.into())),
         }
-        let mut options =
-            JwtOptions { method: "", public_key_path: None, private_key_path: None, ttl_s: DEFAULT_TTL_S };
+        let mut options = JwtOptions {
+            method: "",
+            public_key_path: None,
+            private_key_path: None,
+            ttl_s: DEFAULT_TTL_S,
+        };
         for part in parts {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             match key {
@@ -115,16 +123,20 @@ impl JwtOptions {
                 }
                 "pub-key" => options.public_key_path = Some(value.into()),
                 "priv-key" => options.private_key_path = Some(value.into()),
-                "ttl" => options.ttl_s = parse_seconds(value).ok_or_else(|| JwtError::InvalidTtl(value.into()))?,
+                "ttl" => {
+                    options.ttl_s =
+                        parse_seconds(value).ok_or_else(|| JwtError::InvalidTtl(value.into()))?
+                }
                 _ => return Err(JwtError::UnknownOption(key.into())),
             }
         }
         if options.method.is_empty() {
             return Err(JwtError::MissingMethod);
         }
-        // A public key is enough for a node that only verifies tokens. The HMAC methods have no public key and always need the
-        // secret.
-        if options.private_key_path.is_none() && (options.public_key_path.is_none() || options.method.starts_with('H'))
+        // A public key is enough for a node that only verifies tokens. The HMAC methods have no
+        // public key and always need the secret.
+        if options.private_key_path.is_none()
+            && (options.public_key_path.is_none() || options.method.starts_with('H'))
         {
             return Err(JwtError::MissingPrivateKey);
         }
@@ -139,7 +151,8 @@ fn parse_seconds(text: &str) -> Option<u64> {
 }
 
 impl Jwt {
-    /// Loads the keys and checks that they match. `public_pem` and `private_pem` are the contents of the key files.
+    /// Loads the keys and checks that they match. `public_pem` and `private_pem` are the contents
+    /// of the key files.
     pub fn new(
         options: &JwtOptions,
         public_pem: Option<&[u8]>,
@@ -151,7 +164,10 @@ impl Jwt {
             let key = Key::Secret(hmac::Key::new(*algorithm, private_pem.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
-        let &(_, scheme) = ASYMMETRIC_METHODS.iter().find(|(name, _)| *name == method).expect("the method is known");
+        let &(_, scheme) = ASYMMETRIC_METHODS
+            .iter()
+            .find(|(name, _)| *name == method)
+            .expect("the method is known");
         let private_key = private_pem.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::UnreadablePrivateKey)?;
             let key = any_supported_type(&key).map_err(JwtError::UnsupportedPrivateKey)?;
@@ -165,14 +181,17 @@ impl Jwt {
                 let certificate = CertificateDer::from_pem_slice(pem).ok()?;
                 Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
             };
-            let key_info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(read_certificate_key);
+            let key_info =
+                SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(read_certificate_key);
             key_info.and_then(|key_info| public_key(&key_info)).ok_or(JwtError::UnreadablePublicKey)
         });
         let public_key = match (derived_key, configured_key.transpose()?) {
             (Some(derived_key), Some(configured_key)) if derived_key != configured_key => {
                 return Err(JwtError::KeyMismatch);
             }
-            (derived_key, configured_key) => derived_key.or(configured_key).ok_or(JwtError::MissingPrivateKey)?,
+            (derived_key, configured_key) => {
+                derived_key.or(configured_key).ok_or(JwtError::MissingPrivateKey)?
+            }
         };
         let private_key = private_key.map(|key| (key, scheme));
         let key = Key::Pair { public_key, private_key };
@@ -189,7 +208,8 @@ impl Jwt {
             Key::Secret(key) => hmac::sign(key, signing_input.as_bytes()).as_ref().to_vec(),
             Key::Pair { private_key, .. } => {
                 let (key, scheme) = private_key.as_ref()?;
-                let signature = key.choose_scheme(&[*scheme])?.sign(signing_input.as_bytes()).ok()?;
+                let signature =
+                    key.choose_scheme(&[*scheme])?.sign(signing_input.as_bytes()).ok()?;
                 match self.method {
                     "ES256" => fixed_width_signature(&signature, 32)?,
                     "ES384" => fixed_width_signature(&signature, 48)?,
@@ -207,7 +227,8 @@ impl Jwt {
             Key::Secret(key) => hmac::verify(key, token.signing_input, &token.signature).is_ok(),
             Key::Pair { public_key, .. } => token.is_signed_by(public_key),
         };
-        parse_claims(&token.claims).filter(|claims| is_valid && (self.clock)() / 1000 < claims.expires_s)
+        parse_claims(&token.claims)
+            .filter(|claims| is_valid && (self.clock)() / 1000 < claims.expires_s)
     }
 }
 
@@ -237,8 +258,14 @@ mod tests {
 
     const NOW_S: u64 = 1_800_000_000;
 
-    fn new_jwt(text: &str, public_pem: Option<&[u8]>, private_pem: Option<&[u8]>, clock: fn() -> u64) -> Jwt {
-        Jwt::new(&JwtOptions::parse(text).unwrap().unwrap(), public_pem, private_pem, clock).unwrap()
+    fn new_jwt(
+        text: &str,
+        public_pem: Option<&[u8]>,
+        private_pem: Option<&[u8]>,
+        clock: fn() -> u64,
+    ) -> Jwt {
+        Jwt::new(&JwtOptions::parse(text).unwrap().unwrap(), public_pem, private_pem, clock)
+            .unwrap()
     }
 
     #[test]
@@ -252,45 +279,54 @@ mod tests {
             let private_pem = Some(private_pem.as_bytes());
             let public_pem = Some(public_pem.as_bytes());
             let options = format!("jwt,sign-method={method},pub-key=f");
-            let signer = new_jwt(&format!("{options},priv-key=f"), public_pem, private_pem, || 1000 * NOW_S);
+            let signer =
+                new_jwt(&format!("{options},priv-key=f"), public_pem, private_pem, || 1000 * NOW_S);
             let verifier = new_jwt(&options, public_pem, None, || 1000 * NOW_S);
             let token = signer.sign("ann", 7).unwrap();
-            let expected = Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW_S + DEFAULT_TTL_S });
+            let expected = Some(Claims {
+                username: "ann".into(),
+                revision: 7,
+                expires_s: NOW_S + DEFAULT_TTL_S,
+            });
             assert_eq!(verifier.verify(&token), expected, "{method}");
             assert_eq!(signer.verify(&token), unverified_claims(&token), "{method}");
             assert_eq!(verifier.sign("ann", 7), None);
-            let late_verifier = new_jwt(&options, public_pem, None, || 1000 * (NOW_S + DEFAULT_TTL_S));
+            let late_verifier =
+                new_jwt(&options, public_pem, None, || 1000 * (NOW_S + DEFAULT_TTL_S));
             assert_eq!(late_verifier.verify(&token), None, "the token has expired");
             for index in 0..token.len() {
                 let mut bad_token = token.clone();
                 bad_token[index] = if bad_token[index] == b'A' { b'B' } else { b'A' };
-                assert!(verifier.verify(&bad_token).is_none() || index + 1 == token.len(), "{method} {index}");
+                assert!(
+                    verifier.verify(&bad_token).is_none() || index + 1 == token.len(),
+                    "{method} {index}"
+                );
             }
-            // An attacker who uses the public key as an HMAC secret (algorithm confusion) must not be able to forge a token.
-            let forger = new_jwt("jwt,sign-method=HS256,priv-key=f", None, public_pem, || 1000 * NOW_S);
+            // An attacker who uses the public key as an HMAC secret (algorithm confusion) must not
+            // be able to forge a token.
+            let forger =
+                new_jwt("jwt,sign-method=HS256,priv-key=f", None, public_pem, || 1000 * NOW_S);
             assert_eq!(verifier.verify(&forger.sign("root", 7).unwrap()), None);
         }
     }
 
     /// A token issued by etcd 3.7.3 with the RSA key of these tests.
-    const ETCD_TOKEN: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.\
-        eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmFtZSI6InJvb3QifQ.\
-        KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1djFvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAub\
-        VZD22lEHon8D_IiPRGBJn-bSf_rd8rHtOOkKsAjH-LZfARKgNzl7hkug2AuEYYXwFgr6VmLMfO8-jPaTJ5_4nMJ_3hg3JeDHIvWM6-tlXNiDc-\
-        g1Qig6kOGNSLM_yecfqtUp_x7n-7s_D9rCtsQCpTTXzPN6dOYcfOOFcnwtlPWKmGHtSygIqmMRraDHIgcroZj-yZRUbfqYfzXSw7i4M4xUoPRD\
-        TW63JyrVutvQ";
+    const ETCD_TOKEN: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmFtZSI6InJvb3QifQ.KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1djFvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAubVZD22lEHon8D_IiPRGBJn-bSf_rd8rHtOOkKsAjH-LZfARKgNzl7hkug2AuEYYXwFgr6VmLMfO8-jPaTJ5_4nMJ_3hg3JeDHIvWM6-tlXNiDc-g1Qig6kOGNSLM_yecfqtUp_x7n-7s_D9rCtsQCpTTXzPN6dOYcfOOFcnwtlPWKmGHtSygIqmMRraDHIgcroZj-yZRUbfqYfzXSw7i4M4xUoPRDTW63JyrVutvQ";
 
     #[test]
     fn verifies_token_issued_by_etcd() {
         let public_pem = Some(&include_bytes!("tests/rsa.pub.pem")[..]);
-        let verifier = new_jwt("jwt,sign-method=RS256,pub-key=f", public_pem, None, || 1_797_823_625_000);
+        let verifier =
+            new_jwt("jwt,sign-method=RS256,pub-key=f", public_pem, None, || 1_797_823_625_000);
         let expected = Claims { username: "root".into(), revision: 8, expires_s: 1_797_823_626 };
         assert_eq!(verifier.verify(ETCD_TOKEN.as_bytes()), Some(expected));
     }
 
     #[test]
     fn options_match_etcd() {
-        let options = JwtOptions::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m").unwrap().unwrap();
+        let options = JwtOptions::parse("jwt,pub-key=a,priv-key=b,sign-method=HS384,ttl=1h10m")
+            .unwrap()
+            .unwrap();
         assert_eq!((options.method, options.ttl_s), ("HS384", 4200));
         assert_eq!(JwtOptions::parse("simple").unwrap(), None);
         for (input, expected) in [

@@ -1,7 +1,9 @@
-//! The etcd door: etcd's gRPC services and HTTP endpoints, on the same keys as the native door. It performs no I/O.
+//! The etcd door: etcd's gRPC services and HTTP endpoints, on the same keys as the native door. It
+//! performs no I/O.
 //!
-//! Begin with [`Etcd`], the door on one edge, and its implementation of `Door` in `door.rs`. [`Server`] creates one `Etcd` for
-//! each edge, and every connection has a [`Session`]. `README.md` lists the differences from etcd.
+//! Begin with [`Etcd`], the door on one edge, and its implementation of `Door` in `door.rs`.
+//! [`Server`] creates one `Etcd` for each edge, and every connection has a [`Session`]. `README.md`
+//! lists the differences from etcd.
 //!
 //! A module uses only modules that are listed after it:
 //!
@@ -20,8 +22,9 @@
 //! | `codec` | parses requests and encodes responses |
 //! | `config`, `jwt` | configuration, constants and JSON Web Tokens |
 //!
-//! For example, a `Put` passes through `Session::on_bytes`, `on_request`, `on_message` and `execute`, which proposes the write.
-//! Once the write is applied, `on_outcome` calls `on_write_reply`, which sends the response.
+//! For example, a `Put` passes through `Session::on_bytes`, `on_request`, `on_message` and
+//! `execute`, which proposes the write. Once the write is applied, `on_outcome` calls
+//! `on_write_reply`, which sends the response.
 
 mod codec;
 mod config;
@@ -43,7 +46,10 @@ pub use codec::grpc::Rejection;
 pub use codec::records::member_id;
 pub use codec::write::encode_command;
 pub use codec::{methods, schema};
-pub use config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, Config, METRICS_LISTENER, METRICS_PLAIN_LISTENER, VERSION};
+pub use config::{
+    CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, Config, METRICS_LISTENER, METRICS_PLAIN_LISTENER,
+    VERSION,
+};
 pub use jobs::{JobQueue, MetricsCallback};
 pub use jwt::{Jwt, JwtError, JwtOptions};
 pub use server::{Args, HistoryRetention, InvalidRetention, Server};

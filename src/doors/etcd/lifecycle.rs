@@ -19,13 +19,15 @@ use crate::state::edge::Etcd;
 use crate::state::session::Session;
 use crate::state::users::USER_CACHE_TTL;
 
-/// The maximum size of a received message in bytes. As in etcd, it is the 1.5 MiB limit for a request plus 512 KiB.
+/// The maximum size of a received message in bytes. As in etcd, it is the 1.5 MiB limit for a
+/// request plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
-/// The maximum decompressed size of a request that is decompressed on arrival. A larger request must pass authentication, and
-/// stays compressed until the edge has time and memory for it.
+/// The maximum decompressed size of a request that is decompressed on arrival. A larger request
+/// must pass authentication, and stays compressed until the edge has time and memory for it.
 const INLINE_DECOMPRESS_MAX: usize = 16 << 10;
-/// The maximum compression ratio of a request that is decompressed on arrival. A unary call that exceeds this ratio or
-/// `INLINE_DECOMPRESS_MAX` is deferred. A bidirectional stream cannot wait, so it fails.
+/// The maximum compression ratio of a request that is decompressed on arrival. A unary call that
+/// exceeds this ratio or `INLINE_DECOMPRESS_MAX` is deferred. A bidirectional stream cannot wait,
+/// so it fails.
 const DECOMPRESS_RATIO_MAX: usize = 32;
 /// The work of setting up a decompressor, in the units of `Cx::spend`.
 const DECOMPRESSOR_COST: usize = 16 << 10;
@@ -41,7 +43,11 @@ impl Session {
         mut request: RequestHeaders,
         end_stream: bool,
     ) {
-        let timeout = if request.method.is_some_and(Method::is_long_running) { Nanos::MAX } else { REQUEST_TIMEOUT };
+        let timeout = if request.method.is_some_and(Method::is_long_running) {
+            Nanos::MAX
+        } else {
+            REQUEST_TIMEOUT
+        };
         let has_client_deadline = request.timeout.is_some_and(|duration| duration <= timeout);
         let deadline = cx.now.plus(request.timeout.unwrap_or(timeout).min(timeout));
         let method = request.method.unwrap_or(Method::Health);
@@ -69,7 +75,11 @@ impl Session {
         };
         conn.server.open(stream, end_stream, call);
         if let Some(error) = request.take_error() {
-            return conn.server.finish(stream, &error.rejection.headers(error.http_status), cx.out());
+            return conn.server.finish(
+                stream,
+                &error.rejection.headers(error.http_status),
+                cx.out(),
+            );
         }
         if conn.is_grpc_call(stream) {
             conn.metrics.on_call_start(method);
@@ -79,8 +89,13 @@ impl Session {
         }
         if let Some(op) = lookup {
             self.conn().needs_permit |= !cx.can_admit();
-            let precheck_bit = if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
-            cx.precheck(&auth_command(0), TOKEN_RESOLVE | precheck_bit | u64::from(stream), &op.encode());
+            let precheck_bit =
+                if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
+            cx.precheck(
+                &auth_command(0),
+                TOKEN_RESOLVE | precheck_bit | u64::from(stream),
+                &op.encode(),
+            );
         }
         let conn = self.conn();
         if deadline < conn.next_timeout {
@@ -89,7 +104,14 @@ impl Session {
         }
     }
 
-    pub(crate) fn on_data(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], end_stream: bool) {
+    pub(crate) fn on_data(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: &[u8],
+        end_stream: bool,
+    ) {
         let Some(call) = self.call(stream) else { return };
         if call.token.is_some() {
             if call.message.len() + bytes.len() > 2 * MESSAGE_MAX {
@@ -114,13 +136,19 @@ impl Session {
         let mut rest = if buffer.is_empty() { bytes } else { &buffer };
         loop {
             match grpc::take_frame(&mut rest) {
-                grpc::ParseResult::Incomplete(length) if length > MESSAGE_MAX + grpc::PREFIX_BYTES => {
+                grpc::ParseResult::Incomplete(length)
+                    if length > MESSAGE_MAX + grpc::PREFIX_BYTES =>
+                {
                     let length = length - grpc::PREFIX_BYTES;
-                    let text = format!("grpc: received message larger than max ({length} vs. {MESSAGE_MAX})");
+                    let text = format!(
+                        "grpc: received message larger than max ({length} vs. {MESSAGE_MAX})"
+                    );
                     return self.fail(door, cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
                 }
                 grpc::ParseResult::Incomplete(_) => break,
-                grpc::ParseResult::Complete(0, message) => self.on_message(door, cx, stream, method, message),
+                grpc::ParseResult::Complete(0, message) => {
+                    self.on_message(door, cx, stream, method, message)
+                }
                 grpc::ParseResult::Complete(compression_flag, message) => {
                     let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
                     let size_max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
@@ -131,7 +159,9 @@ impl Session {
                             self.on_message(door, cx, stream, method, &message);
                         }
                         Err(rejection)
-                            if rejection.code != code::RESOURCE_EXHAUSTED || is_stream || method.is_public() =>
+                            if rejection.code != code::RESOURCE_EXHAUSTED
+                                || is_stream
+                                || method.is_public() =>
                         {
                             return self.fail(door, cx, stream, &rejection);
                         }
@@ -168,14 +198,22 @@ impl Session {
         }
     }
 
-    /// Handles a complete request message. A unary call is parked, to be resumed by `unpark`, if the edge cannot admit more
-    /// requests or the client has too much unread output.
-    pub(crate) fn on_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, method: Method, message: &[u8]) {
+    /// Handles a complete request message. A unary call is parked, to be resumed by `unpark`, if
+    /// the edge cannot admit more requests or the client has too much unread output.
+    pub(crate) fn on_message(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        method: Method,
+        message: &[u8],
+    ) {
         let conn = self.conn();
         // Limit concurrent range scans, because each one pins a read view.
-        let is_at_scan_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
-        let is_congested =
-            conn.is_congested(cx) || is_at_scan_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
+        let is_at_scan_limit =
+            conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
+        let is_congested = conn.is_congested(cx)
+            || is_at_scan_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
         let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
         let is_admitted = if is_write { cx.can_admit_write() } else { cx.can_admit() };
         if !method.is_bidi_stream() && (is_congested || !is_admitted) {
@@ -194,7 +232,9 @@ impl Session {
         if cx.user != 0 {
             cx.mark_authenticated();
         }
-        if let Err(rejection) = self.check_and_execute(door, cx, Request { stream, method, message }) {
+        if let Err(rejection) =
+            self.check_and_execute(door, cx, Request { stream, method, message })
+        {
             self.fail(door, cx, stream, &rejection);
         }
     }
@@ -218,7 +258,13 @@ impl Session {
     }
 
     /// Releases a call's resources and ends it with an error.
-    pub(crate) fn fail(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
+    pub(crate) fn fail(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        rejection: &Rejection,
+    ) {
         self.release_call(door, cx, stream);
         self.reject(cx, stream, rejection);
     }
@@ -238,7 +284,13 @@ impl Session {
     }
 
     /// Handles the result of a user lookup and resumes the call that waited for it.
-    pub(crate) fn on_user_resolved(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: Option<&[u8]>) {
+    pub(crate) fn on_user_resolved(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        reply: Option<&[u8]>,
+    ) {
         let has_certificate = self.cert_user.is_some() && self.is_http(stream);
         let (user, revision) = match reply.and_then(|mut bytes| Reply::decode(&mut bytes)) {
             Some(Reply { status: Status::Ok, body, .. }) => decode_user(body),
@@ -253,12 +305,20 @@ impl Session {
         match (call.token.take(), &mut self.cert_user) {
             (Some(token), _) if !token.is_empty() => {
                 let is_stale = |claims: Claims| claims.revision < revision && user != 0;
-                if door.config.jwt.is_some() && jwt::unverified_claims(&token).is_some_and(is_stale) {
+                if door.config.jwt.is_some() && jwt::unverified_claims(&token).is_some_and(is_stale)
+                {
                     return self.reject(cx, stream, &AUTH_OLD_REVISION);
                 }
-                // For a simple (non-JWT) token, `revision` holds the token's age in nanoseconds instead of a revision.
-                let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none() && user != 0);
-                if idle_tokens.is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now)) {
+                // For a simple (non-JWT) token, `revision` holds the token's age in nanoseconds
+                // instead of a revision.
+                let idle_tokens = door
+                    .config
+                    .idle_tokens
+                    .as_ref()
+                    .filter(|_| door.config.jwt.is_none() && user != 0);
+                if idle_tokens
+                    .is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now))
+                {
                     return self.reject(cx, stream, &Status::BadToken.into());
                 }
                 let ttl = idle_tokens.map_or(USER_CACHE_TTL, |idle_tokens| idle_tokens.cache_ttl());
@@ -292,7 +352,8 @@ impl Session {
             if matches!(call.phase, Phase::RangeScan(_) | Phase::HistoryScan(_)) {
                 match self.can_continue_scan(cx, stream) {
                     true => self.resume_scan(cx, stream),
-                    false => self.park(cx, stream), // Resuming the scan now would cause a busy loop.
+                    // Resuming the scan now would cause a busy loop.
+                    false => self.park(cx, stream),
                 }
                 continue;
             }

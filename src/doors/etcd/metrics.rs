@@ -1,4 +1,5 @@
-//! The door's metrics. They have the same names as in etcd, so that existing dashboards and alerts keep working.
+//! The door's metrics. They have the same names as in etcd, so that existing dashboards and alerts
+//! keep working.
 //!
 //! | module | metrics |
 //! |---|---|
@@ -49,7 +50,8 @@ counters!(
         streams_rejected: Total,
         /// Watches of etcd clients.
         watches: Gauge,
-        /// Watches rejected because there were 10,000 on their connection or 200,000 on the event loop.
+        /// Watches rejected because there were 10,000 on their connection or 200,000 on the event
+        /// loop.
         watches_rejected: Total,
         /// Connections rejected because there were too many from their address.
         connections_rejected: Total,
@@ -149,7 +151,8 @@ impl EdgeMetrics {
         if let Some(duration) = duration {
             self.calls.0[method as usize].durations[usize::from(code == code::OK)].record(duration);
         }
-        self.calls.0[method as usize].calls_finished[usize::from(code).min(CODE_NAMES.len() - 1)].add(1);
+        self.calls.0[method as usize].calls_finished[usize::from(code).min(CODE_NAMES.len() - 1)]
+            .add(1);
         self.limits.streams.set(self.limits.streams.read().saturating_sub(1));
     }
 }

@@ -1,7 +1,8 @@
 //! Helpers that send writes and queries to the realms and decode their replies.
 //!
-//! Each write or query carries a 64-bit token, which comes back with the reply. The low 32 bits hold the stream id, and the
-//! higher bits select the function that handles the reply. These tokens are unrelated to auth tokens.
+//! Each write or query carries a 64-bit token, which comes back with the reply. The low 32 bits
+//! hold the stream id, and the higher bits select the function that handles the reply. These tokens
+//! are unrelated to auth tokens.
 
 use quorate_door::{Consistency, Cx, Outcome, WriteHeader};
 use quorate_realms::core::{self, Announcement};
@@ -23,12 +24,15 @@ pub(crate) const TOKEN_RESOLVE: u64 = 1 << 34;
 pub(crate) const TOKEN_LOGIN: u64 = 1 << 35;
 /// Marks the token of a read or write of the v2 API.
 pub(crate) const TOKEN_V2_API: u64 = 1 << 36;
-/// Marks the token of a read or write that the mover has requested. The low 32 bits hold the mover's request id.
+/// Marks the token of a read or write that the mover has requested. The low 32 bits hold the
+/// mover's request id.
 pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
-/// Marks the token of a precheck: a read that checks the permission for a write before the write enters the log. If
-/// `TOKEN_RESOLVE` is also set, that write is the lookup of a simple (non-JWT) auth token.
+/// Marks the token of a precheck: a read that checks the permission for a write before the write
+/// enters the log. If `TOKEN_RESOLVE` is also set, that write is the lookup of a simple (non-JWT)
+/// auth token.
 pub(crate) const TOKEN_PRECHECK: u64 = 1 << 38;
-/// Marks the token of the door's own write to the key of a lock or election. The low 32 bits identify its `KeyWrite`.
+/// Marks the token of the door's own write to the key of a lock or election. The low 32 bits
+/// identify its `KeyWrite`.
 pub(crate) const TOKEN_RECIPE_KEY: u64 = 1 << 39;
 /// Marks the token of a request to the leader's lease timers.
 pub(crate) const TOKEN_LEASE: u64 = 1 << 40;
@@ -42,7 +46,13 @@ pub(crate) fn kv_write(user: u32) -> WriteHeader {
 }
 
 /// Requests a read view of the key space. The realm checks that `cx.user` may read the given range.
-pub(crate) fn request_view(cx: &mut Cx<'_>, consistency: Consistency, token: u64, key: &[u8], end: &[u8]) {
+pub(crate) fn request_view(
+    cx: &mut Cx<'_>,
+    consistency: Consistency,
+    token: u64,
+    key: &[u8],
+    end: &[u8],
+) {
     cx.read(RealmId::Kv, consistency, token, |out| {
         out.push(ops::READ_VIEW);
         ops::write_range(out, key, end, &ops::RangeParams::default());
@@ -85,7 +95,8 @@ pub(crate) fn ok_reply(mut bytes: &[u8]) -> RpcResult<Reply<'_>> {
     }
 }
 
-/// The body of the reply to `Query::Totals`, as a sequence of 64-bit words. The module `ops` documents the layout.
+/// The body of the reply to `Query::Totals`, as a sequence of 64-bit words. The module `ops`
+/// documents the layout.
 pub struct Totals<'a>(&'a [[u8; 8]]);
 
 impl<'a> Totals<'a> {
@@ -113,13 +124,17 @@ impl<'a> Totals<'a> {
 
     /// The names of the active alarms.
     pub fn alarm_names(&self) -> impl Iterator<Item = &'static str> {
-        self.alarms().filter_map(|alarm| ALARMS.iter().find(|(kind, _)| *kind == alarm.kind).map(|(_, name)| *name))
+        self.alarms().filter_map(|alarm| {
+            ALARMS.iter().find(|(kind, _)| *kind == alarm.kind).map(|(_, name)| *name)
+        })
     }
 }
 
 pub fn decode_alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
-    let decode_alarm =
-        |[kind, member]: &[[u8; 8]; 2]| Alarm { kind: u64::from_le_bytes(*kind), member: u64::from_le_bytes(*member) };
+    let decode_alarm = |[kind, member]: &[[u8; 8]; 2]| Alarm {
+        kind: u64::from_le_bytes(*kind),
+        member: u64::from_le_bytes(*member),
+    };
     words.as_chunks().0.iter().map(decode_alarm)
 }
 
@@ -127,7 +142,8 @@ pub fn auth_command(user: u32) -> WriteHeader {
     WriteHeader { principal: user, ..kv_command(ops::AUTH) }
 }
 
-/// Writes this node's client URLs and name to the log, so that every member can list them. Both are optional.
+/// Writes this node's client URLs and name to the log, so that every member can list them. Both are
+/// optional.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {
     let header = WriteHeader { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
     let node = cx.cluster_view().node_id;

@@ -19,15 +19,24 @@ use crate::state::session::Session;
 pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const JSON: &str = "application/json";
 /// The head of a JSON response whose length is not known in advance.
-pub const STREAMED_JSON: ResponseHead<'static> = ResponseHead { status: 200, content_type: JSON, length: None };
+pub const STREAMED_JSON: ResponseHead<'static> =
+    ResponseHead { status: 200, content_type: JSON, length: None };
 /// The work of writing one byte of JSON, in the units of `Cx::spend`.
 pub const JSON_BYTE_COST: usize = 8;
 
 impl Session {
     /// Sends one response message.
-    pub(crate) fn send_message(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn send_message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let conn = self.conn();
-        conn.server.call_mut(stream).into_iter().for_each(|call| conn.metrics.on_response(call.method));
+        conn.server
+            .call_mut(stream)
+            .into_iter()
+            .for_each(|call| conn.metrics.on_response(call.method));
         if self.is_http(stream) {
             let mut message = Vec::new();
             write(&mut message);
@@ -36,8 +45,14 @@ impl Session {
         self.send_data(cx, stream, |out| grpc::put_frame(out, write));
     }
 
-    /// Sends framed gRPC messages, or a part of one. Sends the response headers first, unless they have been sent already.
-    pub(crate) fn send_data(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
+    /// Sends framed gRPC messages, or a part of one. Sends the response headers first, unless they
+    /// have been sent already.
+    pub(crate) fn send_data(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let conn = self.conn();
         let Some(call) = conn.server.call_mut(stream) else { return };
         if !std::mem::replace(&mut call.headers_sent, true) {
@@ -46,7 +61,8 @@ impl Session {
         self.send(cx, stream, write);
     }
 
-    /// Sends the bytes that `write` appends, as part of the response body. The response headers must have been sent already.
+    /// Sends the bytes that `write` appends, as part of the response body. The response headers
+    /// must have been sent already.
     pub(crate) fn send(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let capacity = output_capacity(cx);
         let conn = self.conn();
@@ -63,7 +79,12 @@ impl Session {
     }
 
     /// Sends the response of a unary call and ends the call.
-    pub(crate) fn respond(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn respond(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         self.send_message(cx, stream, write);
         self.finish_call(cx, stream);
     }
@@ -84,7 +105,8 @@ impl Session {
 
     pub(crate) fn reject(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
         if let Some(cert_user) = self.cert_user.as_mut().filter(|_| *rejection == USER_EMPTY) {
-            cert_user.expires_at = Nanos(0); // The cached user dates from before authentication was enabled.
+            // The cached user dates from before authentication was enabled.
+            cert_user.expires_at = Nanos(0);
         }
         let conn = self.conn();
         if rejection.code == code::PERMISSION_DENIED {
@@ -95,9 +117,13 @@ impl Session {
             return self.reject_json(cx, stream, rejection);
         }
         let Some(call) = conn.server.call_mut(stream) else { return };
-        // A long range may time out in the middle of its message, so reset the stream. If trailers followed the partial message,
-        // the client would report an unexpected EOF instead of a timeout.
-        if call.headers_sent && call.method == Method::Range && rejection.code == code::DEADLINE_EXCEEDED {
+        // A long range may time out in the middle of its message, so reset the stream. If trailers
+        // followed the partial message, the client would report an unexpected EOF instead of a
+        // timeout.
+        if call.headers_sent
+            && call.method == Method::Range
+            && rejection.code == code::DEADLINE_EXCEEDED
+        {
             return conn.server.cancel(stream, cx.out());
         }
         let trailers = rejection.trailers(call.headers_sent);
@@ -111,19 +137,34 @@ impl Session {
         }
     }
 
-    pub(crate) fn respond_to_probe(&mut self, cx: &mut Cx<'_>, stream: u32, alarms: Option<&[&str]>) {
+    pub(crate) fn respond_to_probe(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        alarms: Option<&[&str]>,
+    ) {
         let conn = self.conn();
-        let Some(HttpStream { route: Route::Probe(probe), .. }) = conn.http_streams.get(&stream) else {
+        let Some(HttpStream { route: Route::Probe(probe), .. }) = conn.http_streams.get(&stream)
+        else {
             return;
         };
-        let record_check = |endpoint, check, has_passed| conn.metrics.on_probe(endpoint, check, has_passed);
+        let record_check =
+            |endpoint, check, has_passed| conn.metrics.on_probe(endpoint, check, has_passed);
         let (status, content_type, text) = probe.response(alarms, cx.cluster_view(), record_check);
         self.respond_http(cx, stream, status, content_type, &text);
     }
 
     /// Sends the rendered metrics page. Returns false if the stream is not a scrape.
-    pub(crate) fn on_metrics_page(&mut self, cx: &mut Cx<'_>, stream: u32, page: Option<&[u8]>) -> bool {
-        let is_scrape = matches!(self.conn().http_streams.get(&stream), Some(HttpStream { route: Route::Metrics, .. }));
+    pub(crate) fn on_metrics_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        page: Option<&[u8]>,
+    ) -> bool {
+        let is_scrape = matches!(
+            self.conn().http_streams.get(&stream),
+            Some(HttpStream { route: Route::Metrics, .. })
+        );
         if is_scrape {
             let text = String::from_utf8_lossy(page.unwrap_or_default());
             self.respond_http(cx, stream, 200, "text/plain; version=0.0.4; charset=utf-8", &text);
@@ -131,8 +172,8 @@ impl Session {
         is_scrape
     }
 
-    /// Converts a response message to JSON. A streaming call sends the JSON at once, whereas a unary call keeps it until the call
-    /// ends.
+    /// Converts a response message to JSON. A streaming call sends the JSON at once, whereas a
+    /// unary call keeps it until the call ends.
     pub(crate) fn send_json(&mut self, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
         let Some(HttpStream { route: Route::Call { call, headers_sent, response }, .. }) =
             self.conn().http_streams.get_mut(&stream)
@@ -154,7 +195,9 @@ impl Session {
     /// Ends a successful gateway call.
     pub(crate) fn end_json(&mut self, cx: &mut Cx<'_>, stream: u32) {
         match self.conn().http_streams.get_mut(&stream) {
-            Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => self.finish_http(cx, stream),
+            Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => {
+                self.finish_http(cx, stream)
+            }
             Some(HttpStream { route: Route::Call { response, .. }, .. }) => {
                 let text = response.take().unwrap_or_default();
                 self.respond_http(cx, stream, 200, JSON, &text);
@@ -165,7 +208,8 @@ impl Session {
 
     pub(crate) fn reject_json(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
         let conn = self.conn();
-        // An error cannot follow a partly sent JSON object, so reset the stream or close the connection.
+        // An error cannot follow a partly sent JSON object, so reset the stream or close the
+        // connection.
         if conn.server.call_mut(stream).is_some_and(|call| call.headers_sent) {
             conn.http_streams.remove(&stream);
             if conn.http1.is_none() {
@@ -176,12 +220,19 @@ impl Session {
         }
         let text = &rejection.text;
         // etcd releases before 3.6 put the message in the `error` field.
-        let error = json!({ "code": rejection.code, "message": text, "error": text, "details": [] });
+        let error =
+            json!({ "code": rejection.code, "message": text, "error": text, "details": [] });
         match self.conn().http_streams.get(&stream) {
-            Some(HttpStream { route: Route::Probe(_), .. }) => self.respond_to_probe(cx, stream, None),
+            Some(HttpStream { route: Route::Probe(_), .. }) => {
+                self.respond_to_probe(cx, stream, None)
+            }
             Some(HttpStream { route: Route::V2(_), .. }) => self.abort_v2(cx, stream, text),
             Some(HttpStream { route: Route::Call { headers_sent: true, .. }, .. }) => {
-                self.send_http_chunk(cx, stream, format!("{}\n", json!({ "error": error })).as_bytes());
+                self.send_http_chunk(
+                    cx,
+                    stream,
+                    format!("{}\n", json!({ "error": error })).as_bytes(),
+                );
                 self.finish_http(cx, stream);
             }
             _ => self.respond_http(cx, stream, rejection.http_status(), JSON, &error.to_string()),
@@ -189,9 +240,21 @@ impl Session {
     }
 
     /// Sends a complete HTTP response.
-    pub(crate) fn respond_http(&mut self, cx: &mut Cx<'_>, stream: u32, status: u16, content_type: &str, text: &str) {
-        self.send_http_head(cx, stream, ResponseHead { status, content_type, length: Some(text.len()) });
-        let is_head = self.conn().http_streams.get(&stream).is_some_and(|http_stream| http_stream.is_head);
+    pub(crate) fn respond_http(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        status: u16,
+        content_type: &str,
+        text: &str,
+    ) {
+        self.send_http_head(
+            cx,
+            stream,
+            ResponseHead { status, content_type, length: Some(text.len()) },
+        );
+        let is_head =
+            self.conn().http_streams.get(&stream).is_some_and(|http_stream| http_stream.is_head);
         if !is_head && !text.is_empty() {
             self.send_http_chunk(cx, stream, text.as_bytes());
         }
@@ -200,7 +263,10 @@ impl Session {
 
     pub(crate) fn send_http_head(&mut self, cx: &mut Cx<'_>, stream: u32, head: ResponseHead<'_>) {
         let conn = self.conn();
-        let headers = conn.http_streams.get_mut(&stream).map_or(Vec::new(), |http| std::mem::take(&mut http.headers));
+        let headers = conn
+            .http_streams
+            .get_mut(&stream)
+            .map_or(Vec::new(), |http| std::mem::take(&mut http.headers));
         if let Some(http1) = &mut conn.http1 {
             return http1.begin_response(cx.out(), head, &headers);
         }
@@ -211,7 +277,11 @@ impl Session {
             hpack::put_header(&mut block, (28, b"content-length"), length.to_string().as_bytes());
         }
         for (name, value) in headers {
-            hpack::put_header(&mut block, (0, name.to_ascii_lowercase().as_bytes()), value.as_bytes());
+            hpack::put_header(
+                &mut block,
+                (0, name.to_ascii_lowercase().as_bytes()),
+                value.as_bytes(),
+            );
         }
         conn.server.send_headers(stream, &block, cx.out());
     }
@@ -226,9 +296,11 @@ impl Session {
     pub(crate) fn finish_http(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let conn = self.conn();
         conn.http_streams.remove(&stream);
-        // The call stays open until its output is flushed. Move the call out of `Phase::Receiving`, so that further input is not
-        // parsed as a gRPC message.
-        if let Some(call) = conn.server.call_mut(stream).filter(|call| matches!(call.phase, Phase::Receiving)) {
+        // The call stays open until its output is flushed. Move the call out of `Phase::Receiving`,
+        // so that further input is not parsed as a gRPC message.
+        if let Some(call) =
+            conn.server.call_mut(stream).filter(|call| matches!(call.phase, Phase::Receiving))
+        {
             call.phase = Phase::Pending;
         }
         let Some(http1) = &mut conn.http1 else { return conn.server.finish(stream, &[], cx.out()) };
@@ -239,7 +311,10 @@ impl Session {
     }
 
     pub(crate) fn fail_v2(&mut self, cx: &mut Cx<'_>, stream: u32, error: &V2Error) {
-        self.add_headers(stream, vec![("X-Etcd-Index", error.index.to_string()), cluster_header(cx)]);
+        self.add_headers(
+            stream,
+            vec![("X-Etcd-Index", error.index.to_string()), cluster_header(cx)],
+        );
         self.respond_http(cx, stream, error.http_status(), JSON, &error.to_json());
     }
 

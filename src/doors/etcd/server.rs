@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
 use quorate_base::{Origin, keys};
-use quorate_door::{ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker};
+use quorate_door::{
+    ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
+};
 use quorate_realms::kv::activity::Activity;
 use quorate_realms::kv::ops::{Retention, StoragePolicy};
 
@@ -17,13 +19,16 @@ use crate::jwt::{Jwt, JwtOptions};
 use crate::metrics::{self, EdgeMetrics};
 use crate::state::edge::Etcd;
 
-/// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of revisions.
+/// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of
+/// revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub struct HistoryRetention(pub Retention);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget")]
+#[error(
+    "{0:?} is invalid; use a time such as 10h, 30m or 5s, a number of revisions, all or budget"
+)]
 pub struct InvalidRetention(String);
 
 impl FromStr for HistoryRetention {
@@ -60,16 +65,19 @@ impl TryFrom<String> for HistoryRetention {
 keys! {
     /// The settings of the etcd door.
     pub struct Args {
-        /// The address to listen on for etcd clients, or off [default: off; 127.0.0.1:2379 and up in `quorate dev`]
+        /// The address to listen on for etcd clients, or off [default: off; 127.0.0.1:2379 and up
+        /// in `quorate dev`]
         pub etcd: Listen,
-        /// The maximum size of all versions of all keys, such as 2G, or 0 for no limit. A write that would exceed it fails and
-        /// raises the NOSPACE alarm. This flag and --etcd-retention apply to the whole cluster: the last node started with either
-        /// one sets both [default: 0]
+        /// The maximum size of all versions of all keys, such as 2G, or 0 for no limit. A write
+        /// that would exceed it fails and raises the NOSPACE alarm. This flag and --etcd-retention
+        /// apply to the whole cluster: the last node started with either one sets both [default: 0]
         pub etcd_quota: Size,
-        /// How much history of the keys is kept before the leader compacts it: a time such as 10h, 30m or 5s, a number of
-        /// revisions, `all`, or `budget`, which is half a gigabyte [default: all with a quota, else budget]
+        /// How much history of the keys is kept before the leader compacts it: a time such as 10h,
+        /// 30m or 5s, a number of revisions, `all`, or `budget`, which is half a gigabyte [default:
+        /// all with a quota, else budget]
         pub etcd_retention: HistoryRetention,
-        /// The maximum number of etcd connections from one address, or 0 for no limit [default: 1000, no limit on loopback]
+        /// The maximum number of etcd connections from one address, or 0 for no limit [default:
+        /// 1000, no limit on loopback]
         pub etcd_max_conns_per_address: u32,
         /// The kind of token that etcd clients receive at login: `simple`, or
         /// `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` [default: simple]
@@ -78,12 +86,14 @@ keys! {
 }
 
 impl Args {
-    /// Returns the quota and retention that the flags set, or `None` if neither flag is given, so that the cluster keeps its
-    /// current settings. With a quota, the default retention keeps the whole history.
+    /// Returns the quota and retention that the flags set, or `None` if neither flag is given, so
+    /// that the cluster keeps its current settings. With a quota, the default retention keeps the
+    /// whole history.
     fn storage_policy(&self) -> Option<StoragePolicy> {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };
-        let retention = self.etcd_retention.map_or(default_retention, |HistoryRetention(retention)| retention);
+        let retention =
+            self.etcd_retention.map_or(default_retention, |HistoryRetention(retention)| retention);
         let is_configured = self.etcd_quota.is_some() || self.etcd_retention.is_some();
         is_configured.then_some(StoragePolicy { quota, retention, member: 0 })
     }
@@ -95,11 +105,13 @@ fn auth_token_error(error: impl ToString) -> ConfigError {
 
 /// Loads the JWT keys.
 fn load_jwt(options: &JwtOptions, host: &Host) -> Result<Jwt, ConfigError> {
-    let read_key_file =
-        |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose().map_err(auth_token_error);
+    let read_key_file = |file: &Option<PathBuf>| {
+        file.as_deref().map(host.read_file).transpose().map_err(auth_token_error)
+    };
     let public_pem = read_key_file(&options.public_key_path)?;
     let private_pem = read_key_file(&options.private_key_path)?;
-    Jwt::new(options, public_pem.as_deref(), private_pem.as_deref(), host.wall_ms).map_err(auth_token_error)
+    Jwt::new(options, public_pem.as_deref(), private_pem.as_deref(), host.wall_ms)
+        .map_err(auth_token_error)
 }
 
 pub struct Server {
@@ -117,11 +129,17 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Etcd;
 
-    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+    fn validate(
+        args: &Args,
+        node: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Config), ConfigError> {
         let address = args.etcd.and_then(Listen::address);
         let url = address.map(|address| {
             // Clients cannot dial a wildcard address, so advertise the IP of the peer address.
-            let ip = node.peer.filter(|_| address.ip().is_unspecified()).map_or(address.ip(), |peer| peer.ip());
+            let ip = node
+                .peer
+                .filter(|_| address.ip().is_unspecified())
+                .map_or(address.ip(), |peer| peer.ip());
             let scheme = if node.has_tls { "https" } else { "http" };
             format!("{scheme}://{}", SocketAddr::from((ip, address.port())))
         });
@@ -129,7 +147,10 @@ impl quorate_door::Server for Server {
         let config = Config {
             client_urls: url,
             has_peer_tls: node.has_tls,
-            per_address_max: args.etcd_max_conns_per_address.or(address.map(default_conns_per_address)).unwrap_or(0),
+            per_address_max: args
+                .etcd_max_conns_per_address
+                .or(address.map(default_conns_per_address))
+                .unwrap_or(0),
             storage_policy: args.storage_policy(),
             jwt_options: jwt_options.map_err(auth_token_error)?,
             ..Config::default()
@@ -138,16 +159,30 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
-        let mut config =
-            Config { mover: host.mover.clone(), forward_budget: host.forward_budget.clone(), ..config.clone() };
+        let mut config = Config {
+            mover: host.mover.clone(),
+            forward_budget: host.forward_budget.clone(),
+            ..config.clone()
+        };
         let jwt = config.jwt_options.as_ref().map(|options| load_jwt(options, host)).transpose();
         config.jwt = jwt?.map(Arc::new);
-        config.secret.as_chunks_mut::<8>().0.iter_mut().for_each(|word| *word = (host.random)().to_le_bytes());
+        config
+            .secret
+            .as_chunks_mut::<8>()
+            .0
+            .iter_mut()
+            .for_each(|word| *word = (host.random)().to_le_bytes());
         config.scan_queue = Some(Arc::new(JobQueue::new(0, host.edge_count)));
         config.hash_bytes_max = host.forward_budget.limit();
         let passwords = JobQueue::new(config.password_cost, host.edge_count);
         let (connection_counts, metrics, activity) = Default::default();
-        Ok(Server { config: Arc::new(config), connection_counts, passwords: Arc::new(passwords), metrics, activity })
+        Ok(Server {
+            config: Arc::new(config),
+            connection_counts,
+            passwords: Arc::new(passwords),
+            metrics,
+            activity,
+        })
     }
 
     fn new_door(&self, origin: Origin) -> Etcd {
@@ -161,14 +196,16 @@ impl quorate_door::Server for Server {
     fn observe(&self, state: &NodeState<'_>) {
         if self.config.client_urls.is_some() {
             let kv = state.machine.kv();
-            *self.activity.lock().expect("the lock is not poisoned") = (*kv.activity(), kv.auth_revision());
+            *self.activity.lock().expect("the lock is not poisoned") =
+                (*kv.activity(), kv.auth_revision());
         }
         if let Some(mover_channels) = &self.config.mover {
             mover_channels.observe(state);
         }
     }
 
-    /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards expect.
+    /// Adds the node's metrics to etcd's metrics page, under the names that etcd's dashboards
+    /// expect.
     fn set_node_metrics(&self, node: &Arc<NodeMetrics>) {
         let _ = self.config.node_metrics.set(node.clone());
         let node = node.clone();

@@ -1,7 +1,8 @@
 //! The exactly-once session that a connection's writes belong to.
 //!
-//! A client may disconnect while its session is being opened. The outcome of the `OPEN_SESSION` command therefore goes to the
-//! door instead of the connection. The door closes the new session if the client is gone.
+//! A client may disconnect while its session is being opened. The outcome of the `OPEN_SESSION`
+//! command therefore goes to the door instead of the connection. The door closes the new session if
+//! the client is gone.
 
 use quorate_base::{ConnId, Nanos};
 use quorate_door::{Cx, Outcome, SessionAccess, WriteHeader};
@@ -15,7 +16,8 @@ use super::session::Session;
 use super::sessions::Reservation;
 use super::wire::{self, ErrorCode};
 
-/// The token of the door's own writes that open a session. Writes that close a session carry `CLOSE_TOKEN`.
+/// The token of the door's own writes that open a session. Writes that close a session carry
+/// `CLOSE_TOKEN`.
 pub const OPEN_TOKEN: u64 = 1;
 const CLOSE_TOKEN: u64 = 0;
 
@@ -28,9 +30,9 @@ pub struct PendingOpen {
 }
 
 impl Session {
-    /// Attaches the connection to this exactly-once session, or detaches it if `session_id` is 0. The first write reveals
-    /// whether the session still exists. The door keeps the session alive while the connection is open, without heartbeats from
-    /// the client.
+    /// Attaches the connection to this exactly-once session, or detaches it if `session_id` is 0.
+    /// The first write reveals whether the session still exists. The door keeps the session alive
+    /// while the connection is open, without heartbeats from the client.
     pub(super) fn attach(&mut self, door: &Native, cx: &mut Cx<'_>, session_id: u64, ttl_ms: u32) {
         door.sessions.detach(self.session_id, self.ttl, cx.now);
         door.sessions.attach(session_id);
@@ -52,8 +54,14 @@ impl Session {
             Reservation::Evict(idle_session) => close_session(cx, idle_session),
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),
         }
-        cx.write_for_door::<Session>(&core_header(core::OPEN_SESSION), OPEN_TOKEN, |out| out.extend_from_slice(body));
-        door.pending_opens.push_back(PendingOpen { conn: cx.conn, request_id, remote_ip: self.remote_ip });
+        cx.write_for_door::<Session>(&core_header(core::OPEN_SESSION), OPEN_TOKEN, |out| {
+            out.extend_from_slice(body)
+        });
+        door.pending_opens.push_back(PendingOpen {
+            conn: cx.conn,
+            request_id,
+            remote_ip: self.remote_ip,
+        });
         Ok(())
     }
 
@@ -71,18 +79,29 @@ impl Session {
         door.sessions.on_closed(session);
         self.session_id = 0;
         self.set_alarm(cx);
-        cx.write(&core_header(core::CLOSE_SESSION), request_id, |payload| payload.extend_from_slice(body));
+        cx.write(&core_header(core::CLOSE_SESSION), request_id, |payload| {
+            payload.extend_from_slice(body)
+        });
         Ok(())
     }
 }
 
 impl Native {
     /// Handles the outcome of the oldest pending `OPEN_SESSION` command.
-    pub(super) fn on_opened(&mut self, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
-        let Some(PendingOpen { conn, request_id, remote_ip }) = self.pending_opens.pop_front() else { return };
+    pub(super) fn on_opened(
+        &mut self,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
+        let Some(PendingOpen { conn, request_id, remote_ip }) = self.pending_opens.pop_front()
+        else {
+            return;
+        };
         let new_session = parse_open_reply(outcome);
         match new_session {
-            Some((id, ttl_ms)) => self.sessions.on_opened(remote_ip, id, clamp_ttl(ttl_ms), self.now),
+            Some((id, ttl_ms)) => {
+                self.sessions.on_opened(remote_ip, id, clamp_ttl(ttl_ms), self.now)
+            }
             None => self.sessions.cancel_reservation(remote_ip),
         }
         let is_connected = sessions.with_session(conn, |session, cx| {
@@ -99,7 +118,8 @@ impl Native {
     }
 }
 
-/// Returns the new session's id and its TTL in milliseconds, or `None` if the command failed or its outcome is unknown.
+/// Returns the new session's id and its TTL in milliseconds, or `None` if the command failed or its
+/// outcome is unknown.
 fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
     let body = outcome.reply().filter(|reply| reply.status == Status::Ok)?.body;
     let (id, open_bytes) = body.split_first_chunk::<8>()?;
@@ -108,7 +128,9 @@ fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
 
 /// Closes a session without a request from its client.
 fn close_session(cx: &mut Cx<'_>, id: u64) {
-    cx.write_for_door::<Session>(&core_header(core::CLOSE_SESSION), CLOSE_TOKEN, |out| out.extend(id.to_le_bytes()));
+    cx.write_for_door::<Session>(&core_header(core::CLOSE_SESSION), CLOSE_TOKEN, |out| {
+        out.extend(id.to_le_bytes())
+    });
 }
 
 fn clamp_ttl(ttl_ms: u32) -> Nanos {

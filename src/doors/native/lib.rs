@@ -1,8 +1,9 @@
 //! The native door: the `kv` realm's own operations in length-prefixed frames.
 //!
-//! Start with [`Native`], the door of one edge, and [`Session`], the state of one connection. The door validates a write's body
-//! once and uses it as the command's payload. A response is a frame header followed by the realm's reply. The only commands that
-//! a client can submit are `kv` writes, lease renewals, and the opening and closing of its own session.
+//! Start with [`Native`], the door of one edge, and [`Session`], the state of one connection. The
+//! door validates a write's body once and uses it as the command's payload. A response is a frame
+//! header followed by the realm's reply. The only commands that a client can submit are `kv`
+//! writes, lease renewals, and the opening and closing of its own session.
 
 mod exactly_once;
 mod precheck;
@@ -21,8 +22,8 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
 use quorate_door::watch::Watches;
 use quorate_door::{
-    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, SessionAccess,
-    TlsMode, Usage,
+    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult,
+    SessionAccess, TlsMode, Usage,
 };
 pub use quorate_protocol::wire;
 use quorate_state::RealmId;
@@ -41,7 +42,8 @@ impl HasDoorId for Session {
 /// How long a new connection may take to send its `Hello` frame.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
-/// The maximum number of cleanup steps per turn. Each step removes up to one watch and one lease entry of closed connections.
+/// The maximum number of cleanup steps per turn. Each step removes up to one watch and one lease
+/// entry of closed connections.
 const CLEANUPS_PER_TURN: usize = 500;
 
 /// The state that the native sessions of one edge share.
@@ -51,7 +53,8 @@ pub struct Native {
     /// The maximum number of connections from one address. 0 means no limit.
     per_address_max: u32,
     sessions: Arc<SessionRegistry>,
-    /// The maximum number of exactly-once sessions that one address may open at this node. 0 means no limit.
+    /// The maximum number of exactly-once sessions that one address may open at this node. 0 means
+    /// no limit.
     sessions_max: u32,
     /// Sessions that are being opened, in the order of their commands.
     pending_opens: VecDeque<PendingOpen>,
@@ -59,19 +62,20 @@ pub struct Native {
     watches: Watches,
     /// The connections that keep each lease alive, as (lease, connection) pairs.
     lease_holders: BTreeSet<(u64, ConnId)>,
-    /// The leases of closed connections that are still listed in `lease_holders`. There may be thousands, so the door removes
-    /// them gradually.
+    /// The leases of closed connections that are still listed in `lease_holders`. There may be
+    /// thousands, so the door removes them gradually.
     closed_leases: Vec<(ConnId, Vec<u64>)>,
 }
 
 impl Native {
-    /// Creates the door for one edge. All edges of the node share `connection_counts`. `per_address_max` limits the connections
-    /// per address, unless it is 0.
+    /// Creates the door for one edge. All edges of the node share `connection_counts`.
+    /// `per_address_max` limits the connections per address, unless it is 0.
     pub fn new(connection_counts: Arc<ConnectionCounts>, per_address_max: u32) -> Native {
         Native { connection_counts, per_address_max, ..Native::default() }
     }
 
-    /// Limits each address to `max` exactly-once sessions, unless `max` is 0. All edges of the node share `sessions`.
+    /// Limits each address to `max` exactly-once sessions, unless `max` is 0. All edges of the node
+    /// share `sessions`.
     pub fn limit_sessions(self, sessions: Arc<SessionRegistry>, max: u32) -> Native {
         Native { sessions, sessions_max: max, ..self }
     }
@@ -88,7 +92,13 @@ impl Door for Native {
         datagrams: false,
     }];
 
-    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, _: Option<&Identity>) -> Session {
+    fn open(
+        &mut self,
+        cx: &mut Cx<'_>,
+        _: Listener,
+        remote_addr: SocketAddr,
+        _: Option<&Identity>,
+    ) -> Session {
         cx.set_alarm(cx.now.plus(HANDSHAKE_TIMEOUT));
         let connection_count = self.connection_counts.increment(remote_addr.ip());
         if self.per_address_max > 0 && connection_count > self.per_address_max {
@@ -102,7 +112,13 @@ impl Door for Native {
         session.on_bytes(self, cx, bytes)
     }
 
-    fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
+    fn on_outcome(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    ) {
         session.on_outcome(cx, token, outcome);
     }
 
@@ -110,13 +126,24 @@ impl Door for Native {
         self.now = now;
     }
 
-    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         if token == exactly_once::OPEN_TOKEN {
             self.on_opened(outcome, sessions);
         }
     }
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        result: ReadResult<'_>,
+    ) {
         session.on_read_result(self, cx, token, result);
     }
 
@@ -148,7 +175,11 @@ impl Door for Native {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.closed_leases.is_empty() && !self.watches.has_pending_cleanup() { Nanos::MAX } else { Nanos(0) }
+        if self.closed_leases.is_empty() && !self.watches.has_pending_cleanup() {
+            Nanos::MAX
+        } else {
+            Nanos(0)
+        }
     }
 
     fn on_deadline(&mut self, _now: Nanos, sessions: &mut impl SessionAccess<Session>) {
@@ -165,7 +196,13 @@ impl Door for Native {
         }
     }
 
-    fn on_changes(&mut self, _: Index, _: RealmId, changes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
+    fn on_changes(
+        &mut self,
+        _: Index,
+        _: RealmId,
+        changes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
         self.watches.on_changes(changes, sessions)
     }
 
@@ -177,11 +214,17 @@ impl Door for Native {
         if realm != RealmId::Kv {
             return; // A client learns of its session's end at its next write.
         }
-        let range = (id, ConnId { slot: 0, generation: 0 })..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });
+        let range = (id, ConnId { slot: 0, generation: 0 })
+            ..=(id, ConnId { slot: u32::MAX, generation: u32::MAX });
         for (lease, conn) in self.lease_holders.extract_if(range, |_| true) {
             sessions.with_session(conn, |session, cx| {
                 session.leases.retain(|held_lease| *held_lease != lease);
-                wire::put_frame(cx.out(), ResponseKind::LeaseExpired as u8, 0, &lease.to_le_bytes());
+                wire::put_frame(
+                    cx.out(),
+                    ResponseKind::LeaseExpired as u8,
+                    0,
+                    &lease.to_le_bytes(),
+                );
             });
         }
     }

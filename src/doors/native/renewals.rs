@@ -1,7 +1,8 @@
 //! Lease renewals that the leader confirms.
 //!
-//! A plain keep-alive may be lost on its way to the leader, so its response does not prove a renewal. With `wire::CONFIRMED`, the
-//! door waits until the leader has restarted the lease's timer. If the leader cannot do that, the renewal goes through the log.
+//! A plain keep-alive may be lost on its way to the leader, so its response does not prove a
+//! renewal. With `wire::CONFIRMED`, the door waits until the leader has restarted the lease's
+//! timer. If the leader cannot do that, the renewal goes through the log.
 
 use quorate_door::{Cx, WriteHeader};
 use quorate_realms::kv::{lease_requests, ops};
@@ -28,14 +29,16 @@ impl Renewal {
         out.extend_from_slice([self.lease, 0].map(u64::to_le_bytes).as_flattened());
     }
 
-    /// Responds with the result of the leader or of the log. `reply` is `None` if the outcome is unknown.
+    /// Responds with the result of the leader or of the log. `reply` is `None` if the outcome is
+    /// unknown.
     pub fn respond(self, cx: &mut Cx<'_>, reply: Option<Reply<'_>>) {
         let ttl_s = match granted_ttl(reply) {
             Ok(ttl_s) => ttl_s,
             Err(rejection) => return send_error(cx, self.request_id, &rejection),
         };
 
-        // The leader may be ahead, and a later local read must not show an older revision than this response.
+        // The leader may be ahead, and a later local read must not show an older revision than this
+        // response.
         let revision = cx.cluster_view().live.kv_revision.read();
         let words = [self.lease, ttl_s, ttl_s.saturating_mul(1000), 0];
         wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, self.request_id, |out| {
@@ -90,7 +93,9 @@ impl Session {
             return renewal.respond(cx, None);
         }
 
-        cx.write(&WriteHeader::new(RealmId::Kv, ops::RENEW), renewal.request_id, |payload| renewal.encode(payload));
+        cx.write(&WriteHeader::new(RealmId::Kv, ops::RENEW), renewal.request_id, |payload| {
+            renewal.encode(payload)
+        });
         self.confirmations.get_or_insert_default().renewals.push(renewal);
     }
 }

@@ -17,10 +17,12 @@ keys! {
     pub struct Args {
         /// Address to listen on for native clients [default: 127.0.0.1:7411]
         pub native: SocketAddr,
-        /// Maximum native connections from one address, 0 for no limit [default: 1000, or no limit when listening on loopback]
+        /// Maximum native connections from one address, 0 for no limit [default: 1000, or no limit
+        /// when listening on loopback]
         pub native_max_conns_per_address: u32,
-        /// Maximum exactly-once sessions that one address may open at this node, 0 for no limit. At the limit, a new session
-        /// replaces the one that has been unused for longest [default: 10000]
+        /// Maximum exactly-once sessions that one address may open at this node, 0 for no limit. At
+        /// the limit, a new session replaces the one that has been unused for longest [default:
+        /// 10000]
         pub native_max_sessions_per_address: u32,
     }
 }
@@ -47,15 +49,23 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Native;
 
-    fn validate(args: &Args, _: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+    fn validate(
+        args: &Args,
+        _: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Config), ConfigError> {
         let address = args.native.unwrap_or(SocketAddr::from(([127, 0, 0, 1], 7411)));
-        let per_address_max = args.native_max_conns_per_address.unwrap_or_else(|| default_conns_per_address(address));
+        let per_address_max =
+            args.native_max_conns_per_address.unwrap_or_else(|| default_conns_per_address(address));
         let sessions_max = args.native_max_sessions_per_address.unwrap_or(DEFAULT_SESSIONS_MAX);
         Ok((vec![(LISTENER, address)], Config { per_address_max, sessions_max }))
     }
 
     fn open(config: &Config, _: &Host) -> Result<Server, ConfigError> {
-        Ok(Server { config: config.clone(), connection_counts: Arc::default(), sessions: Arc::default() })
+        Ok(Server {
+            config: config.clone(),
+            connection_counts: Arc::default(),
+            sessions: Arc::default(),
+        })
     }
 
     fn new_door(&self, _: Origin) -> Native {

@@ -3,8 +3,12 @@
 use std::net::IpAddr;
 
 use quorate_base::{Nanos, work};
-use quorate_door::watch::{self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
-use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
+use quorate_door::watch::{
+    self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher,
+};
+use quorate_door::{
+    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader,
+};
 use quorate_realms::kv::ops::{self, GuardedPut, PlainPut, Record};
 use quorate_realms::reply::{self, Reply, Status};
 use quorate_state::RealmId;
@@ -13,7 +17,9 @@ use rkyv::rancor::Failure;
 use crate::Native;
 use crate::rejection::{Rejection, send_error};
 use crate::renewals::{PENDING_RENEWALS_MAX, Renewal};
-use crate::wire::{self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome};
+use crate::wire::{
+    self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome,
+};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
 #[derive(Debug)]
@@ -23,12 +29,13 @@ pub struct Session {
     pub(super) precheck: PrecheckState,
     /// Whether this connection resumed an exactly-once session that an earlier connection opened.
     pub(super) is_resumed: bool,
-    /// The id of the exactly-once session that this connection's writes belong to, or 0 if there is none.
+    /// The id of the exactly-once session that this connection's writes belong to, or 0 if there is
+    /// none.
     pub(super) session_id: u64,
     /// The time to live of the exactly-once session.
     pub(super) ttl: Nanos,
-    /// The highest revision that the client saw on earlier connections. The field is reset to 0 once this node has reached that
-    /// revision.
+    /// The highest revision that the client saw on earlier connections. The field is reset to 0
+    /// once this node has reached that revision.
     min_revision: u64,
     /// The connection's watches. A watch's id is the id of the request that opened it.
     pub(super) watch_set: WatchSet,
@@ -40,7 +47,8 @@ pub struct Session {
     pub(super) confirmations: Option<Box<Confirmations>>,
 }
 
-/// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
+/// The token of a precheck's read. A watch with the highest request id would get the same token, so
+/// `on_watch` rejects that id.
 pub const PRECHECK_TOKEN: u64 = u64::MAX;
 
 /// The state of the permission check for the next frame in the connection's input.
@@ -48,7 +56,8 @@ pub const PRECHECK_TOKEN: u64 = u64::MAX;
 pub enum PrecheckState {
     #[default]
     None,
-    /// The check is in progress. `may_be_retry` means that an earlier connection may have sent the same write.
+    /// The check is in progress. `may_be_retry` means that an earlier connection may have sent the
+    /// same write.
     Pending {
         request: u64,
         may_be_retry: bool,
@@ -61,8 +70,8 @@ pub enum PrecheckState {
 /// The maximum number of leases that are tracked for one connection.
 const LEASES_MAX: usize = 10_000;
 
-/// Set in the token of a local read whose revision must be checked against `Session::min_revision`. The lower bits of a token
-/// hold the request id, and bit 63 is `watch::TOKEN_BIT`.
+/// Set in the token of a local read whose revision must be checked against `Session::min_revision`.
+/// The lower bits of a token hold the request id, and bit 63 is `watch::TOKEN_BIT`.
 const CHECK_REVISION_BIT: u64 = 1 << 62;
 
 /// The pending requests that have asked for a confirmation.
@@ -90,7 +99,12 @@ impl Session {
         }
     }
 
-    pub(super) fn on_bytes(&mut self, door: &mut Native, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
+    pub(super) fn on_bytes(
+        &mut self,
+        door: &mut Native,
+        cx: &mut Cx<'_>,
+        bytes: &[u8],
+    ) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
             let mut after_frame = rest;
@@ -98,7 +112,9 @@ impl Session {
                 Ok(ParseResult::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
                 Ok(ParseResult::Frame(..)) if !cx.can_admit() => break StopReason::NoPermits,
                 Ok(ParseResult::Frame(header, body)) => {
-                    if self.is_backpressured(cx) || self.has_received_hello && self.awaits_precheck(cx, &header) {
+                    if self.is_backpressured(cx)
+                        || self.has_received_hello && self.awaits_precheck(cx, &header)
+                    {
                         break StopReason::SessionBusy;
                     }
                     rest = after_frame;
@@ -123,7 +139,8 @@ impl Session {
         Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    /// Whether to stop reading requests, because the client has too much unread output or too many pending lists or renewals.
+    /// Whether to stop reading requests, because the client has too much unread output or too many
+    /// pending lists or renewals.
     fn is_backpressured(&self, cx: &mut Cx<'_>) -> bool {
         let is_output_full = cx.out_len() > UNSENT_BYTES_MAX;
         if is_output_full {
@@ -131,10 +148,19 @@ impl Session {
         }
         is_output_full
             || self.pending_list_ids.len() >= PENDING_LISTS_MAX
-            || self.confirmations.as_ref().is_some_and(|pending| pending.renewals.len() >= PENDING_RENEWALS_MAX)
+            || self
+                .confirmations
+                .as_ref()
+                .is_some_and(|pending| pending.renewals.len() >= PENDING_RENEWALS_MAX)
     }
 
-    fn on_frame(&mut self, door: &mut Native, cx: &mut Cx<'_>, header: &Header, body: &[u8]) -> Result<(), Rejection> {
+    fn on_frame(
+        &mut self,
+        door: &mut Native,
+        cx: &mut Cx<'_>,
+        header: &Header,
+        body: &[u8],
+    ) -> Result<(), Rejection> {
         let request_id = header.request_id;
         let kind = RequestKind::from_byte(header.kind).ok_or(ErrorCode::UnknownKind)?;
         if self.has_received_hello == (kind == RequestKind::Hello) {
@@ -161,7 +187,13 @@ impl Session {
         }
     }
 
-    fn on_hello(&mut self, door: &Native, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
+    fn on_hello(
+        &mut self,
+        door: &Native,
+        cx: &mut Cx<'_>,
+        request_id: u64,
+        body: &[u8],
+    ) -> Result<(), Rejection> {
         let Some(hello) = Hello::decode(body) else {
             cx.close("malformed hello");
             return Err(ErrorCode::Malformed.into());
@@ -176,7 +208,11 @@ impl Session {
     }
 
     pub(super) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
-        cx.set_alarm(if self.session_id == 0 { Nanos::MAX } else { cx.now.plus(Nanos(self.ttl.0 / 3)) });
+        cx.set_alarm(if self.session_id == 0 {
+            Nanos::MAX
+        } else {
+            cx.now.plus(Nanos(self.ttl.0 / 3))
+        });
     }
 
     fn on_write(&mut self, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
@@ -209,8 +245,11 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
-        let wants_progress = flags & wire::PROGRESS != 0 && matches!(query, ops::ArchivedQuery::Totals);
-        if wants_progress && self.confirmations.get_or_insert_default().progress_request_id.is_none() {
+        let wants_progress =
+            flags & wire::PROGRESS != 0 && matches!(query, ops::ArchivedQuery::Totals);
+        if wants_progress
+            && self.confirmations.get_or_insert_default().progress_request_id.is_none()
+        {
             self.confirmations.get_or_insert_default().progress_request_id = Some(request_id);
         } else if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
             self.pending_list_ids.push(request_id);
@@ -218,14 +257,23 @@ impl Session {
         let needs_revision_check = consistency == Consistency::Local && self.min_revision > 0;
         let token = if needs_revision_check { request_id | CHECK_REVISION_BIT } else { request_id };
         match query {
-            ops::ArchivedQuery::Range(_) if flags & wire::ARCHIVED != 0 => cx.read_range(consistency, token, body),
+            ops::ArchivedQuery::Range(_) if flags & wire::ARCHIVED != 0 => {
+                cx.read_range(consistency, token, body)
+            }
             _ => cx.read(RealmId::Kv, consistency, token, |query| query.extend_from_slice(body)),
         }
         Ok(())
     }
 
-    fn on_watch(&mut self, door: &mut Native, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
-        let query = rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body).map_err(|_| ErrorCode::Malformed)?;
+    fn on_watch(
+        &mut self,
+        door: &mut Native,
+        cx: &mut Cx<'_>,
+        request_id: u64,
+        body: &[u8],
+    ) -> Result<(), Rejection> {
+        let query = rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body)
+            .map_err(|_| ErrorCode::Malformed)?;
         if query.key.is_empty() || query.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
@@ -240,22 +288,29 @@ impl Session {
             with_previous: query.flags.to_native() & ops::flag::PREV_KV != 0,
             user: 0,
         };
-        let consistency = if self.min_revision > 0 { Consistency::Linearizable } else { Consistency::Local };
+        let consistency =
+            if self.min_revision > 0 { Consistency::Linearizable } else { Consistency::Local };
         match door.watches.open(self, cx, request_id, &watch, consistency) {
             true => Ok(()),
             false => Err(ErrorCode::TooManyWatches.into()),
         }
     }
 
-    fn on_cancel(&mut self, door: &mut Native, cx: &mut Cx<'_>, body: &[u8]) -> Result<(), Rejection> {
+    fn on_cancel(
+        &mut self,
+        door: &mut Native,
+        cx: &mut Cx<'_>,
+        body: &[u8],
+    ) -> Result<(), Rejection> {
         let request_id = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
         let next_revision = door.watches.cancel(self, request_id).ok_or(ErrorCode::BadRequestId)?;
         send_watch_ended(cx, request_id, 0, next_revision);
         Ok(())
     }
 
-    /// Sends a keep-alive, to which the leader responds only if the lease has ended. The client's response comes from a confirmed
-    /// renewal if it has asked for one, and from a read of the lease otherwise.
+    /// Sends a keep-alive, to which the leader responds only if the lease has ended. The client's
+    /// response comes from a confirmed renewal if it has asked for one, and from a read of the
+    /// lease otherwise.
     fn on_keep_alive(
         &mut self,
         door: &mut Native,
@@ -273,7 +328,9 @@ impl Session {
             return Ok(());
         }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
-        cx.read(RealmId::Kv, Consistency::Linearizable, request_id, |out| out.extend_from_slice(&query));
+        cx.read(RealmId::Kv, Consistency::Linearizable, request_id, |out| {
+            out.extend_from_slice(&query)
+        });
         Ok(())
     }
 
@@ -282,12 +339,20 @@ impl Session {
             return renewal.respond(cx, outcome.reply());
         }
         match outcome {
-            Outcome::Done { reply, .. } => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, reply),
+            Outcome::Done { reply, .. } => {
+                wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, reply)
+            }
             Outcome::Unknown => send_error(cx, request_id, &ErrorCode::UnknownOutcome.into()),
         }
     }
 
-    pub(super) fn on_read_result(&mut self, door: &mut Native, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
+    pub(super) fn on_read_result(
+        &mut self,
+        door: &mut Native,
+        cx: &mut Cx<'_>,
+        token: u64,
+        result: ReadResult<'_>,
+    ) {
         let reply = if let ReadResult::Reply(bytes) = result { Some(bytes) } else { None };
         if token == PRECHECK_TOKEN {
             return self.on_precheck(cx, reply);
@@ -299,8 +364,10 @@ impl Session {
             return self.on_leader_reply(cx, renewal, reply.unwrap_or_default());
         }
         let request_id = token & (REQUEST_MAX - 1);
-        let progress_request_id = self.confirmations.as_mut().map(|pending| &mut pending.progress_request_id);
-        let wants_progress = progress_request_id.and_then(|id| id.take_if(|id| *id == request_id)).is_some();
+        let progress_request_id =
+            self.confirmations.as_mut().map(|pending| &mut pending.progress_request_id);
+        let wants_progress =
+            progress_request_id.and_then(|id| id.take_if(|id| *id == request_id)).is_some();
         if let Some(index) = self.pending_list_ids.iter().position(|id| *id == request_id) {
             self.pending_list_ids.swap_remove(index);
         }
@@ -310,15 +377,24 @@ impl Session {
             if revision < self.min_revision {
                 return send_error(cx, request_id, &ErrorCode::ServerBehind.into());
             }
-            self.min_revision = 0; // A node's revision never decreases, so later reads need no check.
+            // A node's revision never decreases, so later reads need no check.
+            self.min_revision = 0;
         }
         match result {
-            ReadResult::Reply(bytes) if wants_progress => self.send_progress(door, cx, request_id, bytes),
-            ReadResult::Reply(bytes) => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes),
+            ReadResult::Reply(bytes) if wants_progress => {
+                self.send_progress(door, cx, request_id, bytes)
+            }
+            ReadResult::Reply(bytes) => {
+                wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes)
+            }
             ReadResult::Found(found, page) => {
                 let out = cx.send_buffer();
                 let length = found.archive_len() as u32;
-                out.append(&Header { length, kind: ResponseKind::Found as u8, flags: 0, request_id }.encode(), None);
+                out.append(
+                    &Header { length, kind: ResponseKind::Found as u8, flags: 0, request_id }
+                        .encode(),
+                    None,
+                );
                 found.write_archive(|bytes| out.append(bytes, page));
             }
             _ => return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),
@@ -372,7 +448,13 @@ impl Watcher for Session {
         length
     }
 
-    fn send_created(&mut self, cx: &mut Cx<'_>, request_id: u64, next_revision: u64, _current_revision: Option<u64>) {
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request_id: u64,
+        next_revision: u64,
+        _current_revision: Option<u64>,
+    ) {
         wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, request_id, |out| {
             reply::write_status(out, Status::Ok, next_revision)
         });
@@ -394,7 +476,13 @@ impl Watcher for Session {
         }
     }
 
-    fn send_canceled(&mut self, cx: &mut Cx<'_>, request_id: u64, reason: Option<Status>, next_revision: u64) {
+    fn send_canceled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request_id: u64,
+        reason: Option<Status>,
+        next_revision: u64,
+    ) {
         match reason {
             Some(status) => send_watch_ended(cx, request_id, status as u16, next_revision),
             None => send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),

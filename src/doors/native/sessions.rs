@@ -1,8 +1,9 @@
 //! The exactly-once sessions that each address has opened at this node.
 //!
-//! A cluster can hold only a fixed number of sessions. Each address has a limit, so that one client cannot take them all. At the
-//! limit, a new session replaces the address's session that has been idle on this node for the longest time. The door closes that
-//! session with the same command that its client would send.
+//! A cluster can hold only a fixed number of sessions. Each address has a limit, so that one client
+//! cannot take them all. At the limit, a new session replaces the address's session that has been
+//! idle on this node for the longest time. The door closes that session with the same command that
+//! its client would send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +11,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use quorate_base::Nanos;
 
-/// The maximum number of expired sessions that one `reserve` call removes. It is greater than 1, so that the registry can shrink.
+/// The maximum number of expired sessions that one `reserve` call removes. It is greater than 1, so
+/// that the registry can shrink.
 const EXPIRIES_PER_OPEN: usize = 4;
 
 /// Tracks the sessions of each address. Shared by all edges of a node.
@@ -39,7 +41,8 @@ struct Session {
 struct AddressSessions {
     /// The number of sessions, including those that are being opened.
     count: u32,
-    /// The sessions that no connection uses, as (idle since, id) pairs, so that the least recently used comes first.
+    /// The sessions that no connection uses, as (idle since, id) pairs, so that the least recently
+    /// used comes first.
     idle_sessions: BTreeSet<(Nanos, u64)>,
 }
 
@@ -58,19 +61,25 @@ impl SessionRegistry {
         self.0.lock().expect("the lock is not poisoned")
     }
 
-    /// Reserves a session for an address, which may have at most `max` sessions. If `max` is 0, there is no limit. Unless the
-    /// result is `Reservation::LimitReached`, the caller must later call `on_opened` or `cancel_reservation`.
+    /// Reserves a session for an address, which may have at most `max` sessions. If `max` is 0,
+    /// there is no limit. Unless the result is `Reservation::LimitReached`, the caller must later
+    /// call `on_opened` or `cancel_reservation`.
     pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
         let mut state = self.lock();
         for _ in 0..EXPIRIES_PER_OPEN {
-            let Some(&(expires_at, id)) = state.by_expiry.first().filter(|(time, _)| *time <= now) else { break };
+            let Some(&(expires_at, id)) = state.by_expiry.first().filter(|(time, _)| *time <= now)
+            else {
+                break;
+            };
             state.by_expiry.remove(&(expires_at, id));
             state.remove(id);
         }
         let address = state.addresses.entry(owner_ip.to_canonical()).or_default();
         let mut reservation = Reservation::Granted;
         if max > 0 && address.count >= max {
-            let Some(&(_, id)) = address.idle_sessions.first() else { return Reservation::LimitReached };
+            let Some(&(_, id)) = address.idle_sessions.first() else {
+                return Reservation::LimitReached;
+            };
             state.remove(id);
             reservation = Reservation::Evict(id);
         }
@@ -82,9 +91,10 @@ impl SessionRegistry {
     pub fn on_opened(&self, owner_ip: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
         let mut state = self.lock();
         let owner_ip = owner_ip.to_canonical();
-        state
-            .sessions
-            .insert(id, Session { owner_ip, connection_count: 0, idle_since: now, expires_at: now.plus(ttl) });
+        state.sessions.insert(
+            id,
+            Session { owner_ip, connection_count: 0, idle_since: now, expires_at: now.plus(ttl) },
+        );
         state.mark_idle(id);
     }
 
@@ -122,7 +132,11 @@ impl RegistryState {
     fn mark_idle(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
         self.by_expiry.insert((session.expires_at, id));
-        self.addresses.entry(session.owner_ip).or_default().idle_sessions.insert((session.idle_since, id));
+        self.addresses
+            .entry(session.owner_ip)
+            .or_default()
+            .idle_sessions
+            .insert((session.idle_since, id));
     }
 
     /// Removes a session from `by_expiry` and from its address's `idle_sessions`.
@@ -170,7 +184,11 @@ mod tests {
             sessions.on_opened(ip(1), id, TTL, Nanos(id));
             sessions.attach(id);
         }
-        assert_eq!(sessions.reserve(ip(1), 3, Nanos(4)), Reservation::LimitReached, "all are in use");
+        assert_eq!(
+            sessions.reserve(ip(1), 3, Nanos(4)),
+            Reservation::LimitReached,
+            "all are in use"
+        );
         assert_eq!(sessions.reserve(ip(2), 3, Nanos(4)), Reservation::Granted, "another address");
         sessions.cancel_reservation(ip(2));
         sessions.detach(2, TTL, Nanos(5));
@@ -179,7 +197,11 @@ mod tests {
         sessions.attach(2); // The client reconnects.
         assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Evict(1));
         assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Evict(3));
-        assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::LimitReached, "two are being opened");
+        assert_eq!(
+            sessions.reserve(ip(1), 3, Nanos(8)),
+            Reservation::LimitReached,
+            "two are being opened"
+        );
         sessions.cancel_reservation(ip(1));
         assert_eq!(sessions.reserve(ip(1), 3, Nanos(8)), Reservation::Granted);
     }

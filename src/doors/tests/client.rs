@@ -25,7 +25,8 @@ struct Server {
 #[derive(Default)]
 struct Controls {
     should_stop: AtomicBool,
-    /// The probability, in thousandths, that the server drops a connection after it has processed input from it.
+    /// The probability, in thousandths, that the server drops a connection after it has processed
+    /// input from it.
     disconnects_per_mille: AtomicU32,
     /// Whether the server holds commands instead of applying them.
     is_paused: AtomicBool,
@@ -37,7 +38,11 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let controls = Arc::new(Controls::default());
         let thread_controls = controls.clone();
-        Server { address, controls, thread: Some(std::thread::spawn(move || serve(listener, seed, &thread_controls))) }
+        Server {
+            address,
+            controls,
+            thread: Some(std::thread::spawn(move || serve(listener, seed, &thread_controls))),
+        }
     }
 
     fn config(&self) -> Config {
@@ -86,12 +91,18 @@ fn serve(listener: TcpListener, seed: u64, controls: &Controls) -> World {
                 world.apply();
             }
             world.turn();
-            // Disconnect before sending the replies, so that the client cannot know which writes were applied.
-            let should_break =
-                has_input && rng.below(1000) < u64::from(controls.disconnects_per_mille.load(Ordering::Relaxed));
+            // Disconnect before sending the replies, so that the client cannot know which writes
+            // were applied.
+            let should_break = has_input
+                && rng.below(1000)
+                    < u64::from(controls.disconnects_per_mille.load(Ordering::Relaxed));
             let out = world.take_bytes(conn);
             socket.set_nonblocking(false).unwrap();
-            if is_open && !should_break && socket.write_all(&out).is_ok() && !world.net.closed.contains(&conn) {
+            if is_open
+                && !should_break
+                && socket.write_all(&out).is_ok()
+                && !world.net.closed.contains(&conn)
+            {
                 socket.set_nonblocking(true).unwrap();
                 open_sockets.push((conn, socket));
             } else {
@@ -114,21 +125,29 @@ fn put(key: &[u8], value: u64) -> Op {
 fn a_session_writes_once_however_often_connections_break() {
     for seed in 0..5 {
         let server = Server::start(seed);
-        let mut pipe =
-            Pipe::connect(server.config().exactly_once(Session { window: 4, ..Session::default() })).unwrap();
-        let watch_query = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
+        let mut pipe = Pipe::connect(
+            server.config().exactly_once(Session { window: 4, ..Session::default() }),
+        )
+        .unwrap();
+        let watch_query =
+            HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
         let watch = pipe.watch(watch_query).unwrap();
         server.controls.disconnects_per_mille.store(150, Ordering::Relaxed);
-        let request_ids: Vec<RequestId> = (0..300).map(|n| pipe.start_write(&[put(b"k", n)]).unwrap()).collect();
+        let request_ids: Vec<RequestId> =
+            (0..300).map(|n| pipe.start_write(&[put(b"k", n)]).unwrap()).collect();
         for request_id in request_ids {
             let reply = pipe.finish(request_id).unwrap();
-            assert!(matches!(responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..], [Outcome::Put { .. }]));
+            assert!(matches!(
+                responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..],
+                [Outcome::Put { .. }]
+            ));
         }
         assert!(pipe.reconnects() > 3, "seed {seed}: {} reconnections", pipe.reconnects());
         server.controls.disconnects_per_mille.store(0, Ordering::Relaxed);
         let mut revisions = Vec::new();
         while revisions.len() < 300 {
-            let changes = pipe.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
+            let changes =
+                pipe.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
             assert_eq!(changes.changes.len(), 1);
             revisions.push(changes.revision);
         }
@@ -156,12 +175,16 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
             }
         }
     }
-    assert!(success_count > 10 && unknown_count > 10, "{success_count} succeeded, {unknown_count} unknown");
+    assert!(
+        success_count > 10 && unknown_count > 10,
+        "{success_count} succeeded, {unknown_count} unknown"
+    );
     let revision = server.shutdown().machine().kv().revision();
     assert!((success_count..=success_count + unknown_count).contains(&(revision - 1)));
 }
 
-/// Checks that a client that reconnects to a lagging server never reads an older state than it has already seen.
+/// Checks that a client that reconnects to a lagging server never reads an older state than it has
+/// already seen.
 #[test]
 fn reads_of_a_client_are_monotonic() {
     let first_server = Server::start(1);
@@ -197,7 +220,9 @@ fn calls_time_out() {
     server.shutdown();
     let error = client.get(b"k").unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. } | Error::TimedOut(_)), "{error}");
-    assert!(error.to_string().contains(&address.to_string()) || matches!(error, Error::TimedOut(_)));
+    assert!(
+        error.to_string().contains(&address.to_string()) || matches!(error, Error::TimedOut(_))
+    );
 }
 
 #[test]
@@ -208,17 +233,24 @@ fn the_client_supports_all_operations_of_the_realm() {
     for ops in puts.chunks(500) {
         assert_eq!(client.batch(ops).unwrap().len(), 500);
     }
-    // Read ranges that span several replies: in both directions, with and without a limit, and sorted by revision.
+    // Read ranges that span several replies: in both directions, with and without a limit, and
+    // sorted by revision.
     let full_range = Range { key: b"n".to_vec(), end: b"o".to_vec(), ..Range::default() };
     let result = client.range(full_range.clone()).unwrap();
     assert_eq!((result.kvs.len(), result.more, result.count), (2500, false, 2500));
     assert!(result.kvs.is_sorted_by(|a, b| a.key < b.key));
-    let result = client.range(Range { flags: flag::DESCEND, limit: 1700, ..full_range.clone() }).unwrap();
-    assert_eq!((result.kvs.len(), result.more, &result.kvs[0].key[..]), (1700, true, &b"n2499"[..]));
+    let result =
+        client.range(Range { flags: flag::DESCEND, limit: 1700, ..full_range.clone() }).unwrap();
+    assert_eq!(
+        (result.kvs.len(), result.more, &result.kvs[0].key[..]),
+        (1700, true, &b"n2499"[..])
+    );
     assert!(result.kvs.is_sorted_by(|a, b| a.key > b.key));
     let result = client.range(Range { limit: 2500, ..full_range.clone() }).unwrap();
     assert_eq!((result.kvs.len(), result.more), (2500, false));
-    let result = client.range(Range { sort: Sort::Mod, flags: flag::DESCEND, limit: 3, ..full_range }).unwrap();
+    let result = client
+        .range(Range { sort: Sort::Mod, flags: flag::DESCEND, limit: 3, ..full_range })
+        .unwrap();
     assert!(result.kvs.iter().map(|kv| kv.modified).eq([2501, 2500, 2499]));
 
     let (lease, ttl_s) = client.grant(Grant { lease: 0, ttl_s: 60 }).unwrap();
@@ -229,25 +261,35 @@ fn the_client_supports_all_operations_of_the_realm() {
     assert_eq!(client.revoke(lease).unwrap(), 1);
     assert_eq!(client.keep_alive(lease), Err(Error::Rejected(Status::LeaseNotFound)));
 
-    let (_, previous_kv) =
-        client.put_with(Put { key: b"n0000".to_vec(), flags: flag::PREV_KV, ..Put::default() }).unwrap();
+    let (_, previous_kv) = client
+        .put_with(Put { key: b"n0000".to_vec(), flags: flag::PREV_KV, ..Put::default() })
+        .unwrap();
     assert_eq!(previous_kv.unwrap().value, 0u64.to_le_bytes());
-    let absence_check =
-        Compare { key: b"t".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
+    let absence_check = Compare {
+        key: b"t".to_vec(),
+        end: Vec::new(),
+        op: CompareOp::Equal,
+        target: Target::Version(0),
+    };
     let then = vec![
         Step::Put(Put { key: b"t".to_vec(), ..Put::default() }),
         Step::Range(Range { key: b"t".to_vec(), ..Range::default() }),
     ];
-    let txn = Txn { nodes: vec![Node { compares: vec![absence_check], then, otherwise: Vec::new() }] };
+    let txn =
+        Txn { nodes: vec![Node { compares: vec![absence_check], then, otherwise: Vec::new() }] };
     let (succeeded, steps) = client.txn(txn.clone()).unwrap();
-    assert!(succeeded && matches!(&steps[1], Outcome::Ranged(result) if result.kvs[0].version == 1), "{steps:?}");
+    assert!(
+        succeeded && matches!(&steps[1], Outcome::Ranged(result) if result.kvs[0].version == 1),
+        "{steps:?}"
+    );
     assert_eq!(client.txn(txn).unwrap(), (false, vec![]));
 
     let revision = client.totals().unwrap().revision;
     client.compact(revision).unwrap();
     assert_eq!(client.compact(revision), Err(Error::Rejected(Status::Compacted)));
     assert_eq!(client.totals().unwrap().compacted, revision);
-    let compacted_watch = HistoryQuery { key: b"n".to_vec(), revision: 1, ..HistoryQuery::default() };
+    let compacted_watch =
+        HistoryQuery { key: b"n".to_vec(), revision: 1, ..HistoryQuery::default() };
     assert_eq!(client.watch(compacted_watch).map(|_| ()), Err(Error::Rejected(Status::Compacted)));
     assert!(client.delete(b"t").unwrap());
     assert!(!client.delete(b"t").unwrap());
@@ -273,8 +315,13 @@ fn async_tasks_share_a_connection_that_breaks() {
     let server = Server::start(3);
     let config = server.config().exactly_once(Session { window: 4, ..Session::default() });
     let client = block_on(AsyncClient::connect(config)).unwrap();
-    let mut watch = block_on(client.watch(HistoryQuery { key: b"k".to_vec(), ..HistoryQuery::default() })).unwrap();
-    assert!(block_on(poll_once(watch.changes())).is_none(), "this dropped call must not take the first change");
+    let mut watch =
+        block_on(client.watch(HistoryQuery { key: b"k".to_vec(), ..HistoryQuery::default() }))
+            .unwrap();
+    assert!(
+        block_on(poll_once(watch.changes())).is_none(),
+        "this dropped call must not take the first change"
+    );
     server.controls.disconnects_per_mille.store(100, Ordering::Relaxed);
     std::thread::scope(|threads| {
         for _ in 0..8 {
@@ -296,12 +343,16 @@ fn async_tasks_share_a_connection_that_breaks() {
 #[test]
 fn async_calls_time_out_and_do_not_delay_each_other() {
     let server = Server::start(4);
-    let client = block_on(AsyncClient::connect(server.config().timeout(Duration::from_secs(2)))).unwrap();
+    let client =
+        block_on(AsyncClient::connect(server.config().timeout(Duration::from_secs(2)))).unwrap();
     server.controls.is_paused.store(true, Ordering::Relaxed);
     let mut write = std::pin::pin!(client.put(b"k", b"v"));
     assert!(block_on(poll_once(&mut write)).is_none());
     assert_eq!(block_on(client.put(b"", b"v")), Err(Error::Rejected(Status::KeyLength)));
-    assert!(block_on(poll_once(&mut write)).is_none(), "the second call did not wait for the first");
+    assert!(
+        block_on(poll_once(&mut write)).is_none(),
+        "the second call did not wait for the first"
+    );
     assert!(matches!(block_on(write), Err(Error::TimedOut(_))));
     server.shutdown();
     assert!(block_on(client.get(b"k")).is_err());
@@ -336,7 +387,9 @@ fn borrowed_reads_finish_in_any_order_and_survive_disconnects() {
     server.controls.disconnects_per_mille.store(200, Ordering::Relaxed);
     for round in 0..30 {
         let pipe = client.pipe();
-        let mut reads = Vec::from_iter((0..18).rev().map(|key| (key, pipe.start_get(&[key], round % 2 == 0).unwrap())));
+        let mut reads = Vec::from_iter(
+            (0..18).rev().map(|key| (key, pipe.start_get(&[key], round % 2 == 0).unwrap())),
+        );
         reads.rotate_left(rng.below(18) as usize);
         for (key, request_id) in reads {
             assert!(pipe.finish_ref(request_id).unwrap().kvs[0].value == value(key));

@@ -78,9 +78,15 @@ fn setup_with(config: Config) -> (World, ConnId) {
 }
 
 fn cluster_view(node: u8, leader: u8, members: &[u8]) -> ClusterView {
-    let new_member = |id: &u8| Member { node: NodeId(*id), is_voter: true, address: "127.0.0.1:7400".into() };
+    let new_member =
+        |id: &u8| Member { node: NodeId(*id), is_voter: true, address: "127.0.0.1:7400".into() };
     let members = members.iter().map(new_member).collect();
-    ClusterView { node_id: NodeId(node), leader: Some(NodeId(leader)), members, ..ClusterView::default() }
+    ClusterView {
+        node_id: NodeId(node),
+        leader: Some(NodeId(leader)),
+        members,
+        ..ClusterView::default()
+    }
 }
 
 pub fn connect(world: &mut World, slot: u32) -> ConnId {
@@ -104,7 +110,10 @@ fn start_blocking_query(world: &mut World, conn: ConnId, path: &str) {
 }
 
 fn send(world: &mut World, conn: ConnId, request: &str, body: &str) {
-    world.send_bytes(conn, format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
+    world.send_bytes(
+        conn,
+        format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+    );
 }
 
 fn parse_json(text: &str) -> Value {
@@ -118,9 +127,11 @@ pub fn call(world: &mut World, conn: ConnId, request: &str, body: &str) -> (u16,
 }
 
 pub fn parse(response: &str) -> (u16, String, u64) {
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no response: {response:?}"));
-    let index =
-        head.split_once("X-Consul-Index: ").map_or(0, |(_, rest)| rest.lines().next().unwrap().parse().unwrap());
+    let (head, body) =
+        response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no response: {response:?}"));
+    let index = head
+        .split_once("X-Consul-Index: ")
+        .map_or(0, |(_, rest)| rest.lines().next().unwrap().parse().unwrap());
     (head[9..12].parse().unwrap(), body.into(), index)
 }
 
@@ -143,7 +154,8 @@ fn keys_are_written_and_read() {
 fn pipelined_requests_are_answered_in_order() {
     let (mut world, conn) = setup();
     let put_request = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
-    let get_requests = "GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n";
+    let get_requests =
+        "GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n";
     world.send_bytes(conn, format!("{put_request}{get_requests}").as_bytes());
     let output = receive(&mut world, conn);
     let statuses: Vec<&str> = output.split("HTTP/1.1 ").skip(1).map(|part| &part[..3]).collect();
@@ -151,13 +163,14 @@ fn pipelined_requests_are_answered_in_order() {
     assert!(world.net.closed.contains(&conn));
 }
 
-/// Checks that the server closes an HTTP/1.0 connection after the response. The response never announces keep-alive, so the
-/// client waits for the close.
+/// Checks that the server closes an HTTP/1.0 connection after the response. The response never
+/// announces keep-alive, so the client waits for the close.
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for header in ["", "Connection: keep-alive\r\n"] {
         let (mut world, conn) = setup();
-        world.send_bytes(conn, format!("GET /v1/status/leader HTTP/1.0\r\n{header}\r\n").as_bytes());
+        world
+            .send_bytes(conn, format!("GET /v1/status/leader HTTP/1.0\r\n{header}\r\n").as_bytes());
         assert!(receive(&mut world, conn).starts_with("HTTP/1.1 200"));
         assert!(world.net.closed.contains(&conn), "{header}");
     }
@@ -166,16 +179,24 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
 #[test]
 fn a_blocking_query_wakes_only_on_relevant_changes() {
     let mut world = world();
-    let [writer, first, second, missing_key_reader] = [1, 2, 3, 4].map(|slot| connect(&mut world, slot));
+    let [writer, first, second, missing_key_reader] =
+        [1, 2, 3, 4].map(|slot| connect(&mut world, slot));
     call(&mut world, writer, "PUT /v1/kv/a/1", "x");
     let (_, _, index) = call(&mut world, first, "GET /v1/kv/a/?recurse", "");
     for conn in [first, second] {
         start_blocking_query(&mut world, conn, &format!("/v1/kv/a/?recurse&index={index}"));
     }
     let (_, _, missing_index) = call(&mut world, missing_key_reader, "GET /v1/kv/b", "");
-    start_blocking_query(&mut world, missing_key_reader, &format!("/v1/kv/b?index={missing_index}"));
+    start_blocking_query(
+        &mut world,
+        missing_key_reader,
+        &format!("/v1/kv/b?index={missing_index}"),
+    );
     call(&mut world, writer, "PUT /v1/kv/c", "x");
-    assert_eq!([first, second, missing_key_reader].map(|conn| receive(&mut world, conn)), ["", "", ""]);
+    assert_eq!(
+        [first, second, missing_key_reader].map(|conn| receive(&mut world, conn)),
+        ["", "", ""]
+    );
     call(&mut world, writer, "DELETE /v1/kv/a/1", "");
     for conn in [first, second] {
         let (status, _, new_index) = parse(&receive(&mut world, conn));
@@ -193,7 +214,11 @@ fn a_query_on_an_empty_folder_wakes_on_changes_in_sibling_folders() {
     call(&mut world, writer, "PUT /v1/kv/config/app/a", "1");
     for (key, should_wake) in [("config/app/a", true), ("config/b", true), ("other", false)] {
         let (_, _, index) = call(&mut world, reader, "GET /v1/kv/config/empty/?recurse", "");
-        start_blocking_query(&mut world, reader, &format!("/v1/kv/config/empty/?recurse&index={index}&wait=1s"));
+        start_blocking_query(
+            &mut world,
+            reader,
+            &format!("/v1/kv/config/empty/?recurse&index={index}&wait=1s"),
+        );
         call(&mut world, writer, &format!("PUT /v1/kv/{key}"), "2");
         assert_eq!(!receive(&mut world, reader).is_empty(), should_wake, "{key}");
     }
@@ -226,7 +251,11 @@ fn a_blocking_query_without_changes_returns_at_its_timeout() {
     assert_eq!(receive(&mut world, conn), "");
     world.now.0 += SECOND + 1;
     assert_eq!(parse(&receive(&mut world, conn)).2, index);
-    assert_eq!(call(&mut world, conn, "GET /v1/catalog/nodes", "").0, 200, "the connection stays usable");
+    assert_eq!(
+        call(&mut world, conn, "GET /v1/catalog/nodes", "").0,
+        200,
+        "the connection stays usable"
+    );
 }
 
 #[test]
@@ -234,9 +263,15 @@ fn a_service_is_registered_on_the_host_of_the_caller() {
     let (mut world, conn) = setup();
     let service_json = r#"{"name":"web","port":80,"Check":{"TTL":"10s"}}"#;
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", service_json).1, "");
-    assert_eq!(call(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
+    assert_eq!(
+        call(&mut world, conn, "GET /v1/catalog/services", "").1,
+        r#"{"consul":[],"web":[]}"#
+    );
     let instances = parse_json(&call(&mut world, conn, "GET /v1/health/service/web", "").1);
-    assert_eq!((&instances[0]["Node"]["Node"], &instances[0]["Service"]["Port"]), (&"node-1".into(), &80.into()));
+    assert_eq!(
+        (&instances[0]["Node"]["Node"], &instances[0]["Service"]["Port"]),
+        (&"node-1".into(), &80.into())
+    );
     assert_eq!(instances[0]["Checks"][1]["CheckID"], "service:web");
     assert_eq!(call(&mut world, conn, "GET /v1/health/service/web?passing", "").1, "[]");
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/deregister/web", "").0, 200);
@@ -246,11 +281,16 @@ fn a_service_is_registered_on_the_host_of_the_caller() {
 #[test]
 fn sessions_are_created_renewed_and_destroyed() {
     let (mut world, conn) = setup();
-    let (_, body, _) = call(&mut world, conn, "PUT /v1/session/create", r#"{"TTL":"15s","LockDelay":"0s"}"#);
+    let (_, body, _) =
+        call(&mut world, conn, "PUT /v1/session/create", r#"{"TTL":"15s","LockDelay":"0s"}"#);
     let id = body[7..43].to_string();
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/kv/l?acquire={id}"), "x").1, "true");
-    let (status, renewal_body, _) = call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
-    assert!(status == 200 && renewal_body.contains(&id) && renewal_body.contains(r#""TTL":"15s""#), "{renewal_body}");
+    let (status, renewal_body, _) =
+        call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
+    assert!(
+        status == 200 && renewal_body.contains(&id) && renewal_body.contains(r#""TTL":"15s""#),
+        "{renewal_body}"
+    );
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/session/destroy/{id}"), "").1, "true");
     world.now.0 += SECOND; // Skip the minimum interval between two batches of renewals.
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "").0, 404);
@@ -263,11 +303,15 @@ fn a_transaction_is_atomic() {
     let run_txn = |world: &mut World, body: &str| call(world, conn, "PUT /v1/txn", body);
     let set_op = r#"{"KV":{"Verb":"set","Key":"a","Value":"eA=="}}"#;
     assert_eq!(run_txn(&mut world, &format!("[{set_op}]")).0, 200);
-    let (status, body, _) = run_txn(&mut world, &format!(r#"[{set_op},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#));
+    let (status, body, _) =
+        run_txn(&mut world, &format!(r#"[{set_op},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#));
     let errors = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"key \"b\" doesn't exist"}]}"#;
     assert_eq!((status, &body[..]), (409, errors));
     let (status, body, _) = run_txn(&mut world, r#"[{"KV":{"Verb":"get","Key":"a"}}]"#);
-    assert!(status == 200 && body.contains(r#""Value":"eA==""#) && body.contains("KnownLeader"), "{body}");
+    assert!(
+        status == 200 && body.contains(r#""Value":"eA==""#) && body.contains("KnownLeader"),
+        "{body}"
+    );
 }
 
 #[test]

@@ -32,7 +32,11 @@ fn world() -> World {
 }
 
 pub(super) fn world_with_config(config: quorate_doors::etcd::Config) -> World {
-    let mut world = World::with_configs(MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(), config, Default::default());
+    let mut world = World::with_configs(
+        MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits(),
+        config,
+        Default::default(),
+    );
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world
@@ -67,7 +71,9 @@ fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
 fn status_codes(events: &[GrpcEvent]) -> Vec<u8> {
     events
         .iter()
-        .filter_map(|event| if let GrpcEvent::Ended(_, code, _) = event { Some(*code) } else { None })
+        .filter_map(
+            |event| if let GrpcEvent::Ended(_, code, _) = event { Some(*code) } else { None },
+        )
         .collect()
 }
 
@@ -116,12 +122,24 @@ impl Client {
         out
     }
 
-    /// Opens a stream and sends `messages`. If `is_last` is true, half-closes the stream afterwards.
-    fn stream(&mut self, world: &mut World, path: &str, messages: &[Vec<u8>], is_last: bool) -> Vec<GrpcEvent> {
+    /// Opens a stream and sends `messages`. If `is_last` is true, half-closes the stream
+    /// afterwards.
+    fn stream(
+        &mut self,
+        world: &mut World,
+        path: &str,
+        messages: &[Vec<u8>],
+        is_last: bool,
+    ) -> Vec<GrpcEvent> {
         let mut out = Vec::new();
         let stream = self.grpc.start_call(&mut out, path);
         for (index, message) in messages.iter().enumerate() {
-            self.grpc.write_message(&mut out, stream, message, is_last && index + 1 == messages.len());
+            self.grpc.write_message(
+                &mut out,
+                stream,
+                message,
+                is_last && index + 1 == messages.len(),
+            );
         }
         self.exchange(world, &out)
     }
@@ -142,7 +160,9 @@ impl Client {
         for event in self.exchange(world, &out) {
             match event {
                 GrpcEvent::Message(stream_id, message) if stream_id == stream => response = message,
-                GrpcEvent::Ended(stream_id, code, text) if stream_id == stream => return (response, code, text),
+                GrpcEvent::Ended(stream_id, code, text) if stream_id == stream => {
+                    return (response, code, text);
+                }
                 _ => {}
             }
         }

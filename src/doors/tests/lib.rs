@@ -1,5 +1,6 @@
-//! Tests that drive a door through the edge stage and the real state machines, without sockets. They have a crate of their own
-//! because the pipeline depends on the doors. Begin with `world::World`.
+//! Tests that drive a door through the edge stage and the real state machines, without sockets.
+//! They have a crate of their own because the pipeline depends on the doors. Begin with
+//! `world::World`.
 
 #![cfg(test)]
 

@@ -1,5 +1,6 @@
-//! The harness of all door tests: the real edge and apply stages of one node. The harness stands in for the network and for the
-//! `order` stage. It holds the edge's writes and reads until the test calls `World::apply`, so a test controls their timing.
+//! The harness of all door tests: the real edge and apply stages of one node. The harness stands in
+//! for the network and for the `order` stage. It holds the edge's writes and reads until the test
+//! calls `World::apply`, so a test controls their timing.
 
 mod cost;
 mod net;
@@ -13,8 +14,8 @@ use net::FakeNet;
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
 use quorate_base::{
-    BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin,
-    Rng,
+    BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange,
+    Nanos, NodeId, Origin, Rng,
 };
 use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
@@ -56,7 +57,8 @@ pub struct World {
     /// The number of `Reads` messages that needed a quorum check.
     pub quorum_reads: usize,
     pub keep_alives: Vec<(u8, u64)>,
-    /// The membership changes that the edge has requested. Each change gets the response `member_change_outcome`.
+    /// The membership changes that the edge has requested. Each change gets the response
+    /// `member_change_outcome`.
     pub member_changes: Vec<MemberChange>,
     pub member_change_outcome: ChangeOutcome,
     /// Weak references to all read views of the kv realm that were sent to the edge.
@@ -86,13 +88,19 @@ impl World {
     }
 
     /// Creates a node with the native, etcd and Consul doors.
-    pub fn with_configs(limits: RequestLimits, etcd: etcd::Config, consul: consul::Config) -> World {
+    pub fn with_configs(
+        limits: RequestLimits,
+        etcd: etcd::Config,
+        consul: consul::Config,
+    ) -> World {
         let consul = Some(consul::Consul::new(0, consul.into()));
-        let doors = Doors { consul, consul_dns: Some(crate::consul::dns::door()), ..Doors::default() };
+        let doors =
+            Doors { consul, consul_dns: Some(crate::consul::dns::door()), ..Doors::default() };
         World::build(World::origin(0), limits, etcd, doors)
     }
 
-    /// Creates a node with the native, etcd and ZooKeeper doors. `door` must have been created for `origin`.
+    /// Creates a node with the native, etcd and ZooKeeper doors. `door` must have been created for
+    /// `origin`.
     pub fn with_zk(origin: Origin, door: zk::Zk) -> World {
         let doors = Doors { zk: Some(door), ..Doors::default() };
         World::build(origin, RequestLimits::default(), etcd::Config::default(), doors)
@@ -107,7 +115,8 @@ impl World {
         let etcd_door = Etcd::new(0, Arc::new(etcd), Arc::default(), password_worker.clone());
         let edge_metrics = [etcd_door.metrics()];
         let etcd_counters = edge_metrics[0].clone();
-        password_worker.set_metrics_callback(Box::new(move |text, _| metrics::write(text, &edge_metrics)));
+        password_worker
+            .set_metrics_callback(Box::new(move |text, _| metrics::write(text, &edge_metrics)));
         doors.etcd = Some(etcd_door);
         doors.native = Some(native::Native::default().limit_sessions(Arc::default(), SESSIONS_MAX));
 
@@ -122,14 +131,25 @@ impl World {
         let (apply_to_order, apply_reports) = channel(1024);
         let (apply_output, apply_responses) = channel(1024);
         // The apply stage needs a pair of channels for each lower edge id, too.
-        let mut edges: Vec<_> = (0..origin.edge_id()).map(|_| (channel(1024).0, channel(1).1)).collect();
+        let mut edges: Vec<_> =
+            (0..origin.edge_id()).map(|_| (channel(1024).0, channel(1).1)).collect();
         edges.push((apply_output, apply_reads));
-        let apply_channels =
-            ApplyChannels { order: (apply_to_order, apply_input), storage: (channel(4096).0, channel(1).1), edges };
+        let apply_channels = ApplyChannels {
+            order: (apply_to_order, apply_input),
+            storage: (channel(4096).0, channel(1).1),
+            edges,
+        };
 
         let mut world = World {
             edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, edge_channels),
-            apply_stage: Apply::new(Machine::new(), NODE, BOOT, Base::default(), u64::MAX, apply_channels),
+            apply_stage: Apply::new(
+                Machine::new(),
+                NODE,
+                BOOT,
+                Base::default(),
+                u64::MAX,
+                apply_channels,
+            ),
             password_worker,
             etcd_counters,
             net: FakeNet::default(),
@@ -159,7 +179,8 @@ impl World {
                 apply_responses,
             },
         };
-        // The stages must share one cluster view, because the apply stage publishes its status through it.
+        // The stages must share one cluster view, because the apply stage publishes its status
+        // through it.
         world.send_to_edge(EdgeOut::ClusterView(Arc::default()));
         world.run_apply_stage();
         world.turn();
@@ -170,7 +191,8 @@ impl World {
         self.apply_stage.machine()
     }
 
-    /// Returns a `ConnId::slot` that no connection has used, provided that the test does not also choose slots itself.
+    /// Returns a `ConnId::slot` that no connection has used, provided that the test does not also
+    /// choose slots itself.
     pub fn unused_slot(&self) -> u32 {
         self.generation
     }
@@ -183,12 +205,17 @@ impl World {
         self.connect_as(slot, listener, None)
     }
 
-    /// Opens a connection to `listener`. If `subject` is given, the client presents a certificate with that subject.
+    /// Opens a connection to `listener`. If `subject` is given, the client presents a certificate
+    /// with that subject.
     pub fn connect_as(&mut self, slot: u32, listener: Listener, subject: Option<&str>) -> ConnId {
         self.generation += 1;
         let conn = ConnId { slot, generation: self.generation };
-        let identity = subject.map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
-        self.on_net("accept", NetEvent::Accepted { conn, listener, from: self.client_address, identity });
+        let identity = subject
+            .map(|subject| Arc::new(Identity { subject: subject.into(), ..Identity::default() }));
+        self.on_net(
+            "accept",
+            NetEvent::Accepted { conn, listener, from: self.client_address, identity },
+        );
         conn
     }
 
@@ -240,15 +267,16 @@ impl World {
         self.cost.measure(name, || self.edge.on_net(self.now, event, &mut self.net));
     }
 
-    /// Runs one turn of the edge and completes its sends, except to stalled connections. Returns true if the edge may have more
-    /// work.
+    /// Runs one turn of the edge and completes its sends, except to stalled connections. Returns
+    /// true if the edge may have more work.
     pub fn turn(&mut self) -> bool {
         self.channels.apply_to_edge.flush();
         let turn = self.cost.measure("edge", || self.edge.turn(self.now, &mut self.net));
         let has_more_work = turn.has_more_work || turn.deadline <= self.now;
         self.cost.turns += usize::from(has_more_work);
         let is_writable = |conn: &ConnId| !self.net.stalled.contains(conn);
-        let conns: Vec<ConnId> = self.net.pending_sends.keys().copied().filter(is_writable).collect();
+        let conns: Vec<ConnId> =
+            self.net.pending_sends.keys().copied().filter(is_writable).collect();
         for &conn in &conns {
             let mut buffer = self.net.pending_sends.remove(&conn).unwrap();
             self.output.entry(conn).or_default().extend_from_slice(&buffer);
@@ -263,7 +291,8 @@ impl World {
         while let Some(message) = self.channels.edge_requests.try_recv() {
             match message {
                 EdgeIn::Proposals(proposals) => {
-                    self.logged_commands.extend(Command::decode_all(&proposals.commands).map(describe));
+                    self.logged_commands
+                        .extend(Command::decode_all(&proposals.commands).map(describe));
                     self.log.push_back(proposals);
                 }
                 EdgeIn::Reads { reads, keep_alives } => {
@@ -276,25 +305,33 @@ impl World {
                 // There is no leader, so the door has to use the log.
                 EdgeIn::LeaseRequests(requests) => {
                     let mut reply = Vec::new();
-                    quorate_realms::reply::write_status(&mut reply, quorate_realms::Status::Stale, 0);
-                    requests
-                        .into_iter()
-                        .for_each(|(tag, _)| self.send_to_edge(EdgeOut::LeaseReply { tag, reply: reply.clone() }));
+                    quorate_realms::reply::write_status(
+                        &mut reply,
+                        quorate_realms::Status::Stale,
+                        0,
+                    );
+                    requests.into_iter().for_each(|(tag, _)| {
+                        self.send_to_edge(EdgeOut::LeaseReply { tag, reply: reply.clone() })
+                    });
                 }
                 EdgeIn::Defragment => {}
                 EdgeIn::MemberChange { tag, change } => {
                     self.member_changes.push(change);
-                    self.send_to_edge(EdgeOut::MemberChangeResult { tag, outcome: self.member_change_outcome });
+                    self.send_to_edge(EdgeOut::MemberChangeResult {
+                        tag,
+                        outcome: self.member_change_outcome,
+                    });
                 }
             }
         }
         self.local_reads.extend(std::iter::from_fn(|| self.channels.edge_reads.try_recv()));
     }
 
-    /// Commits one `Proposals` message, releases all held reads, and runs the apply stage until it is idle. Returns false if
-    /// there was nothing to do.
+    /// Commits one `Proposals` message, releases all held reads, and runs the apply stage until it
+    /// is idle. Returns false if there was nothing to do.
     pub fn apply(&mut self) -> bool {
-        if self.log.is_empty() && self.local_reads.is_empty() && self.linearizable_reads.is_empty() {
+        if self.log.is_empty() && self.local_reads.is_empty() && self.linearizable_reads.is_empty()
+        {
             return false;
         }
         self.local_reads.drain(..).for_each(|reads| self.channels.reads_to_apply.send(reads));
@@ -309,22 +346,28 @@ impl World {
         true
     }
 
-    /// Applies a command of the leader or of another node, ahead of the edge's held writes and reads.
+    /// Applies a command of the leader or of another node, ahead of the edge's held writes and
+    /// reads.
     pub fn apply_command(&mut self, envelope: Envelope, payload: &[u8]) {
         self.commit_command(envelope, payload);
         self.run_apply_stage();
     }
 
-    /// Applies a write, but hides its changes from the edge, as if the write had arrived as part of a snapshot.
+    /// Applies a write, but hides its changes from the edge, as if the write had arrived as part of
+    /// a snapshot.
     pub fn install_snapshot(&mut self, write: &[u8]) {
-        self.commit_command(Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() }, write);
+        self.commit_command(
+            Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() },
+            write,
+        );
         while self.apply_turn() {}
         // The edge does not learn the changes that a snapshot contains.
         while self.channels.apply_responses.try_recv().is_some() {}
         self.channels.apply_to_edge.send_or_queue(EdgeOut::OutcomesUnknown { below_sequence: 1 });
     }
 
-    /// Makes the node the leader, which starts the timers of the realms. Only `run_timers` makes them expire.
+    /// Makes the node the leader, which starts the timers of the realms. Only `run_timers` makes
+    /// them expire.
     pub fn become_leader(&mut self) {
         self.channels.order_to_apply.send(ApplyIn::Leading(Some(EPOCH)));
         self.seal(BatchBuilder::default(), flag::EPOCH_START);
@@ -353,7 +396,8 @@ impl World {
 
     fn seal(&mut self, builder: BatchBuilder, flags: u16) {
         self.index = self.index.next();
-        let batch = builder.seal(ClusterId(1), EPOCH, self.index, Chain::default(), flags, 0, self.now);
+        let batch =
+            builder.seal(ClusterId(1), EPOCH, self.index, Chain::default(), flags, 0, self.now);
         self.channels.order_to_apply.send(ApplyIn::Committed(vec![batch]));
     }
 
@@ -365,7 +409,9 @@ impl World {
             while let Some(message) = self.channels.apply_responses.try_recv() {
                 is_busy = true;
                 if let EdgeOut::ReadResponses(responses) = &message {
-                    self.views.extend(responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _));
+                    self.views.extend(
+                        responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _),
+                    );
                 }
                 self.channels.apply_to_edge.send_or_queue(message);
             }
@@ -374,7 +420,8 @@ impl World {
 
     /// Runs one turn of the apply stage. Returns true if it has more work.
     fn apply_turn(&mut self) -> bool {
-        let mut has_more_work = self.cost.measure("apply", || self.apply_stage.turn(self.now)).has_more_work;
+        let mut has_more_work =
+            self.cost.measure("apply", || self.apply_stage.turn(self.now)).has_more_work;
         while let Some(report) = self.channels.apply_reports.try_recv() {
             match report {
                 ApplyOut::TimerCommands { count, commands } => {
@@ -389,7 +436,8 @@ impl World {
         has_more_work
     }
 
-    /// Sends a message to the edge in the name of the `order` stage. A cluster view is also sent to the apply stage.
+    /// Sends a message to the edge in the name of the `order` stage. A cluster view is also sent to
+    /// the apply stage.
     pub fn send_to_edge(&mut self, message: EdgeOut) {
         if let EdgeOut::ClusterView(cluster_view) = &message {
             self.channels.order_to_apply.send(ApplyIn::ClusterView(cluster_view.clone()));
@@ -440,5 +488,8 @@ pub fn native_frame(kind: RequestKind, request_id: u64, body: &[u8]) -> Vec<u8> 
 
 fn describe(Command { envelope, payload }: Command<'_>) -> String {
     let Envelope { sequence, realm, kind, session, request, .. } = envelope;
-    format!("log {sequence}: realm {realm} kind {kind} session {session} request {request}, {} bytes", payload.len())
+    format!(
+        "log {sequence}: realm {realm} kind {kind} session {session} request {request}, {} bytes",
+        payload.len()
+    )
 }

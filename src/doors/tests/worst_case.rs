@@ -1,8 +1,10 @@
-//! Tests the most expensive valid requests of the native and ZooKeeper doors. No request may block its event loop for long.
+//! Tests the most expensive valid requests of the native and ZooKeeper doors. No request may block
+//! its event loop for long.
 //!
-//! The edge and apply stages take turns as on a server, and each call is measured. The ignored test checks their CPU time, which
-//! needs an optimized build: `cargo test --release -p quorate-door-tests worst_case -- --ignored --nocapture`. The default test runs
-//! smaller versions of the same requests, and counts the turns that they take.
+//! The edge and apply stages take turns as on a server, and each call is measured. The ignored test
+//! checks their CPU time, which needs an optimized build: `cargo test --release -p
+//! quorate-door-tests worst_case -- --ignored --nocapture`. The default test runs smaller versions
+//! of the same requests, and counts the turns that they take.
 
 mod native;
 mod zookeeper;
@@ -28,7 +30,11 @@ struct Harness {
 
 impl Harness {
     fn new(scale: usize) -> Harness {
-        let config = zk::Config { per_address_max: 0, allowed_words: vec!["*".into()], ..zk::Config::default() };
+        let config = zk::Config {
+            per_address_max: 0,
+            allowed_words: vec!["*".into()],
+            ..zk::Config::default()
+        };
         let mut world = crate::zk::setup::world_with(config);
         world.edge.set_account(MemoryAccount::new(1 << 30, 1).into(), 0);
         world.become_leader();
@@ -40,12 +46,18 @@ impl Harness {
     }
 
     /// Sends a frame of the native protocol, and returns what the client receives.
-    fn request(&mut self, client: ConnId, kind: RequestKind, request_id: u64, body: &[u8]) -> Vec<u8> {
+    fn request(
+        &mut self,
+        client: ConnId,
+        kind: RequestKind,
+        request_id: u64,
+        body: &[u8],
+    ) -> Vec<u8> {
         self.send(client, &native_frame(kind, request_id, body))
     }
 
-    /// Sends bytes, and returns what the client receives in response. Discards what the client had received before, such as watch
-    /// events.
+    /// Sends bytes, and returns what the client receives in response. Discards what the client had
+    /// received before, such as watch events.
     fn send(&mut self, client: ConnId, bytes: &[u8]) -> Vec<u8> {
         self.world.take_bytes(client);
         bytes.chunks(RECEIVE_BYTES).for_each(|bytes| self.world.send_bytes(client, bytes));
@@ -86,7 +98,10 @@ impl Case {
 
 fn cases() -> impl Iterator<Item = &'static Case> {
     let name_filter = std::env::var("QUORATE_CASE").unwrap_or_default();
-    native::CASES.iter().chain(zookeeper::CASES).filter(move |case| case.name.contains(&name_filter))
+    native::CASES
+        .iter()
+        .chain(zookeeper::CASES)
+        .filter(move |case| case.name.contains(&name_filter))
 }
 
 #[test]
@@ -101,13 +116,17 @@ fn long_requests_are_split_into_many_turns() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// The CPU time limit for one call, in milliseconds. It allows for noise such as cache misses and page faults.
+/// The CPU time limit for one call, in milliseconds. It allows for noise such as cache misses and
+/// page faults.
 const CALL_MAX_MS: f64 = 10.0;
 
-/// The higher CPU time limit for `COPYING_CASES`, which copy a response of tens of megabytes in one call.
+/// The higher CPU time limit for `COPYING_CASES`, which copy a response of tens of megabytes in one
+/// call.
 const COPY_MAX_MS: f64 = 40.0;
-const COPYING_CASES: [&str; 2] =
-    ["kv: a transaction with ranges, compares and deletions", "kv: a transaction that sorts a folder by value"];
+const COPYING_CASES: [&str; 2] = [
+    "kv: a transaction with ranges, compares and deletions",
+    "kv: a transaction that sorts a folder by value",
+];
 
 #[test]
 #[ignore = "manual: measures time, so it needs `cargo test --release`"]
@@ -116,7 +135,9 @@ fn no_request_holds_a_loop_for_long() {
     for case in cases() {
         let cost = case.measure(1);
         println!("{:60} {cost}", case.name);
-        if cost.longest_ms() > if COPYING_CASES.contains(&case.name) { COPY_MAX_MS } else { CALL_MAX_MS } {
+        if cost.longest_ms()
+            > if COPYING_CASES.contains(&case.name) { COPY_MAX_MS } else { CALL_MAX_MS }
+        {
             failures.push(case.name);
         }
     }

@@ -9,8 +9,8 @@ use super::session::Session;
 use super::{Zk, auth, wire};
 
 impl Zk {
-    /// Logs a denial. `kind` is the operation or login method. `target` is what the client asked for, such as a path or a user
-    /// name.
+    /// Logs a denial. `kind` is the operation or login method. `target` is what the client asked
+    /// for, such as a path or a user name.
     pub(super) fn log_denial(
         &mut self,
         session: &Session,
@@ -20,15 +20,25 @@ impl Zk {
         reason: &str,
     ) {
         let remote_addr = session.stats.remote_addr;
-        let subject = session.ids().iter().find(|(scheme, _)| *scheme == Scheme::X509).map_or(&b""[..], |(_, id)| id);
+        let subject = session
+            .ids()
+            .iter()
+            .find(|(scheme, _)| *scheme == Scheme::X509)
+            .map_or(&b""[..], |(_, id)| id);
         self.audit.log_denial(now, (kind, subject), remote_addr, || {
             with_audit_event(session, kind, target, |event| event.denial_line(reason))
         });
     }
 
-    /// Logs the denial that a reply reports, if any. The realm appends the denied path to such a reply, and this function returns
-    /// the reply without that path.
-    pub(super) fn audit_reply<'a>(&mut self, session: &Session, now: Nanos, opcode: i32, reply: &'a [u8]) -> &'a [u8] {
+    /// Logs the denial that a reply reports, if any. The realm appends the denied path to such a
+    /// reply, and this function returns the reply without that path.
+    pub(super) fn audit_reply<'a>(
+        &mut self,
+        session: &Session,
+        now: Nanos,
+        opcode: i32,
+        reply: &'a [u8],
+    ) -> &'a [u8] {
         match (wire::error_code(reply), opcode) {
             (code::NO_AUTH, _) | (code::OK, op::MULTI | op::MULTI_READ) => {}
             (code::RECONFIG_DISABLED, _) => {
@@ -51,12 +61,23 @@ pub(super) fn log_success(session: &Session, kind: &str, target: &[u8], text: &s
     with_audit_event(session, kind, target, |event| event.log("done", text));
 }
 
-/// Calls `visit` with the audit record of an action. The record contains user names, but no passwords or hashes.
-fn with_audit_event<R>(session: &Session, kind: &str, target: &[u8], visit: impl FnOnce(&AuditEvent<'_>) -> R) -> R {
+/// Calls `visit` with the audit record of an action. The record contains user names, but no
+/// passwords or hashes.
+fn with_audit_event<R>(
+    session: &Session,
+    kind: &str,
+    target: &[u8],
+    visit: impl FnOnce(&AuditEvent<'_>) -> R,
+) -> R {
     let target = String::from_utf8_lossy(target);
     let action = format!("{kind} {target}");
     let principal = principal_names(session.ids());
-    visit(&AuditEvent { door: "zk", user: &principal, from: session.stats.remote_addr, action: action.trim_end() })
+    visit(&AuditEvent {
+        door: "zk",
+        user: &principal,
+        from: session.stats.remote_addr,
+        action: action.trim_end(),
+    })
 }
 
 fn principal_names(ids: AuthIds<'_>) -> String {

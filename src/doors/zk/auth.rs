@@ -9,15 +9,15 @@ pub enum AuthResult {
     Accepted,
     /// The client is now the superuser.
     Superuser,
-    /// The client sent the superuser's name with a wrong password. The credentials are accepted like those of any other user, and
-    /// grant no special permissions.
+    /// The client sent the superuser's name with a wrong password. The credentials are accepted
+    /// like those of any other user, and grant no special permissions.
     WrongSuperPassword,
     /// Authentication failed, and the connection must be closed.
     Rejected,
 }
 
-/// Checks an auth packet's scheme and credentials, and adds the resulting ids to `ids`. `address` is the client's IP address, and
-/// `super_digest` is the superuser's `user:hash`.
+/// Checks an auth packet's scheme and credentials, and adds the resulting ids to `ids`. `address`
+/// is the client's IP address, and `super_digest` is the superuser's `user:hash`.
 pub fn authenticate(
     scheme: &[u8],
     credentials: &[u8],
@@ -29,16 +29,20 @@ pub fn authenticate(
         b"digest" => {
             let digest = digest(credentials);
             let super_id = super_digest.unwrap_or_default().as_bytes();
-            let user_prefix_len = |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
+            let user_prefix_len =
+                |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
             let result = match constant_time_eq(super_id, &digest) {
                 true => AuthResult::Superuser,
-                false if super_id.get(..user_prefix_len(super_id)) == digest.get(..user_prefix_len(&digest)) => {
+                false
+                    if super_id.get(..user_prefix_len(super_id))
+                        == digest.get(..user_prefix_len(&digest)) =>
+                {
                     AuthResult::WrongSuperPassword
                 }
                 false => AuthResult::Accepted,
             };
-            let is_added =
-                (result != AuthResult::Superuser || ids.add(Scheme::Super, b"")) && ids.add(Scheme::Digest, &digest);
+            let is_added = (result != AuthResult::Superuser || ids.add(Scheme::Super, b""))
+                && ids.add(Scheme::Digest, &digest);
             (is_added, result)
         }
         b"ip" => (ids.add(Scheme::Ip, address), AuthResult::Accepted),
@@ -76,11 +80,20 @@ mod tests {
     fn only_the_right_password_authenticates_the_super_user() {
         let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         let mut ids = AuthIdSet::default();
-        assert_eq!(authenticate(b"digest", b"super:no", b"", super_digest, &mut ids), AuthResult::WrongSuperPassword);
-        assert_eq!(authenticate(b"digest", b"superb:no", b"", super_digest, &mut ids), AuthResult::Accepted);
+        assert_eq!(
+            authenticate(b"digest", b"super:no", b"", super_digest, &mut ids),
+            AuthResult::WrongSuperPassword
+        );
+        assert_eq!(
+            authenticate(b"digest", b"superb:no", b"", super_digest, &mut ids),
+            AuthResult::Accepted
+        );
         assert_eq!(authenticate(b"digest", b":no", b"", None, &mut ids), AuthResult::Accepted);
         assert!(ids.ids().iter().all(|(scheme, _)| scheme != Scheme::Super));
-        assert_eq!(authenticate(b"digest", b"super:test", b"", super_digest, &mut ids), AuthResult::Superuser);
+        assert_eq!(
+            authenticate(b"digest", b"super:test", b"", super_digest, &mut ids),
+            AuthResult::Superuser
+        );
         assert!(ids.ids().iter().any(|(scheme, _)| scheme == Scheme::Super));
         assert_eq!(authenticate(b"sasl", b"", b"", super_digest, &mut ids), AuthResult::Rejected);
     }

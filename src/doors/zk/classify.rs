@@ -5,20 +5,23 @@ use quorate_realms::tree::jute::{DecodeError, Reader};
 use quorate_realms::tree::keeper::{ListRequest, scans_subtree};
 use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, WatchedPath, op};
 
-/// The class of a request, which determines the other requests that can be in flight at the same time.
+/// The class of a request, which determines the other requests that can be in flight at the same
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestClass {
     Write,
     /// A read served from this node's state.
     Read,
-    /// A linearizable read, which needs a quorum. `sync` and the reads that directly follow it have this class.
+    /// A linearizable read, which needs a quorum. `sync` and the reads that directly follow it have
+    /// this class.
     Quorum,
     /// A membership change. No other request of the session runs at the same time.
     Reconfig,
 }
 
 impl RequestClass {
-    /// Whether a request of class `other` can be issued when the first in-flight request has this class.
+    /// Whether a request of class `other` can be issued when the first in-flight request has this
+    /// class.
     pub fn can_overlap(self, other: RequestClass) -> bool {
         match (self, other) {
             (RequestClass::Reconfig, _) | (_, RequestClass::Reconfig) => false,
@@ -40,7 +43,8 @@ pub enum RequestKind {
     Realm,
     /// A write that scans a subtree.
     Scan,
-    /// An operation on the watch tables. It runs after all earlier requests and before all later requests.
+    /// An operation on the watch tables. It runs after all earlier requests and before all later
+    /// requests.
     WatchOp,
     Ping,
     Auth,
@@ -75,21 +79,24 @@ pub fn is_list(opcode: i32) -> bool {
 pub fn class_of(opcode: i32) -> RequestClass {
     match opcode {
         op::SYNC => RequestClass::Quorum,
-        op::EXISTS | op::GET_DATA | op::GET_ACL | op::SET_WATCHES | op::SET_WATCHES2 => RequestClass::Read,
+        op::EXISTS | op::GET_DATA | op::GET_ACL | op::SET_WATCHES | op::SET_WATCHES2 => {
+            RequestClass::Read
+        }
         _ if is_list(opcode) => RequestClass::Read,
         _ => RequestClass::Write,
     }
 }
 
-/// Whether a change sets an ACL that exceeds the size limit. The size depends on the client's `ids`, to which an `auth` entry
-/// expands. It is subtracted from the request's `remaining_bytes`.
+/// Whether a change sets an ACL that exceeds the size limit. The size depends on the client's
+/// `ids`, to which an `auth` entry expands. It is subtracted from the request's `remaining_bytes`.
 fn has_oversized_acl(change: &Change<'_>, ids: AuthIds<'_>, remaining_bytes: &mut usize) -> bool {
     let acl = match change {
         Change::Create(create) => create.acl,
         Change::SetAcl(set) => set.acl,
         _ => None,
     };
-    let len = acl.map_or(Some(0), |acl| acl::expanded_len(acl, ids)).filter(|len| len <= remaining_bytes);
+    let len =
+        acl.map_or(Some(0), |acl| acl::expanded_len(acl, ids)).filter(|len| len <= remaining_bytes);
     *remaining_bytes -= len.unwrap_or(0);
     len.is_none()
 }
@@ -118,7 +125,9 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
         | op::SET_DATA
         | op::SET_ACL
         | op::CHECK_NOT_EXISTS..=op::TRY_REMOVE => match Change::read(opcode, &mut reader)? {
-            Some(change) if has_oversized_acl(&change, ids, &mut acl_bytes) => return Ok(RequestKind::AclTooLong),
+            Some(change) if has_oversized_acl(&change, ids, &mut acl_bytes) => {
+                return Ok(RequestKind::AclTooLong);
+            }
             Some(change) if scans_subtree(&change) => return Ok(RequestKind::Scan),
             _ => {}
         },
@@ -159,16 +168,23 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
                 return Ok(RequestKind::TooManyWatches);
             }
         }
-        op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => _ = ListRequest::read(opcode, &mut reader)?,
-        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => _ = WatchedPath::read(&mut reader)?,
-        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => _ = reader.bytes()?,
+        op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
+            _ = ListRequest::read(opcode, &mut reader)?
+        }
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            _ = WatchedPath::read(&mut reader)?
+        }
+        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {
+            _ = reader.bytes()?
+        }
         op::SET_WATCHES | op::SET_WATCHES2 => {
             reader.i64()?;
             for _ in 0..if opcode == op::SET_WATCHES2 { 5 } else { 3 } {
                 reader.string_vector()?;
             }
         }
-        // The unknown opcodes include `check` outside a multi, and `deleteContainer`, which clients may not send.
+        // The unknown opcodes include `check` outside a multi, and `deleteContainer`, which clients
+        // may not send.
         _ => return Ok(RequestKind::Unknown),
     }
     Ok(RequestKind::Realm)

@@ -11,7 +11,8 @@ use quorate_realms::tree::ops::op;
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds `delta`. Only the owning edge may call this function, because the update is not an atomic read-modify-write.
+    /// Adds `delta`. Only the owning edge may call this function, because the update is not an
+    /// atomic read-modify-write.
     pub fn add(&self, delta: u64) {
         self.0.store(self.get().wrapping_add(delta), Ordering::Relaxed);
     }
@@ -109,7 +110,8 @@ impl ConnStats {
     pub fn record_response(&self, request: CompletedRequest) {
         self.packets_sent.add(1);
         self.last_request.opcode.set(request.opcode as i64 as u64);
-        // Pings and other special requests have negative xids, which do not count as the client's last xid.
+        // Pings and other special requests have negative xids, which do not count as the client's
+        // last xid.
         if request.xid >= 0 {
             self.last_request.xid.set(request.xid as u64);
         }
@@ -133,10 +135,14 @@ impl ConnStats {
         self.last_request.latency_us.set(0);
     }
 
-    /// The number of requests that await a response. It is 0 for a connection without a session, such as one that sends a
-    /// four-letter word.
+    /// The number of requests that await a response. It is 0 for a connection without a session,
+    /// such as one that sends a four-letter word.
     fn outstanding_count(&self) -> u64 {
-        if self.session.get() == 0 { 0 } else { self.packets_received.get().saturating_sub(self.packets_sent.get()) }
+        if self.session.get() == 0 {
+            0
+        } else {
+            self.packets_received.get().saturating_sub(self.packets_sent.get())
+        }
     }
 
     /// The minimum, mean and maximum latency.
@@ -147,12 +153,23 @@ impl ConnStats {
         (min / 1000, mean / 1000, self.latencies.max_us.get() / 1000)
     }
 
-    /// Appends the connection's line for the four-letter word `stat`, or for `cons` if `is_detailed` is true. Adding
-    /// `wall_offset_ms` converts a monotonic time to wall-clock time.
+    /// Appends the connection's line for the four-letter word `stat`, or for `cons` if
+    /// `is_detailed` is true. Adding `wall_offset_ms` converts a monotonic time to wall-clock time.
     pub fn write_line(&self, is_detailed: bool, wall_offset_ms: u64, text: &mut String) {
         let has_session = self.session.get() != 0;
-        let _ = write!(text, " /{}[{}](queued={}", self.remote_addr, u8::from(has_session), self.outstanding_count());
-        let _ = write!(text, ",recved={},sent={}", self.packets_received.get(), self.packets_sent.get());
+        let _ = write!(
+            text,
+            " /{}[{}](queued={}",
+            self.remote_addr,
+            u8::from(has_session),
+            self.outstanding_count()
+        );
+        let _ = write!(
+            text,
+            ",recved={},sent={}",
+            self.packets_received.get(),
+            self.packets_sent.get()
+        );
         if is_detailed && has_session {
             let (min, mean, max) = self.latencies_ms();
             let _ = write!(

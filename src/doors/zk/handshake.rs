@@ -1,4 +1,5 @@
-//! A connection's first request: a four-letter word, or the handshake, which opens or resumes a session.
+//! A connection's first request: a four-letter word, or the handshake, which opens or resumes a
+//! session.
 
 use quorate_base::Nanos;
 use quorate_door::{Consistency, Cx, WriteHeader};
@@ -20,9 +21,16 @@ impl Session {
         self.stats.packets_received.add(1);
         door.edge_stats().packets_received.add(1);
         if !door.config.allowed_words.iter().any(|name| name == word.name() || name == "*") {
-            let text = format!("{} is not executed because it is not in the whitelist.\n", word.name());
+            let text =
+                format!("{} is not executed because it is not in the whitelist.\n", word.name());
             cx.out().extend_from_slice(text.as_bytes());
-            door.log_denial(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-four-letter-words");
+            door.log_denial(
+                self,
+                cx.now,
+                "word",
+                word.name().as_bytes(),
+                "not listed in zk-four-letter-words",
+            );
             return cx.close("a four-letter word that is not allowed");
         }
         if let Some(text) = words::immediate_response(word, door, cx.is_serving) {
@@ -38,7 +46,8 @@ impl Session {
         self.read_internal(cx, Consistency::Local, opcode);
     }
 
-    /// Responds to `wchc` or `wchp` if all edges have listed their watches. Otherwise tries again after `LIST_POLL_INTERVAL`.
+    /// Responds to `wchc` or `wchp` if all edges have listed their watches. Otherwise tries again
+    /// after `LIST_POLL_INTERVAL`.
     pub(super) fn poll_watch_lists(&self, door: &Zk, cx: &mut Cx<'_>, word: words::Word) {
         let listings = &door.stats.listings;
         if listings.are_watches_ready(listings.last_request()) {
@@ -76,7 +85,8 @@ impl Session {
             let header = WriteHeader { feature: LIMITS_LEVEL, ..write_header(kind::SECRET, 0) };
             cx.write(&header, 0, |out| out.extend_from_slice(&door.passwords.proposed_secret));
         } else {
-            // The read must be linearizable, because this node may lag behind the node that opened the session.
+            // The read must be linearizable, because this node may lag behind the node that opened
+            // the session.
             self.read_internal(cx, Consistency::Linearizable, internal_op::SECRET);
         }
     }
@@ -108,18 +118,22 @@ impl Session {
             if has_local_sessions {
                 self.open_local(door, cx, 0);
             } else {
-                cx.write(&write_header(kind::OPEN_SESSION, 0), 0, |out| self.write_session_params(out));
+                cx.write(&write_header(kind::OPEN_SESSION, 0), 0, |out| {
+                    self.write_session_params(out)
+                });
             }
             return;
         }
-        // Anyone can compute a password that is derived from the session id alone, as in ZooKeeper. Such a password must not
-        // displace a connection whose password is derived from the cluster's secret.
+        // Anyone can compute a password that is derived from the session id alone, as in ZooKeeper.
+        // Such a password must not displace a connection whose password is derived from the
+        // cluster's secret.
         let needs_secret = door.conns.get(&id).is_some_and(|(_, has_secret)| *has_secret);
         match door.passwords.verify(id, password) {
             Some(has_secret) if has_secret || !needs_secret => self.has_secret = has_secret,
             _ => return self.reject_password(door, cx),
         }
-        // Close the session's previous connection on this edge, so that it sees no results of later requests.
+        // Close the session's previous connection on this edge, so that it sees no results of later
+        // requests.
         if let Some((old_conn, _)) = door.conns.insert(id, (cx.conn, self.has_secret))
             && old_conn != cx.conn
         {
@@ -171,12 +185,19 @@ impl Session {
         self.stats.set_session(self.id, self.timeout_ms);
         self.stats.packets_sent.add(1);
         if self.last_zxid > zxid as i64 {
-            // The client has seen a zxid that this cluster has not reached. Either the client belongs to another cluster, or this
-            // cluster's state is older than the state that the client saw.
+            // The client has seen a zxid that this cluster has not reached. Either the client
+            // belongs to another cluster, or this cluster's state is older than the state that the
+            // client saw.
             return cx.close("the client is ahead of this cluster");
         }
         let password = door.passwords.derive(self.id, self.has_secret);
-        wire::write_connect_response(cx.out(), self.timeout_ms, self.id, &password, self.has_read_only_flag);
+        wire::write_connect_response(
+            cx.out(),
+            self.timeout_ms,
+            self.id,
+            &password,
+            self.has_read_only_flag,
+        );
         self.phase = Phase::Open;
         self.last_received_at = cx.now;
         cx.set_alarm(cx.now.plus(idle_timeout(self.timeout_ms)));

@@ -35,12 +35,15 @@ pub enum JaasError {
 /// Returns the user names and passwords in the `Server` section.
 pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, JaasError> {
     let tokens = tokenize(text)?;
-    let is_section_start = |pair: &[Token]| pair == [Token::Word(SECTION.into()), Token::Punct('{')];
+    let is_section_start =
+        |pair: &[Token]| pair == [Token::Word(SECTION.into()), Token::Punct('{')];
     let start = tokens.windows(2).position(is_section_start).ok_or(JaasError::NoSection)?;
-    let section = tokens[start + 2..].split(|token| *token == Token::Punct('}')).next().unwrap_or_default();
+    let section =
+        tokens[start + 2..].split(|token| *token == Token::Punct('}')).next().unwrap_or_default();
     let mut passwords = BTreeMap::new();
     for option in section.windows(3) {
-        if let [Token::Word(key), Token::Punct('='), Token::Word(value) | Token::Quoted(value)] = option
+        if let [Token::Word(key), Token::Punct('='), Token::Word(value) | Token::Quoted(value)] =
+            option
             && let Some(user) = key.strip_prefix(USER_PREFIX)
         {
             passwords.insert(user.to_owned(), value.clone());
@@ -74,7 +77,9 @@ fn tokenize(text: &str) -> Result<Vec<Token>, JaasError> {
             tokens.push(Token::Punct(first_char));
             tail
         } else {
-            let end = rest.find(|c: char| c.is_whitespace() || "{}=;\"".contains(c)).unwrap_or(rest.len());
+            let end = rest
+                .find(|c: char| c.is_whitespace() || "{}=;\"".contains(c))
+                .unwrap_or(rest.len());
             tokens.push(Token::Word(rest[..end].to_owned()));
             &rest[end..]
         }
@@ -89,10 +94,13 @@ mod tests {
 
     #[test]
     fn the_server_section_defines_the_users() {
-        let text = "// For the quorum.\nQuorumServer { x.Digest required user_q=\"no\"; };\n/* Clients\n */ Server {\n\
-            org.apache.zookeeper.server.auth.DigestLoginModule required\n  user_super=\"a\\\"b;}\"\n user_bob=plain debug=true;\n};\n\
+        let text = "// For the quorum.\nQuorumServer { x.Digest required user_q=\"no\"; };\n/* \
+            Clients\n */ Server {\n\
+            org.apache.zookeeper.server.auth.DigestLoginModule required\n  \
+            user_super=\"a\\\"b;}\"\n user_bob=plain debug=true;\n};\n\
             Client { x.Digest required username=\"eve\"; };";
-        let expected = [("bob".to_owned(), "plain".to_owned()), ("super".to_owned(), "a\"b;}".to_owned())];
+        let expected =
+            [("bob".to_owned(), "plain".to_owned()), ("super".to_owned(), "a\"b;}".to_owned())];
         assert_eq!(parse_users(text), Ok(expected.into()));
         for (text, error) in [
             ("", JaasError::NoSection),

@@ -10,10 +10,11 @@ use super::watches::{WatchKind, mode};
 /// ClickHouse reads this znode after its handshake. The znode is not stored in the tree.
 const FLAGS_PATH: &[u8] = b"/keeper/feature_flags";
 
-/// The feature flags that ClickHouse reads, one bit each, starting at the highest bit of the first byte: filtered lists, multi
-/// reads, `checkNotExists`, `createIfNotExists`, `removeRecursive`, watches in a multi, `checkStat`, persistent watches (off),
-/// `create2`, `tryRemove`, lists with data, and recursive lists. The zero bytes are padding for newer clients, which know more
-/// flags and may read one byte too far.
+/// The feature flags that ClickHouse reads, one bit each, starting at the highest bit of the first
+/// byte: filtered lists, multi reads, `checkNotExists`, `createIfNotExists`, `removeRecursive`,
+/// watches in a multi, `checkStat`, persistent watches (off), `create2`, `tryRemove`, lists with
+/// data, and recursive lists. The zero bytes are padding for newer clients, which know more flags
+/// and may read one byte too far.
 const FEATURE_FLAGS: [u8; 8] = [0b1111_1110, 0b1111_0000, 0, 0, 0, 0, 0, 0];
 
 /// The maximum number of watches that one `multiRead` may set.
@@ -52,7 +53,8 @@ pub fn has_too_many_watches(record: &[u8]) -> bool {
     watches_in(record).nth(WATCHES_MAX).is_some()
 }
 
-/// Skips the result of one operation of a `multiRead`, in Keeper's format, and returns its error code.
+/// Skips the result of one operation of a `multiRead`, in Keeper's format, and returns its error
+/// code.
 fn take_result(part: &MultiOp<'_>, results: &mut Reader<'_>) -> jute::Result<i32> {
     let _ = results.i32()?;
     let _ = results.bool()?;
@@ -69,21 +71,32 @@ fn take_result(part: &MultiOp<'_>, results: &mut Reader<'_>) -> jute::Result<i32
 }
 
 impl Zk {
-    /// Sets the watches that a read requests. `target` is the path, or the whole record of a `multiRead`. The error codes in
-    /// `reply` decide which watches are set. If `reply` is `None`, the read takes several turns and has no result yet, and all
-    /// its watches are set.
-    pub(super) fn set_read_watches(&mut self, conn: ConnId, opcode: i32, target: &[u8], reply: Option<&[u8]>) {
-        let sets_watch = |opcode, err| err == code::OK || opcode == op::EXISTS && err == code::NO_NODE;
+    /// Sets the watches that a read requests. `target` is the path, or the whole record of a
+    /// `multiRead`. The error codes in `reply` decide which watches are set. If `reply` is `None`,
+    /// the read takes several turns and has no result yet, and all its watches are set.
+    pub(super) fn set_read_watches(
+        &mut self,
+        conn: ConnId,
+        opcode: i32,
+        target: &[u8],
+        reply: Option<&[u8]>,
+    ) {
+        let sets_watch =
+            |opcode, err| err == code::OK || opcode == op::EXISTS && err == code::NO_NODE;
         let mut results = reply.map(|reply| Reader::new(reply.get(8..).unwrap_or_default()));
         let err = results.as_mut().map_or(Ok(code::OK), Reader::i32);
         if !err.is_ok_and(|err| sets_watch(opcode, err)) {
             return;
         }
         match opcode {
-            op::EXISTS | op::GET_DATA => self.watches.add(WatchKind::Data, target, conn, mode::ONCE),
+            op::EXISTS | op::GET_DATA => {
+                self.watches.add(WatchKind::Data, target, conn, mode::ONCE)
+            }
             op::MULTI_READ => {
                 for part in MultiOps::new(target).flatten() {
-                    let err = results.as_mut().map_or(Ok(code::OK), |results| take_result(&part, results));
+                    let err = results
+                        .as_mut()
+                        .map_or(Ok(code::OK), |results| take_result(&part, results));
                     let should_watch = err.is_ok_and(|err| sets_watch(part.opcode(), err));
                     if should_watch && let Some((kind, path)) = watch_of(&part) {
                         self.watches.add(kind, path, conn, mode::ONCE);

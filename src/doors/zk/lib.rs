@@ -1,15 +1,17 @@
 //! The ZooKeeper door, which serves unmodified ZooKeeper clients from the tree realm.
 //!
-//! Start with [`Zk`], the door of one edge, and [`Session`], the state of one connection. A ZooKeeper session outlives its
-//! connections: it is stored in the realm, and each connection only attaches to it.
+//! Start with [`Zk`], the door of one edge, and [`Session`], the state of one connection. A
+//! ZooKeeper session outlives its connections: it is stored in the realm, and each connection only
+//! attaches to it.
 //!
 //! - `wire` encodes frames. `handshake` and `local_sessions` open sessions.
 //! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `audit` writes the audit log.
 //! - `precheck` keeps writes without permission out of the log.
-//! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig` handle the
-//!   requests that take several steps.
+//! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig`
+//!   handle the requests that take several steps.
 //! - `watches` stores the watches, and `watch_ops` handles the requests that add and remove them.
-//! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and `listings`.
+//! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and
+//!   `listings`.
 
 mod audit;
 pub mod auth;
@@ -47,8 +49,8 @@ pub use local_sessions::LocalSessionMode;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
 use quorate_door::{
-    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode,
-    Usage, WriteHeader,
+    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
+    SessionAccess, TlsMode, Usage, WriteHeader,
 };
 use quorate_observe::Audit;
 pub use quorate_realms::tree::acl::IDS_MAX;
@@ -92,19 +94,21 @@ pub struct Config {
     pub jaas_file: Option<PathBuf>,
     /// The SASL user who is a superuser.
     pub sasl_super: Option<String>,
-    /// The schemes with which a client may authenticate before it is served. If the list is empty, authentication is optional.
+    /// The schemes with which a client may authenticate before it is served. If the list is empty,
+    /// authentication is optional.
     pub required_schemes: Vec<Scheme>,
     /// Whether clients may change the cluster's membership with `reconfig`.
     pub reconfig: bool,
-    /// Whether to tell ClickHouse that this server supports the additional operations of ClickHouse Keeper.
+    /// Whether to tell ClickHouse that this server supports the additional operations of ClickHouse
+    /// Keeper.
     pub keeper: bool,
     pub local_sessions: LocalSessionMode,
     /// The key-value pairs that the four-letter word `conf` prints, in order.
     pub conf_entries: Vec<(String, String)>,
     /// The client address that this node publishes in `/zookeeper/config`.
     pub advertised_address: Option<String>,
-    /// The realm settings that this node writes to the log at startup, if any. When several nodes write settings, the last write
-    /// wins on all replicas.
+    /// The realm settings that this node writes to the log at startup, if any. When several nodes
+    /// write settings, the last write wins on all replicas.
     pub settings: Option<Settings>,
 }
 
@@ -138,8 +142,8 @@ pub struct Zk {
     /// The users who may log in with SASL, or `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
-    /// The current connection of each session on this edge, by session id. The flag is true if the session's password is derived
-    /// from the cluster's secret (see the module `passwords`).
+    /// The current connection of each session on this edge, by session id. The flag is true if the
+    /// session's password is derived from the cluster's secret (see the module `passwords`).
     conns: ById<(ConnId, bool)>,
     passwords: passwords::Passwords,
     /// Each connection's session id, or 0 until its handshake is complete.
@@ -154,28 +158,31 @@ pub struct Zk {
     recipients: Vec<ConnId>,
     /// Whether the delivery of `event` has begun and is not finished.
     is_notifying: bool,
-    /// The connections that have a read that takes several turns. Such reads run one at a time, because each response can be
-    /// megabytes long.
+    /// The connections that have a read that takes several turns. Such reads run one at a time,
+    /// because each response can be megabytes long.
     long_reads: VecDeque<ConnId>,
     scans: scans::ScanScheduler,
-    /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
+    /// Connections that wait for `/zookeeper/config` to show a membership change, with their
+    /// deadlines.
     pending_reconfigs: Vec<(ConnId, Nanos)>,
     /// The offset in the encoded changes at which `on_changes` resumes after it has used up a turn.
     changes_offset: usize,
-    /// Whether only the watchers of the parent remain to be notified of the change at `changes_offset`.
+    /// Whether only the watchers of the parent remain to be notified of the change at
+    /// `changes_offset`.
     is_notifying_parent: bool,
     /// Whether `announce` has run since the node started.
     has_announced: bool,
     /// The time at which the door last received bytes.
     now: Nanos,
     audit: Audit,
-    /// Whether this edge has seen a denied write. `Tree::has_acls` alone does not predict denials, because the built-in read-only
-    /// ACL can deny a write while that flag is false.
+    /// Whether this edge has seen a denied write. `Tree::has_acls` alone does not predict denials,
+    /// because the built-in read-only ACL can deny a write while that flag is false.
     has_denied_write: bool,
 }
 
 impl Zk {
-    /// Creates the door. `origin` identifies the edge, which the realm records as the owner of its sessions.
+    /// Creates the door. `origin` identifies the edge, which the realm records as the owner of its
+    /// sessions.
     pub fn new(origin: Origin, config: Arc<Config>, stats: Arc<ServerStats>) -> Zk {
         Zk {
             origin,
@@ -209,7 +216,8 @@ impl Zk {
         self.users = users;
     }
 
-    /// Sets the random bytes that become the secret for session passwords, if the cluster has none yet.
+    /// Sets the random bytes that become the secret for session passwords, if the cluster has none
+    /// yet.
     pub fn propose_secret(&mut self, random: [u8; 32]) {
         self.passwords.proposed_secret = random;
     }
@@ -222,7 +230,8 @@ impl Zk {
         self.session_ids.get(&conn).copied().unwrap_or(0)
     }
 
-    /// Copies the watch counts to the edge's statistics. Call this function after watches have been added or removed.
+    /// Copies the watch counts to the edge's statistics. Call this function after watches have been
+    /// added or removed.
     fn update_watch_stats(&self) {
         let edge_stats = self.edge_stats();
         edge_stats.watches.set(self.watches.len() as u64);
@@ -232,7 +241,8 @@ impl Zk {
         edge_stats.watched_paths.set(path_count as u64);
     }
 
-    /// Returns the zxid at the start of a reply or a list of changes from the realm, and raises `self.zxid` to it.
+    /// Returns the zxid at the start of a reply or a list of changes from the realm, and raises
+    /// `self.zxid` to it.
     fn observe_reply(&mut self, reply: &[u8]) -> u64 {
         self.observe_zxid(reply.first_chunk::<8>().map_or(0, |header| u64::from_be_bytes(*header)))
     }
@@ -242,8 +252,9 @@ impl Zk {
         zxid
     }
 
-    /// Sends an event to the watchers of the changed znode, or to those of its parent if `for_parent` is true. Skips watchers
-    /// that may not read the watched znode. Returns false if the turn's work budget ran out before all watchers were served.
+    /// Sends an event to the watchers of the changed znode, or to those of its parent if
+    /// `for_parent` is true. Skips watchers that may not read the watched znode. Returns false if
+    /// the turn's work budget ran out before all watchers were served.
     fn notify_watchers(
         &mut self,
         sessions: &mut impl SessionAccess<Session>,
@@ -255,7 +266,10 @@ impl Zk {
             (Change::Created { path, acl, .. }, false) => (event::CREATED, path, acl),
             (Change::Deleted { path, acl, .. }, false) => (event::DELETED, path, acl),
             (Change::DataChanged { path, acl }, false) => (event::DATA_CHANGED, path, acl),
-            (Change::Created { path, parent_acl, .. } | Change::Deleted { path, parent_acl, .. }, true) => {
+            (
+                Change::Created { path, parent_acl, .. } | Change::Deleted { path, parent_acl, .. },
+                true,
+            ) => {
                 let parent = paths::split(path).0;
                 (event::CHILDREN_CHANGED, if parent.is_empty() { b"/" } else { parent }, parent_acl)
             }
@@ -276,8 +290,8 @@ impl Zk {
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
-        // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking one byte of an ACL costs as
-        // much as copying 8 bytes.
+        // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking
+        // one byte of an ACL costs as much as copying 8 bytes.
         let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
         while let Some(&conn) = self.recipients.last() {
             if !sessions.has_budget(acl_cost) {
@@ -294,7 +308,12 @@ impl Zk {
         true
     }
 
-    fn disconnect_session(&mut self, id: u64, reason: &'static str, sessions: &mut impl SessionAccess<Session>) {
+    fn disconnect_session(
+        &mut self,
+        id: u64,
+        reason: &'static str,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         if let Some(&(conn, _)) = self.conns.get(&id) {
             sessions.with_session(conn, |session, cx| session.on_session_lost(cx, reason));
         }
@@ -314,7 +333,9 @@ impl Zk {
             slot.fill(listings.last_request(), || {
                 let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
                 let paths_by_conn = self.watches.by_conn();
-                paths_by_conn.map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect())).collect()
+                paths_by_conn
+                    .map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect()))
+                    .collect()
             });
         }
     }
@@ -324,15 +345,34 @@ impl Door for Zk {
     type Session = Session;
 
     const LISTENERS: &'static [ListenerSpec] = &[
-        ListenerSpec { name: "zk", tls: TlsMode::Off, http2: false, dev_port: Some(2181), datagrams: false },
-        ListenerSpec { name: "zk-tls", tls: TlsMode::EncryptOnly, http2: false, dev_port: None, datagrams: false },
+        ListenerSpec {
+            name: "zk",
+            tls: TlsMode::Off,
+            http2: false,
+            dev_port: Some(2181),
+            datagrams: false,
+        },
+        ListenerSpec {
+            name: "zk-tls",
+            tls: TlsMode::EncryptOnly,
+            http2: false,
+            dev_port: None,
+            datagrams: false,
+        },
     ];
 
-    /// Creates the session and enforces the connection limit per address. A client with a certificate gets the certificate's
-    /// subject as an `x509` id, without having to log in.
-    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, identity: Option<&Identity>) -> Session {
+    /// Creates the session and enforces the connection limit per address. A client with a
+    /// certificate gets the certificate's subject as an `x509` id, without having to log in.
+    fn open(
+        &mut self,
+        cx: &mut Cx<'_>,
+        _: Listener,
+        remote_addr: SocketAddr,
+        identity: Option<&Identity>,
+    ) -> Session {
         let connections_max = self.config.per_address_max;
-        if self.stats.addresses.increment(remote_addr.ip()) > connections_max && connections_max > 0 {
+        if self.stats.addresses.increment(remote_addr.ip()) > connections_max && connections_max > 0
+        {
             self.edge_stats().rejected_connections.add(1);
             cx.close("too many connections from this address");
         }
@@ -352,17 +392,34 @@ impl Door for Zk {
         session.on_bytes(self, cx, bytes)
     }
 
-    fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
+    fn on_outcome(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        token: u64,
+        outcome: Outcome<'_>,
+    ) {
         session.on_outcome(self, cx, token, outcome);
     }
 
-    fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_outcome(
+        &mut self,
+        token: u64,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         if token == scans::SCAN_TOKEN {
             self.end_scan(outcome, sessions);
         }
     }
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, result: ReadResult<'_>) {
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _token: u64,
+        result: ReadResult<'_>,
+    ) {
         session.on_read_result(self, cx, result);
     }
 
@@ -407,15 +464,21 @@ impl Door for Zk {
         ClientInfo { watches: self.watches.path_count(conn), session: session.id }
     }
 
-    /// Closes all connections, because their watches may have missed events. Clients receive those events when they reconnect and
-    /// restore their watches.
+    /// Closes all connections, because their watches may have missed events. Clients receive those
+    /// events when they reconnect and restore their watches.
     fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Session>) {
         for &conn in self.session_ids.keys() {
             sessions.with_session(conn, |_, cx| cx.close("the state was replaced by a snapshot"));
         }
     }
 
-    fn on_changes(&mut self, _: Index, _: RealmId, bytes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
+    fn on_changes(
+        &mut self,
+        _: Index,
+        _: RealmId,
+        bytes: &[u8],
+        sessions: &mut impl SessionAccess<Session>,
+    ) -> bool {
         let zxid = self.observe_reply(bytes);
         let (_, mut changes) = changes::parse(bytes);
         changes.offset = changes.offset.max(self.changes_offset);
@@ -429,14 +492,22 @@ impl Door for Zk {
                 self.poll_reconfigs(sessions, |_| true);
             }
             match change {
-                Change::SessionEnded { session } => self.disconnect_session(session, "the session has ended", sessions),
+                Change::SessionEnded { session } => {
+                    self.disconnect_session(session, "the session has ended", sessions)
+                }
                 Change::SessionMoved { session, origin } if origin != self.origin.0 => {
-                    self.disconnect_session(session, "the session has moved to another connection", sessions);
+                    self.disconnect_session(
+                        session,
+                        "the session has moved to another connection",
+                        sessions,
+                    );
                 }
                 Change::SessionMoved { .. } => {}
                 _ if self.watches.is_empty() && !self.is_notifying => {}
                 _ => {
-                    if !self.is_notifying_parent && !self.notify_watchers(sessions, zxid, &change, false) {
+                    if !self.is_notifying_parent
+                        && !self.notify_watchers(sessions, zxid, &change, false)
+                    {
                         return false;
                     }
                     self.is_notifying_parent = true;
@@ -453,10 +524,14 @@ impl Door for Zk {
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
         if std::mem::replace(&mut self.has_announced, true) {
-            return; // One attempt is enough, because the pipeline retries accepted writes until they are applied.
+            // One attempt is enough, because the pipeline retries accepted writes until they are
+            // applied.
+            return;
         }
         if let Some(address) = &self.config.advertised_address {
-            cx.write(&write_header(kind::ANNOUNCE, 0), 0, |out| out.extend_from_slice(address.as_bytes()));
+            cx.write(&write_header(kind::ANNOUNCE, 0), 0, |out| {
+                out.extend_from_slice(address.as_bytes())
+            });
         }
         if let Some(settings) = self.config.settings {
             cx.write(&write_header(kind::SETTINGS, 0), 0, |out| out.push(settings.to_byte()));
@@ -472,7 +547,12 @@ impl Door for Zk {
         let can_scan = self.scans.next_ready(&self.stats.scan_lock).is_some();
         match self.watches.has_pending_cleanup() || !self.long_reads.is_empty() || can_scan {
             true => Nanos(0),
-            false => self.pending_reconfigs.iter().map(|(_, deadline)| *deadline).min().unwrap_or(Nanos::MAX),
+            false => self
+                .pending_reconfigs
+                .iter()
+                .map(|(_, deadline)| *deadline)
+                .min()
+                .unwrap_or(Nanos::MAX),
         }
     }
 

@@ -1,5 +1,5 @@
-//! The lists of sessions, ephemeral znodes and watches that the admin pages show. Keeping them up to date would cost too much, so
-//! the thread that owns the data builds them on request.
+//! The lists of sessions, ephemeral znodes and watches that the admin pages show. Keeping them up
+//! to date would cost too much, so the thread that owns the data builds them on request.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -25,7 +25,8 @@ pub struct Dump {
     pub ephemerals: SessionPaths,
 }
 
-/// Passes one list from the thread that builds it to the admin page, and records which request the list answers.
+/// Passes one list from the thread that builds it to the admin page, and records which request the
+/// list answers.
 #[derive(Debug, Default)]
 pub struct Slot<T> {
     completed_request_id: AtomicU64,
@@ -33,8 +34,8 @@ pub struct Slot<T> {
 }
 
 impl<T> Slot<T> {
-    /// Builds and stores the list, unless this slot has already served `request_id`. The check is cheap enough to run in every
-    /// turn.
+    /// Builds and stores the list, unless this slot has already served `request_id`. The check is
+    /// cheap enough to run in every turn.
     pub fn fill(&self, request_id: u64, build: impl FnOnce() -> T) {
         if self.completed_request_id.load(Ordering::Relaxed) != request_id {
             *self.list.lock().expect("the lock is not poisoned") = Some(build());
@@ -64,7 +65,10 @@ pub struct Listings {
 
 impl Listings {
     pub fn new(edge_count: usize) -> Listings {
-        Listings { watches: (0..edge_count).map(|_| Slot::default()).collect(), ..Listings::default() }
+        Listings {
+            watches: (0..edge_count).map(|_| Slot::default()).collect(),
+            ..Listings::default()
+        }
     }
 
     /// Requests all lists and returns the request id.

@@ -1,5 +1,5 @@
-//! Local sessions, which exist on one server only. Such a session is not written to the log, unless it is upgraded to a
-//! replicated session in order to create an ephemeral znode.
+//! Local sessions, which exist on one server only. Such a session is not written to the log, unless
+//! it is upgraded to a replicated session in order to create an ephemeral znode.
 //!
 //! The client of a local session can reconnect to the same server, but not to another server.
 
@@ -61,20 +61,23 @@ struct SessionTable {
 
 #[derive(Debug)]
 struct LocalSession {
-    /// The number of attached connections. It exceeds 1 if the client reconnects before the server notices the disconnect.
+    /// The number of attached connections. It exceeds 1 if the client reconnects before the server
+    /// notices the disconnect.
     connection_count: u32,
     /// The time at which the session expires if it has no connection.
     expires_at: Nanos,
     has_secret: bool,
-    /// The id of the newest connection's edge. That connection has a weak reference to this value, and also a strong one while it
-    /// has a write in flight. See `LocalSessions::take_over`.
+    /// The id of the newest connection's edge. That connection has a weak reference to this value,
+    /// and also a strong one while it has a write in flight. See `LocalSessions::take_over`.
     owner_token: Arc<u8>,
-    /// Whether a connection was closed or replaced with a write in flight. The session must then stay on its edge.
+    /// Whether a connection was closed or replaced with a write in flight. The session must then
+    /// stay on its edge.
     is_pinned: bool,
 }
 
 impl LocalSessions {
-    /// Sets the start of the counter from which session ids are taken. It should differ in each boot.
+    /// Sets the start of the counter from which session ids are taken. It should differ in each
+    /// boot.
     pub fn seed_ids(&self, random: u64) {
         self.next_id.store(random, Ordering::Relaxed);
     }
@@ -88,10 +91,13 @@ impl LocalSessions {
     }
 
     pub fn open(&self, node: NodeId, now: Nanos, has_secret: bool) -> u64 {
-        let id = u64::from(node.0) << 56 | self.next_id.fetch_add(1, Ordering::Relaxed) & COUNTER_MASK;
+        let id =
+            u64::from(node.0) << 56 | self.next_id.fetch_add(1, Ordering::Relaxed) & COUNTER_MASK;
         let mut table = self.table();
         if table.sessions.len() >= table.sweep_threshold {
-            table.sessions.retain(|_, session| session.connection_count > 0 || now < session.expires_at);
+            table
+                .sessions
+                .retain(|_, session| session.connection_count > 0 || now < session.expires_at);
             table.sweep_threshold = 2 * table.sessions.len() + 64;
         }
         table.sessions.insert(
@@ -107,22 +113,26 @@ impl LocalSessions {
         id
     }
 
-    /// Attaches a new connection to a session. `has_secret` tells whether the client's password is derived from the cluster's
-    /// secret. Returns false if the session is unknown or has expired, or was opened with the other kind of password.
+    /// Attaches a new connection to a session. `has_secret` tells whether the client's password is
+    /// derived from the cluster's secret. Returns false if the session is unknown or has expired,
+    /// or was opened with the other kind of password.
     pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
         let mut table = self.table();
-        let session =
-            table.sessions.get_mut(&id).filter(|session| session.connection_count > 0 || now < session.expires_at);
+        let session = table
+            .sessions
+            .get_mut(&id)
+            .filter(|session| session.connection_count > 0 || now < session.expires_at);
         session
             .filter(|session| session.has_secret == has_secret)
             .map(|session| session.connection_count += 1)
             .is_some()
     }
 
-    /// Makes a connection the session's owner. The returned token dies when a connection on any edge takes the session over.
+    /// Makes a connection the session's owner. The returned token dies when a connection on any
+    /// edge takes the session over.
     ///
-    /// Only the writes of one edge keep their order. If another edge may have a write of the session in flight, this therefore
-    /// ends the session and returns `None`.
+    /// Only the writes of one edge keep their order. If another edge may have a write of the
+    /// session in flight, this therefore ends the session and returns `None`.
     fn take_over(&self, id: u64, edge_id: u8) -> Option<Weak<u8>> {
         let mut table = self.table();
         let session = table.sessions.get_mut(&id)?;
@@ -158,9 +168,8 @@ fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
         _ => false,
     };
     match opcode {
-        op::MULTI => {
-            MultiOps::new(record).any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral(&change)))
-        }
+        op::MULTI => MultiOps::new(record)
+            .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral(&change))),
         _ if is_plain_create(opcode) => {
             matches!(Change::read(opcode, &mut Reader::new(record)), Ok(Some(change)) if is_ephemeral(&change))
         }
@@ -169,8 +178,9 @@ fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
 }
 
 impl Session {
-    /// Opens a local session if `requested_id` is 0, and resumes that session otherwise. The handshake is completed after a read
-    /// of this node's zxid. Returns false if there is no such local session on this node.
+    /// Opens a local session if `requested_id` is 0, and resumes that session otherwise. The
+    /// handshake is completed after a read of this node's zxid. Returns false if there is no such
+    /// local session on this node.
     pub(super) fn open_local(&mut self, door: &mut Zk, cx: &mut Cx<'_>, requested_id: u64) -> bool {
         let registry = &door.stats.local_sessions;
         self.id = match requested_id {
@@ -178,18 +188,22 @@ impl Session {
             id if registry.attach(id, cx.now, self.has_secret) => id,
             _ => return false,
         };
-        let Some(owner_token) = registry.take_over(self.id, door.origin.edge_id()) else { return false };
+        let Some(owner_token) = registry.take_over(self.id, door.origin.edge_id()) else {
+            return false;
+        };
         self.scope = Scope::Local;
         self.owner_token = owner_token;
         self.read_internal(cx, Consistency::Local, internal_op::STATS);
         true
     }
 
-    /// Closes the connection, and returns true, if its local session has moved to another connection. The realm cannot reject the
-    /// late requests of such a connection, because it does not know the session.
+    /// Closes the connection, and returns true, if its local session has moved to another
+    /// connection. The realm cannot reject the late requests of such a connection, because it does
+    /// not know the session.
     pub(super) fn close_if_replaced(&self, cx: &mut Cx<'_>) -> bool {
-        let is_replaced =
-            self.scope == Scope::Local && self.phase == Phase::Open && self.owner_token.strong_count() == 0;
+        let is_replaced = self.scope == Scope::Local
+            && self.phase == Phase::Open
+            && self.owner_token.strong_count() == 0;
         if is_replaced {
             cx.close("the session has a new connection");
         }
@@ -197,16 +211,27 @@ impl Session {
     }
 
     /// Upgrades a local session before a request that creates an ephemeral znode.
-    pub(super) fn upgrade_if_needed(&mut self, door: &Zk, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) {
-        if door.config.local_sessions != LocalSessionMode::Upgrade || !creates_ephemeral(opcode, record) {
+    pub(super) fn upgrade_if_needed(
+        &mut self,
+        door: &Zk,
+        cx: &mut Cx<'_>,
+        opcode: i32,
+        record: &[u8],
+    ) {
+        if door.config.local_sessions != LocalSessionMode::Upgrade
+            || !creates_ephemeral(opcode, record)
+        {
             return;
         }
         self.scope = Scope::Upgrading;
         door.stats.local_sessions.close(self.id);
-        cx.write(&write_header(kind::UPGRADE_SESSION, self.id), UPGRADE_TOKEN, |out| self.write_session_params(out));
+        cx.write(&write_header(kind::UPGRADE_SESSION, self.id), UPGRADE_TOKEN, |out| {
+            self.write_session_params(out)
+        });
     }
 
-    /// The session id for command envelopes. It is 0 for a local session, which the realm does not know.
+    /// The session id for command envelopes. It is 0 for a local session, which the realm does not
+    /// know.
     pub(super) fn replicated_id(&self) -> u64 {
         if self.scope == Scope::Local { 0 } else { self.id }
     }
@@ -230,7 +255,10 @@ mod tests {
         registry.seed_ids(u64::MAX);
         let [first, second] = [(); 2].map(|()| registry.open(NodeId(3), Nanos(0), true));
         assert!(first != second && first >> 56 == 3 && second >> 56 == 3);
-        assert!(registry.attach(first, Nanos(5), true), "the server has not noticed the disconnect");
+        assert!(
+            registry.attach(first, Nanos(5), true),
+            "the server has not noticed the disconnect"
+        );
         registry.detach(first, Nanos(10), false);
         registry.detach(first, Nanos(20), false);
         assert!(registry.attach(first, Nanos(19), true));

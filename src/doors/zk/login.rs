@@ -13,7 +13,8 @@ use super::sasl::{SaslSuccess, challenge};
 use super::session::Session;
 
 impl Session {
-    /// Whether the client has authenticated with one of the required schemes, or no scheme is required.
+    /// Whether the client has authenticated with one of the required schemes, or no scheme is
+    /// required.
     pub(super) fn has_required_auth(&self, door: &Zk) -> bool {
         let schemes = &door.config.required_schemes;
         schemes.is_empty() || self.ids().iter().any(|(scheme, _)| schemes.contains(&scheme))
@@ -21,28 +22,44 @@ impl Session {
 
     pub(super) fn on_auth(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> bool {
         let mut reader = Reader::new(record);
-        let (Ok(_), Ok(scheme), Ok(credentials)) = (reader.i32(), reader.bytes(), reader.bytes()) else {
+        let (Ok(_), Ok(scheme), Ok(credentials)) = (reader.i32(), reader.bytes(), reader.bytes())
+        else {
             return false;
         };
         let address = self.stats.remote_addr.ip().to_canonical().to_string();
         let super_digest = door.config.super_digest.as_deref();
         let scheme = scheme.unwrap_or_default();
         let credentials = credentials.unwrap_or_default();
-        let result = auth::authenticate(scheme, credentials, address.as_bytes(), super_digest, &mut self.ids);
+        let result = auth::authenticate(
+            scheme,
+            credentials,
+            address.as_bytes(),
+            super_digest,
+            &mut self.ids,
+        );
         match result {
             AuthResult::Accepted => {}
-            AuthResult::Superuser => log_success(self, "auth", b"super", "authenticated as superuser"),
+            AuthResult::Superuser => {
+                log_success(self, "auth", b"super", "authenticated as superuser")
+            }
             AuthResult::WrongSuperPassword => {
                 door.log_denial(self, now, "auth", b"super", "wrong password for the superuser");
             }
-            AuthResult::Rejected => door.log_denial(self, now, "auth", scheme, "unsupported scheme, or too many ids"),
+            AuthResult::Rejected => {
+                door.log_denial(self, now, "auth", scheme, "unsupported scheme, or too many ids")
+            }
         }
         result != AuthResult::Rejected
     }
 
-    /// Runs one step of a SASL login, and returns the error code and the body of the response. If no SASL users are configured,
-    /// the body is a null token, as in ZooKeeper.
-    pub(super) fn on_sasl(&mut self, door: &mut Zk, cx: &mut Cx<'_>, record: &[u8]) -> (i32, Vec<u8>) {
+    /// Runs one step of a SASL login, and returns the error code and the body of the response. If
+    /// no SASL users are configured, the body is a null token, as in ZooKeeper.
+    pub(super) fn on_sasl(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        record: &[u8],
+    ) -> (i32, Vec<u8>) {
         let now = cx.now;
         let mut body = Vec::new();
         let Some(users) = door.users.clone() else {

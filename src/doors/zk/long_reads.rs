@@ -1,7 +1,8 @@
 //! Reads that take more than one turn. They run on a read view of the tree while writes continue.
 //!
-//! To the client, such a read must appear to happen at the moment when the view was created. Its watch is therefore set at that
-//! moment, and all later events and responses of the connection are queued behind its response.
+//! To the client, such a read must appear to happen at the moment when the view was created. Its
+//! watch is therefore set at that moment, and all later events and responses of the connection are
+//! queued behind its response.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use super::{Zk, wire};
 /// A large response grows in steps of this size.
 const GROWTH_BYTES: usize = 4 << 20;
 
-/// A connection's long reads, oldest first. The queue is boxed because few connections ever have a long read.
+/// A connection's long reads, oldest first. The queue is boxed because few connections ever have a
+/// long read.
 pub(super) type LongReads = Option<Box<VecDeque<LongRead>>>;
 
 /// A long read in progress.
@@ -36,8 +38,8 @@ pub(super) struct LongRead {
 }
 
 impl Session {
-    /// Returns the buffer for output to the client. While a long read is pending, this is the buffer that is sent after that
-    /// read's response.
+    /// Returns the buffer for output to the client. While a long read is pending, this is the
+    /// buffer that is sent after that read's response.
     pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
         match self.last_long_read() {
             Some(read) => &mut read.queued_output,
@@ -49,7 +51,8 @@ impl Session {
         self.long_reads.iter().flat_map(|reads| reads.iter())
     }
 
-    /// The size in bytes of the unfinished responses to long reads, plus the output that is queued behind them.
+    /// The size in bytes of the unfinished responses to long reads, plus the output that is queued
+    /// behind them.
     pub(super) fn queued_output_len(&self) -> usize {
         self.long_reads().map(|read| read.reply.len() + read.queued_output.len()).sum()
     }
@@ -57,7 +60,10 @@ impl Session {
     /// The memory that the long reads use, in bytes.
     pub(super) fn long_read_bytes(&self) -> usize {
         let read_bytes = |read: &LongRead| {
-            size_of::<ReadView>() + read.query.len() + read.reply.capacity() + read.queued_output.capacity()
+            size_of::<ReadView>()
+                + read.query.len()
+                + read.reply.capacity()
+                + read.queued_output.capacity()
         };
         self.long_reads().map(read_bytes).sum()
     }
@@ -83,9 +89,17 @@ impl Session {
     }
 
     /// Starts a long read on `view` for the request at the front of the queue.
-    pub(super) fn start_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>, view: &Arc<ReadView>, query: &[u8]) {
+    pub(super) fn start_long_read(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        view: &Arc<ReadView>,
+        query: &[u8],
+    ) {
         let QueuedRequest { xid, opcode, state, .. } = self.complete_front(door, cx.now);
-        let RequestState::Issued(watch_target) = state else { unreachable!("only a plain read can be a long read") };
+        let RequestState::Issued(watch_target) = state else {
+            unreachable!("only a plain read can be a long read")
+        };
         if let Some(target) = watch_target {
             door.set_read_watches(cx.conn, opcode, &target, None);
         }
@@ -107,10 +121,13 @@ impl Session {
         let Some(reads) = &mut self.long_reads else { return false };
         let read = reads.front_mut().expect("an empty queue is removed");
         // Doubling a large buffer could exceed the memory for clients, although the response fits.
-        if read.reply.len() > GROWTH_BYTES && read.reply.capacity() - read.reply.len() < GROWTH_BYTES / 2 {
+        if read.reply.len() > GROWTH_BYTES
+            && read.reply.capacity() - read.reply.len() < GROWTH_BYTES / 2
+        {
             read.reply.reserve_exact(GROWTH_BYTES);
         }
-        if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending {
+        if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending
+        {
             return true;
         }
         let LongRead { xid, opcode, mut reply, queued_output, close_reason, .. } =

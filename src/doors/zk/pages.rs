@@ -1,7 +1,7 @@
 //! The JSON pages that ZooKeeper's AdminServer serves at `/commands/NAME`, with the same keys.
 //!
-//! The data comes from `ServerStats`. The lists of sessions and watches must be requested before their page is rendered (see
-//! `listings`).
+//! The data comes from `ServerStats`. The lists of sessions and watches must be requested before
+//! their page is rendered (see `listings`).
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,9 @@ use super::listings::{Dump, SessionPaths, sessions_by_path};
 use super::stats::{Mode, ServerStats};
 use super::words::{VERSION, monitor_values, round_mean};
 
-/// Every command with its aliases and the permission that it requires. Pages that show znode paths or session ids require
-/// `ReadAll`: paths are client data, and a session id is enough to take over a session whose password is derived as in ZooKeeper.
+/// Every command with its aliases and the permission that it requires. Pages that show znode paths
+/// or session ids require `ReadAll`: paths are client data, and a session id is enough to take over
+/// a session whose password is derived as in ZooKeeper.
 pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
     ("configuration", &["conf", "config"], Permission::View),
     ("connection_stat_reset", &["crst"], Permission::Operate),
@@ -45,8 +46,9 @@ pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
 
 /// An HTML page that links to all commands.
 pub fn index_page() -> String {
-    let format_link =
-        |(name, ..): &(&str, &[&str], Permission)| format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n");
+    let format_link = |(name, ..): &(&str, &[&str], Permission)| {
+        format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n")
+    };
     COMMANDS.iter().map(format_link).collect()
 }
 
@@ -79,7 +81,12 @@ pub fn render(name: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> 
     Value::Object(body)
 }
 
-fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> Result<Value, &'static str> {
+fn page_body(
+    command: &str,
+    stats: &ServerStats,
+    config: &Config,
+    now_ms: u64,
+) -> Result<Value, &'static str> {
     let tree_size_bytes = stats.tree.bytes.get();
     Ok(match command {
         "configuration" => configuration(config),
@@ -87,7 +94,9 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
             stats.reset_conns();
             json!({})
         }
-        "connections" => json!({ "connections": connections(stats, true), "secure_connections": [] }),
+        "connections" => {
+            json!({ "connections": connections(stats, true), "secure_connections": [] })
+        }
         "dirs" => json!({ "datadir_size": tree_size_bytes, "logdir_size": tree_size_bytes }),
         "dump" => dump(stats).ok_or(LISTING_TIMED_OUT)?,
         "watches" => {
@@ -117,7 +126,8 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
         }),
         "monitor" => Value::Object(metrics(stats, now_ms)),
         "observers" => json!({ "synced_observers": 0, "observers": [] }),
-        // Both pages are empty. The server keeps no observer statistics, so there is nothing to reset.
+        // Both pages are empty. The server keeps no observer statistics, so there is nothing to
+        // reset.
         "ruok" | "observer_connection_stat_reset" => json!({}),
         "server_stats" => stats_page(stats, now_ms),
         "stat_reset" => {
@@ -130,7 +140,9 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
             page["secure_connections"] = json!([]);
             page
         }
-        "system_properties" => json!({ "os.name": std::env::consts::OS, "os.arch": std::env::consts::ARCH }),
+        "system_properties" => {
+            json!({ "os.name": std::env::consts::OS, "os.arch": std::env::consts::ARCH })
+        }
         "watch_summary" => json!({
             "num_connections": stats.sum(|edge| &edge.watching_conns),
             "num_paths": stats.sum(|edge| &edge.watched_paths),
@@ -149,9 +161,13 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
 
 const LISTING_TIMED_OUT: &str = "the server did not collect the list in time; try again";
 
-/// Converts the paths to a JSON object whose keys are the session ids as signed decimal numbers, as in ZooKeeper.
+/// Converts the paths to a JSON object whose keys are the session ids as signed decimal numbers, as
+/// in ZooKeeper.
 fn by_session(paths: SessionPaths) -> Map<String, Value> {
-    paths.into_iter().map(|(session, session_paths)| ((session as i64).to_string(), session_paths.into())).collect()
+    paths
+        .into_iter()
+        .map(|(session, session_paths)| ((session as i64).to_string(), session_paths.into()))
+        .collect()
 }
 
 /// The `dump` page. Only the leader knows the sessions' expiry times.
@@ -159,9 +175,9 @@ fn dump(stats: &ServerStats) -> Option<Value> {
     let Dump { expiries, ephemerals } = stats.listings.dump.take()?;
     let mut sessions_by_expiry: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
     if matches!(stats.mode(), Mode::Leader | Mode::Standalone) {
-        expiries
-            .into_iter()
-            .for_each(|(session, expiry)| sessions_by_expiry.entry(expiry).or_default().push(session as i64));
+        expiries.into_iter().for_each(|(session, expiry)| {
+            sessions_by_expiry.entry(expiry).or_default().push(session as i64)
+        });
     }
     Some(json!({
         "expiry_time_to_session_ids": sessions_by_expiry,
@@ -174,7 +190,10 @@ pub fn metrics(stats: &ServerStats, now_ms: u64) -> Map<String, Value> {
     let tree = &stats.tree;
     // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
     let tree = [tree.nodes.get() + 1, tree.ephemerals.get(), tree.bytes.get(), tree.sessions.get()];
-    monitor_values(stats, tree, now_ms).into_iter().map(|(key, value)| (key.into(), value)).collect()
+    monitor_values(stats, tree, now_ms)
+        .into_iter()
+        .map(|(key, value)| (key.into(), value))
+        .collect()
 }
 
 fn configuration(config: &Config) -> Value {
@@ -191,7 +210,8 @@ fn configuration(config: &Config) -> Value {
     ];
     let mut settings = Map::new();
     for (key, name) in KEYS {
-        if let Some((_, value)) = config.conf_entries.iter().find(|(entry_key, _)| entry_key == key) {
+        if let Some((_, value)) = config.conf_entries.iter().find(|(entry_key, _)| entry_key == key)
+        {
             let value = value.parse::<i64>().map_or_else(|_| json!(value), |number| json!(number));
             settings.insert(name.into(), value);
         }
@@ -206,7 +226,8 @@ fn connections(stats: &ServerStats, is_detailed: bool) -> Value {
 
 fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
     let (mean, max) = stats.latency_ms();
-    let buffer_sizes = json!({ "last_buffer_size": -1, "min_buffer_size": -1, "max_buffer_size": -1 });
+    let buffer_sizes =
+        json!({ "last_buffer_size": -1, "min_buffer_size": -1, "max_buffer_size": -1 });
     json!({
         "version": VERSION,
         "read_only": false,
@@ -239,8 +260,8 @@ fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
 mod tests {
     use super::*;
 
-    /// Checks the pages' JSON keys against those of ZooKeeper 3.9.5, and the contents of the pages that list sessions and
-    /// watches.
+    /// Checks the pages' JSON keys against those of ZooKeeper 3.9.5, and the contents of the pages
+    /// that list sessions and watches.
     #[test]
     fn pages_have_the_same_keys_as_in_zookeeper() {
         let stats = ServerStats::new(2);
@@ -254,16 +275,21 @@ mod tests {
         assert_eq!(page_keys("isro"), "command error read_only");
         assert_eq!(page_keys("cons"), "command connections error secure_connections");
         assert_eq!(page_keys("wchs"), "command error num_connections num_paths num_total_watches");
-        assert_eq!(page_keys("srvr"), "client_response command error node_count read_only server_stats version");
+        assert_eq!(
+            page_keys("srvr"),
+            "client_response command error node_count read_only server_stats version"
+        );
         assert_eq!(
             page_keys("STAT"),
-            "client_response command connections error node_count read_only secure_connections server_stats version"
+            "client_response command connections error node_count read_only secure_connections \
+             server_stats version"
         );
         let request = stats.listings.request();
         let dump = Dump { expiries: vec![(7, 40)], ephemerals: vec![(7, vec!["/e".into()])] };
         stats.listings.dump.fill(request, || dump);
         let fill_watches = |request| {
-            let watches = [vec![(9, vec!["/a".into()])], vec![(u64::MAX, vec!["/a".into(), "/b".into()])]];
+            let watches =
+                [vec![(9, vec!["/a".into()])], vec![(u64::MAX, vec!["/a".into(), "/b".into()])]];
             for (slot, session_paths) in stats.listings.watches.iter().zip(watches) {
                 assert!(!stats.listings.are_ready(request));
                 slot.fill(request, || session_paths);
@@ -274,15 +300,28 @@ mod tests {
         let dump = render_page("dump");
         assert_eq!(dump["expiry_time_to_session_ids"], json!({ "40": [7] }));
         assert_eq!(dump["session_id_to_ephemeral_paths"], json!({ "7": ["/e"] }));
-        assert_eq!(render_page("wchc")["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
-        assert_eq!(render_page("wchc")["error"], LISTING_TIMED_OUT, "a list can be taken only once");
+        assert_eq!(
+            render_page("wchc")["session_id_to_watched_paths"],
+            json!({ "9": ["/a"], "-1": ["/a", "/b"] })
+        );
+        assert_eq!(
+            render_page("wchc")["error"],
+            LISTING_TIMED_OUT,
+            "a list can be taken only once"
+        );
         fill_watches(stats.listings.request());
-        assert_eq!(render_page("watches_by_path")["path_to_session_ids"], json!({ "/a": [9, -1], "/b": [-1] }));
+        assert_eq!(
+            render_page("watches_by_path")["path_to_session_ids"],
+            json!({ "/a": [9, -1], "/b": [-1] })
+        );
         assert_eq!(render_page("nosuch")["error"], "Unknown command: nosuch");
         assert_eq!(render_page("lead")["error"], "server is not initialized");
         assert_eq!(render_page("mntr")["server_state"], "standalone");
         for (name, aliases, _) in COMMANDS {
-            aliases.iter().chain([&name]).for_each(|alias| assert_eq!(render_page(alias)["command"], name));
+            aliases
+                .iter()
+                .chain([&name])
+                .for_each(|alias| assert_eq!(render_page(alias)["command"], name));
             assert!(index_page().contains(&format!("/commands/{name}\"")));
         }
     }

@@ -1,6 +1,6 @@
-//! Session passwords. ZooKeeper derives a password from the session id alone, and that id is visible in the `Stat` of the
-//! session's ephemeral znodes. From the feature level `LIMITS_LEVEL` on, the password of a new session also depends on a
-//! replicated secret.
+//! Session passwords. ZooKeeper derives a password from the session id alone, and that id is
+//! visible in the `Stat` of the session's ephemeral znodes. From the feature level `LIMITS_LEVEL`
+//! on, the password of a new session also depends on a replicated secret.
 
 use std::collections::BTreeMap;
 
@@ -30,20 +30,24 @@ impl Passwords {
         self.secret = Some(hmac::Key::new(hmac::HMAC_SHA256, secret));
     }
 
-    /// Returns the password of a session. It is derived from the id and the cluster's secret if `with_secret` is true, and
-    /// otherwise from the id alone, as in ZooKeeper.
+    /// Returns the password of a session. It is derived from the id and the cluster's secret if
+    /// `with_secret` is true, and otherwise from the id alone, as in ZooKeeper.
     pub fn derive(&self, session: u64, with_secret: bool) -> Password {
         if !with_secret {
             return wire::password(session);
         }
         let secret = self.secret.as_ref().expect("the handshake has fetched the secret");
-        *hmac::sign(secret, &session.to_be_bytes()).as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+        *hmac::sign(secret, &session.to_be_bytes())
+            .as_ref()
+            .first_chunk()
+            .expect("SHA-256 has 32 bytes")
     }
 
-    /// Checks a session's password. Returns `Some(true)` if it is derived from the cluster's secret, `Some(false)` if it is
-    /// derived from the id alone, and `None` if it is wrong.
+    /// Checks a session's password. Returns `Some(true)` if it is derived from the cluster's
+    /// secret, `Some(false)` if it is derived from the id alone, and `None` if it is wrong.
     pub fn verify(&self, session: u64, password: Password) -> Option<bool> {
-        // Compare the passwords as integers, so that the time taken does not reveal where they differ.
+        // Compare the passwords as integers, so that the time taken does not reveal where they
+        // differ.
         let is_match = |with_secret: &bool| {
             u128::from_ne_bytes(self.derive(session, *with_secret)) == u128::from_ne_bytes(password)
         };

@@ -1,8 +1,9 @@
 //! Keeps writes that the client has no permission for out of the log.
 //!
-//! While ACLs are in use, the door checks the permission for each write of a connection with a linearizable read, called a
-//! precheck. Once a write is permitted, the client could fill the log anyway, so the door skips the prechecks until a write is
-//! denied. A precheck waits for all earlier requests, because they may grant the permission. Meanwhile the door reads no later
+//! While ACLs are in use, the door checks the permission for each write of a connection with a
+//! linearizable read, called a precheck. Once a write is permitted, the client could fill the log
+//! anyway, so the door skips the prechecks until a write is denied. A precheck waits for all
+//! earlier requests, because they may grant the permission. Meanwhile the door reads no later
 //! request, so the write stays the last item of the queue.
 
 use quorate_base::Nanos;
@@ -52,11 +53,16 @@ impl Session {
     pub(super) fn begin_precheck(&mut self, cx: &mut Cx<'_>) {
         if self.precheck == PrecheckState::Queued
             && self.queue.len() == 1
-            && let QueuedRequest { opcode, state: RequestState::Deferred(record), .. } = &self.queue[0]
+            && let QueuedRequest { opcode, state: RequestState::Deferred(record), .. } =
+                &self.queue[0]
         {
             let record = &precheck::encode_record(cx.cluster_view().level, *opcode, record);
-            let query =
-                Query { session: self.replicated_id(), ids: self.ids.bytes(), opcode: internal_op::PRECHECK, record };
+            let query = Query {
+                session: self.replicated_id(),
+                ids: self.ids.bytes(),
+                opcode: internal_op::PRECHECK,
+                record,
+            };
             cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
             self.precheck = PrecheckState::Pending;
         }
@@ -76,12 +82,20 @@ impl Session {
         wire::write_reply(self.out(cx), request.xid, reply);
     }
 
-    /// Writes a denial to the audit log if the reply to an applied write reports one. Returns the reply without the denied path
-    /// that the realm has appended. After a denial, the next write needs a precheck.
+    /// Writes a denial to the audit log if the reply to an applied write reports one. Returns the
+    /// reply without the denied path that the realm has appended. After a denial, the next write
+    /// needs a precheck.
     #[inline]
-    pub(super) fn record_denial<'a>(&mut self, door: &mut Zk, now: Nanos, opcode: i32, bytes: &'a [u8]) -> &'a [u8] {
+    pub(super) fn record_denial<'a>(
+        &mut self,
+        door: &mut Zk,
+        now: Nanos,
+        opcode: i32,
+        bytes: &'a [u8],
+    ) -> &'a [u8] {
         let reply = door.audit_reply(self, now, opcode, bytes);
-        // The reply is shorter only after a denial, because `audit_reply` then removes the denied path that the realm appended.
+        // The reply is shorter only after a denial, because `audit_reply` then removes the denied
+        // path that the realm appended.
         if reply.len() < bytes.len() {
             door.has_denied_write = true;
             if self.precheck == PrecheckState::Passed {

@@ -1,7 +1,8 @@
 //! ZooKeeper's `reconfig` request, which adds, removes or changes members.
 //!
-//! The door reads the current members and the client's permission from the state, and sends the change to the leader. It responds
-//! with `/zookeeper/config` once that znode shows the change. The connection's other requests wait meanwhile.
+//! The door reads the current members and the client's permission from the state, and sends the
+//! change to the leader. It responds with `/zookeeper/config` once that znode shows the change. The
+//! connection's other requests wait meanwhile.
 
 use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
 use quorate_door::{Consistency, Cx, ReadResult, SessionAccess};
@@ -16,8 +17,9 @@ use super::audit::log_success;
 use super::session::Session;
 use super::{Zk, wire};
 
-/// The time limit for a membership change. It is short because the client's pings queue behind the request, and a client
-/// disconnects from a server that has been silent for two thirds of the session timeout.
+/// The time limit for a membership change. It is short because the client's pings queue behind the
+/// request, and a client disconnects from a server that has been silent for two thirds of the
+/// session timeout.
 const TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 /// The delay before a retry when this node's view of the members differs from the leader's.
@@ -33,7 +35,8 @@ pub struct Reconfig {
     joining: Option<String>,
     /// The ids of the servers to remove, as the client has sent them.
     leaving: Option<String>,
-    /// The complete new membership, as the client has sent it. If set, it overrides `joining` and `leaving`.
+    /// The complete new membership, as the client has sent it. If set, it overrides `joining` and
+    /// `leaving`.
     members: Option<String>,
     /// The expected version of the current configuration, or -1 for any.
     version: i64,
@@ -59,7 +62,8 @@ impl Reconfig {
     /// Decodes a request. `record` must already be validated.
     pub fn new(record: &[u8], now: Nanos, timeout_ms: i32) -> Reconfig {
         let mut reader = Reader::new(record);
-        let mut read_text = || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
+        let mut read_text =
+            || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
         let joining = read_text();
         let leaving = read_text();
         let members = read_text();
@@ -71,9 +75,13 @@ impl Reconfig {
     /// Handles the reply to an `internal_op::CONFIG` query.
     fn on_config(&mut self, now: Nanos, reply: &[u8]) -> Action {
         let mut reader = Reader::new(reply);
-        let (Ok(is_allowed), Ok(data)) = (reader.bool(), reader.bytes()) else { return Action::Disconnect };
+        let (Ok(is_allowed), Ok(data)) = (reader.bool(), reader.bytes()) else {
+            return Action::Disconnect;
+        };
         // A standalone server has an empty configuration.
-        let Some((servers, version)) = data.and_then(parse_config) else { return Action::Reject(code::UNIMPLEMENTED) };
+        let Some((servers, version)) = data.and_then(parse_config) else {
+            return Action::Reject(code::UNIMPLEMENTED);
+        };
         let from: Vec<MemberInfo> = servers.iter().map(member_info).collect();
         if let Some(to) = &self.target {
             return match from == *to {
@@ -105,19 +113,24 @@ impl Reconfig {
                 self.target = None;
                 Action::Wait(now.plus(RETRY_DELAY))
             }
-            ChangeOutcome::Outdated | ChangeOutcome::Busy => Action::Reject(code::RECONFIG_IN_PROGRESS),
-            ChangeOutcome::NotStarted | ChangeOutcome::LearnerNotReady => Action::Reject(code::NEW_CONFIG_NO_QUORUM),
+            ChangeOutcome::Outdated | ChangeOutcome::Busy => {
+                Action::Reject(code::RECONFIG_IN_PROGRESS)
+            }
+            ChangeOutcome::NotStarted | ChangeOutcome::LearnerNotReady => {
+                Action::Reject(code::NEW_CONFIG_NO_QUORUM)
+            }
             _ => Action::Reject(code::BAD_ARGUMENTS),
         }
     }
 
-    /// Applies the request to the current `servers`. Returns the new servers, sorted by id, or the error code that ZooKeeper
-    /// would return.
+    /// Applies the request to the current `servers`. Returns the new servers, sorted by id, or the
+    /// error code that ZooKeeper would return.
     fn target_servers(&self, mut servers: Vec<ServerSpec>) -> Result<Vec<ServerSpec>, i32> {
         let bad_arguments = code::BAD_ARGUMENTS;
-        // Limit the length of the client's server lists, because the checks below take quadratic time. There are only 255 valid
-        // server ids.
-        let is_too_long = |list: &String| list.len() > 32 << 10 || list.split([',', '\n']).count() > 256;
+        // Limit the length of the client's server lists, because the checks below take quadratic
+        // time. There are only 255 valid server ids.
+        let is_too_long =
+            |list: &String| list.len() > 32 << 10 || list.split([',', '\n']).count() > 256;
         if [&self.joining, &self.leaving, &self.members].into_iter().flatten().any(is_too_long) {
             return Err(bad_arguments);
         }
@@ -154,9 +167,14 @@ impl Reconfig {
         servers.sort_by_key(|server| server.id);
         let voter_count = servers.iter().filter(|server| server.is_voter).count();
         if is_full_list && voter_count == 0 && !servers.is_empty() {
-            return Err(code::MARSHALLING_ERROR); // ZooKeeper returns this code for a membership without voters.
+            // ZooKeeper returns this code for a membership without voters.
+            return Err(code::MARSHALLING_ERROR);
         }
-        if voter_count < VOTERS_MIN || servers.len() > MEMBERS_MAX { Err(bad_arguments) } else { Ok(servers) }
+        if voter_count < VOTERS_MIN || servers.len() > MEMBERS_MAX {
+            Err(bad_arguments)
+        } else {
+            Ok(servers)
+        }
     }
 }
 
@@ -167,7 +185,8 @@ fn member_info(server: &ServerSpec) -> MemberInfo {
 /// The servers in `/zookeeper/config`, and its version.
 fn parse_config(data: &[u8]) -> Option<(Vec<ServerSpec>, i64)> {
     let (servers, version) = std::str::from_utf8(data).ok()?.rsplit_once("version=")?;
-    let parse_server = |line: &str| ServerSpec::parse(line.split_once('=')?.0, line.split_once('=')?.1).ok();
+    let parse_server =
+        |line: &str| ServerSpec::parse(line.split_once('=')?.0, line.split_once('=')?.1).ok();
     let servers = servers.lines().map(parse_server).collect::<Option<_>>()?;
     Some((servers, i64::from_str_radix(version.trim(), 16).ok()?))
 }
@@ -175,15 +194,28 @@ fn parse_config(data: &[u8]) -> Option<(Vec<ServerSpec>, i64)> {
 impl Session {
     /// Issues a linearizable read of the membership.
     pub(super) fn read_config(&self, cx: &mut Cx<'_>) {
-        let query = Query { session: self.id, ids: self.ids.bytes(), opcode: internal_op::CONFIG, record: &[] };
+        let query = Query {
+            session: self.id,
+            ids: self.ids.bytes(),
+            opcode: internal_op::CONFIG,
+            record: &[],
+        };
         cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
     }
 
-    /// Continues a membership change with the result of a configuration read or with the outcome of the change.
-    pub(super) fn continue_reconfig(&mut self, door: &mut Zk, cx: &mut Cx<'_>, response: ReadResult<'_>) {
+    /// Continues a membership change with the result of a configuration read or with the outcome of
+    /// the change.
+    pub(super) fn continue_reconfig(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        response: ReadResult<'_>,
+    ) {
         let change = self.reconfig().expect("a membership change is at the front of the queue");
         let action = match response {
-            ReadResult::Reply(reply) if reply.get(8..12) == Some(&[0; 4]) => change.on_config(cx.now, &reply[12..]),
+            ReadResult::Reply(reply) if reply.get(8..12) == Some(&[0; 4]) => {
+                change.on_config(cx.now, &reply[12..])
+            }
             ReadResult::MemberChange(outcome) => change.on_change_outcome(cx.now, outcome),
             _ => Action::Disconnect,
         };
@@ -200,14 +232,21 @@ impl Session {
             (None, ReadResult::Reply(reply)) => {
                 door.observe_reply(reply);
                 log_success(self, "reconfig", b"", "the membership was changed");
-                // Omit byte 12, in which the realm has told the door whether the client may change the membership.
+                // Omit byte 12, in which the realm has told the door whether the client may change
+                // the membership.
                 wire::write_reply(self.out(cx), xid, &[&reply[..12], &reply[13..]].concat());
             }
             (error, _) => {
                 if error == Some(code::NO_AUTH) {
                     door.log_denial(self, cx.now, "reconfig", config::PATH, "denied by the ACL");
                 }
-                wire::write_response(self.out(cx), xid, door.zxid as i64, error.unwrap_or(code::SYSTEM_ERROR), &[]);
+                wire::write_response(
+                    self.out(cx),
+                    xid,
+                    door.zxid as i64,
+                    error.unwrap_or(code::SYSTEM_ERROR),
+                    &[],
+                );
             }
         }
         self.process_queue(door, cx);
@@ -274,7 +313,10 @@ mod tests {
             assert_eq!(action, Action::Reject(code), "{parts:?}");
         }
         let mut change = request(joining("server.4=d:1:2;3"), 0x1f);
-        assert_eq!(change.on_config(Nanos(0), &config_reply(true, "")), Action::Reject(code::UNIMPLEMENTED));
+        assert_eq!(
+            change.on_config(Nanos(0), &config_reply(true, "")),
+            Action::Reject(code::UNIMPLEMENTED)
+        );
         let denied_config = config_reply(false, &format!("{THREE_SERVERS}version=1f"));
         assert_eq!(change.on_config(Nanos(0), &denied_config), Action::Reject(code::NO_AUTH));
     }
@@ -282,18 +324,33 @@ mod tests {
     #[test]
     fn a_change_completes_when_the_configuration_shows_it() {
         let current_config = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
-        let mut change = request([Some("server.4=d:1:2:observer;3, 2=e:1:2;3"), Some("3"), None], -1);
-        let Action::Propose(MemberChange::Reconfigure { from, to }) = change.on_config(Nanos(0), &current_config)
+        let mut change =
+            request([Some("server.4=d:1:2:observer;3, 2=e:1:2;3"), Some("3"), None], -1);
+        let Action::Propose(MemberChange::Reconfigure { from, to }) =
+            change.on_config(Nanos(0), &current_config)
         else {
             panic!("no request is sent to the leader")
         };
-        assert_eq!(from, [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]);
-        assert_eq!(to, [member_info(1, true, "a:1"), member_info(2, true, "e:1"), member_info(4, false, "d:1")]);
+        assert_eq!(
+            from,
+            [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]
+        );
+        assert_eq!(
+            to,
+            [
+                member_info(1, true, "a:1"),
+                member_info(2, true, "e:1"),
+                member_info(4, false, "d:1")
+            ]
+        );
         assert_eq!(change.on_change_outcome(Nanos(0), ChangeOutcome::Done), Action::ReadConfig);
         assert_eq!(change.on_config(Nanos(0), &current_config), Action::Wait(TIMEOUT));
-        assert_eq!(change.on_config(TIMEOUT, &current_config), Action::Reject(code::NEW_CONFIG_NO_QUORUM));
-        let final_config =
-            "server.1=a:1:1:participant;a:9\nserver.2=e:1:1:participant\nserver.4=d:1:1:observer\nversion=20";
+        assert_eq!(
+            change.on_config(TIMEOUT, &current_config),
+            Action::Reject(code::NEW_CONFIG_NO_QUORUM)
+        );
+        let final_config = "server.1=a:1:1:participant;a:9\nserver.2=e:1:1:participant\n\
+            server.4=d:1:1:observer\nversion=20";
         assert_eq!(change.on_config(Nanos(0), &config_reply(true, final_config)), Action::Reply);
     }
 
@@ -310,7 +367,10 @@ mod tests {
             Action::Reject(code::BAD_VERSION)
         );
         let mut change = propose(-1);
-        assert_eq!(change.on_change_outcome(Nanos(0), ChangeOutcome::Outdated), Action::Wait(RETRY_DELAY));
+        assert_eq!(
+            change.on_change_outcome(Nanos(0), ChangeOutcome::Outdated),
+            Action::Wait(RETRY_DELAY)
+        );
         assert!(matches!(change.on_config(RETRY_DELAY, &current_config), Action::Propose(_)));
         assert_eq!(
             change.on_change_outcome(TIMEOUT, ChangeOutcome::Outdated),

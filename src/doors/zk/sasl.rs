@@ -41,7 +41,11 @@ pub struct SaslSuccess {
 impl Users {
     pub fn new(passwords: BTreeMap<String, String>, random: fn() -> u64) -> Users {
         let nonce_key: Vec<u8> = (0..4).flat_map(|_| random().to_le_bytes()).collect();
-        Users { passwords, nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &nonce_key), nonce_counter: AtomicU64::new(0) }
+        Users {
+            passwords,
+            nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &nonce_key),
+            nonce_counter: AtomicU64::new(0),
+        }
     }
 
     /// Returns a unique, unpredictable nonce.
@@ -50,7 +54,8 @@ impl Users {
         hex::encode(&hmac::sign(&self.nonce_key, &counter.to_le_bytes()).as_ref()[..20])
     }
 
-    /// Verifies a client's response to the challenge with this nonce. The error text is meant for the log.
+    /// Verifies a client's response to the challenge with this nonce. The error text is meant for
+    /// the log.
     pub fn verify(&self, nonce: &str, response: &[u8]) -> Result<SaslSuccess, &'static str> {
         let directives = parse_directives(response).ok_or("malformed response")?;
         let get_directive = |key| directives.get(key).map(String::as_str);
@@ -73,8 +78,14 @@ impl Users {
             return Err("SASL integrity and encryption are not supported");
         }
         let password = self.passwords.get(user).ok_or("no such user")?;
-        let secret =
-            [encode_latin1(user), b":".to_vec(), encode_latin1(realm), b":".to_vec(), encode_latin1(password)].concat();
+        let secret = [
+            encode_latin1(user),
+            b":".to_vec(),
+            encode_latin1(realm),
+            b":".to_vec(),
+            encode_latin1(password),
+        ]
+        .concat();
         let mut ha1 = [&Md5::digest(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
         if let Some(authzid) = get_directive("authzid") {
             ha1.extend_from_slice(format!(":{authzid}").as_bytes());
@@ -87,7 +98,10 @@ impl Users {
         if !constant_time_eq(compute_digest("AUTHENTICATE").as_bytes(), client_digest.as_bytes()) {
             return Err("a wrong password");
         }
-        Ok(SaslSuccess { user: user.to_owned(), reply: format!("rspauth={}", compute_digest("")).into_bytes() })
+        Ok(SaslSuccess {
+            user: user.to_owned(),
+            reply: format!("rspauth={}", compute_digest("")).into_bytes(),
+        })
     }
 }
 
@@ -96,7 +110,8 @@ pub fn challenge(nonce: &str) -> String {
     format!("realm=\"{REALM}\",nonce=\"{nonce}\",charset=utf-8,algorithm=md5-sess")
 }
 
-/// Parses a list like `key=value, key="value"`, with backslash escapes inside quotes. Returns `None` if it is malformed.
+/// Parses a list like `key=value, key="value"`, with backslash escapes inside quotes. Returns
+/// `None` if it is malformed.
 fn parse_directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
     let text = std::str::from_utf8(response).ok().filter(|text| text.len() <= RESPONSE_MAX)?;
     let mut directives = BTreeMap::new();
@@ -134,7 +149,8 @@ fn parse_directives(response: &[u8]) -> Option<BTreeMap<String, String>> {
 
 /// Encodes text for hashing: in ISO 8859-1 if possible, otherwise in UTF-8.
 fn encode_latin1(text: &str) -> Vec<u8> {
-    let bytes: Option<Vec<u8>> = text.chars().map(|char| u8::try_from(u32::from(char)).ok()).collect();
+    let bytes: Option<Vec<u8>> =
+        text.chars().map(|char| u8::try_from(u32::from(char)).ok()).collect();
     bytes.unwrap_or_else(|| text.as_bytes().to_vec())
 }
 

@@ -1,5 +1,6 @@
-//! Schedules scans, which are writes that visit a whole subtree. Such a write is small, but blocks all later writes while it is
-//! applied. A node therefore submits only one scan at a time, round-robin across its edges and each edge's connections.
+//! Schedules scans, which are writes that visit a whole subtree. Such a write is small, but blocks
+//! all later writes while it is applied. A node therefore submits only one scan at a time,
+//! round-robin across its edges and each edge's connections.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -11,11 +12,12 @@ use quorate_door::{Outcome, SessionAccess};
 
 use super::{Session, Zk};
 
-/// The token of a write that scans a subtree. The outcome of such a write goes to the door instead of the session, because the
-/// connection may close before it arrives.
+/// The token of a write that scans a subtree. The outcome of such a write goes to the door instead
+/// of the session, because the connection may close before it arrives.
 pub const SCAN_TOKEN: u64 = 2;
 
-/// A ticket lock that all edges of a node share. An edge holds it from the submission of a scan until its outcome.
+/// A ticket lock that all edges of a node share. An edge holds it from the submission of a scan
+/// until its outcome.
 #[derive(Debug, Default)]
 pub struct ScanLock {
     next_ticket: AtomicU64,
@@ -29,7 +31,8 @@ pub struct ScanScheduler {
     /// Whether the latest scan still awaits its outcome.
     is_pending: bool,
     waiting_conns: BTreeSet<ConnId>,
-    /// This edge's ticket for the `ScanLock`. The edge has one while a scan is pending or a connection waits.
+    /// This edge's ticket for the `ScanLock`. The edge has one while a scan is pending or a
+    /// connection waits.
     ticket: Option<u64>,
 }
 
@@ -40,7 +43,11 @@ impl ScanScheduler {
             return None;
         }
         let lower_bound = self.last_conn.map_or(Bound::Unbounded, Bound::Excluded);
-        self.waiting_conns.range((lower_bound, Bound::Unbounded)).next().or(self.waiting_conns.first()).copied()
+        self.waiting_conns
+            .range((lower_bound, Bound::Unbounded))
+            .next()
+            .or(self.waiting_conns.first())
+            .copied()
     }
 
     /// Returns true if the connection may submit its scan now. Otherwise queues the connection.
@@ -58,7 +65,11 @@ impl ScanScheduler {
 }
 
 impl Zk {
-    pub(super) fn end_scan(&mut self, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
+    pub(super) fn end_scan(
+        &mut self,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         self.scans.is_pending = false;
         self.release_scan_lock();
         if let Some(conn) = self.scans.last_conn {
@@ -82,6 +93,7 @@ impl Zk {
         if lock.current_ticket.fetch_add(1, SeqCst) + 1 < lock.next_ticket.load(SeqCst) {
             (self.wake_edges)();
         }
-        self.scans.ticket = (!self.scans.waiting_conns.is_empty()).then(|| lock.next_ticket.fetch_add(1, SeqCst));
+        self.scans.ticket =
+            (!self.scans.waiting_conns.is_empty()).then(|| lock.next_ticket.fetch_add(1, SeqCst));
     }
 }

@@ -13,7 +13,10 @@ use quorate_realms::tree::Settings;
 use quorate_realms::tree::acl::Scheme;
 
 use super::sasl::Users;
-use super::{Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas, pages};
+use super::{
+    Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas,
+    pages,
+};
 
 keys! {
     /// The ZooKeeper door's flags and configuration keys.
@@ -30,64 +33,84 @@ keys! {
         pub zk_four_letter_words: Vec<String>,
         /// USER:HASH of the ZooKeeper superuser (ZooKeeper's `superDigest`)
         pub zk_super_digest: String,
-        /// JAAS file with the users who may log in to ZooKeeper with SASL (DIGEST-MD5). Its section Server has a line
-        /// user_NAME="PASSWORD" for each user
+        /// JAAS file with the users who may log in to ZooKeeper with SASL (DIGEST-MD5). Its section
+        /// Server has a line user_NAME="PASSWORD" for each user
         pub zk_sasl: PathBuf,
         /// The SASL user who has all permissions (ZooKeeper's `superUser`)
         pub zk_sasl_superuser: String,
-        /// Require ZooKeeper clients to authenticate with one of these schemes: sasl, digest, x509 or ip (ZooKeeper's
-        /// `enforce.auth.schemes`)
+        /// Require ZooKeeper clients to authenticate with one of these schemes: sasl, digest, x509
+        /// or ip (ZooKeeper's `enforce.auth.schemes`)
         #[arg(value_delimiter = ',', value_name = "SCHEME")]
         pub zk_required_auth: Vec<String>,
-        /// Let ZooKeeper clients with write access to /zookeeper/config change the members (ZooKeeper's `reconfigEnabled`)
-        /// [default: no]
+        /// Let ZooKeeper clients with write access to /zookeeper/config change the members
+        /// (ZooKeeper's `reconfigEnabled`) [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_reconfig: bool,
         /// Offer ClickHouse the additional operations of ClickHouse Keeper [default: yes]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_keeper: bool,
-        /// Keep ZooKeeper sessions on their server instead of in the log. A local session cannot move to another server or create
-        /// ephemeral znodes. With `upgrade`, it is replicated when it creates its first one (ZooKeeper's `localSessionsEnabled`
-        /// and `localSessionsUpgradingEnabled`) [default: off]
+        /// Keep ZooKeeper sessions on their server instead of in the log. A local session cannot
+        /// move to another server or create ephemeral znodes. With `upgrade`, it is replicated when
+        /// it creates its first one (ZooKeeper's `localSessionsEnabled` and
+        /// `localSessionsUpgradingEnabled`) [default: off]
         pub zk_local_sessions: LocalSessionMode,
-        /// Maximum size of a ZooKeeper request in bytes (ZooKeeper's `jute.maxbuffer`) [default: 1048575]
+        /// Maximum size of a ZooKeeper request in bytes (ZooKeeper's `jute.maxbuffer`) [default:
+        /// 1048575]
         pub zk_max_request_bytes: u32,
         /// Maximum ZooKeeper connections from one address, 0 for no limit [default: 60]
         pub zk_max_conns_per_address: u32,
-        /// Let ZooKeeper clients create znodes with a TTL [default: the cluster's setting, initially yes]
+        /// Let ZooKeeper clients create znodes with a TTL [default: the cluster's setting,
+        /// initially yes]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_ttl_nodes: bool,
-        /// Enforce the hard limits of ZooKeeper quotas [default: the cluster's setting, initially no]
+        /// Enforce the hard limits of ZooKeeper quotas [default: the cluster's setting, initially
+        /// no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub zk_enforce_quota: bool,
     }
 }
 
 impl Args {
-    fn config(&self, address: Option<SocketAddr>, node: &NodeSettings<'_>) -> Result<Config, ConfigError> {
+    fn config(
+        &self,
+        address: Option<SocketAddr>,
+        node: &NodeSettings<'_>,
+    ) -> Result<Config, ConfigError> {
         let defaults = Config::default();
         let timeout_ms = match self.zk_timeout_ms.as_deref() {
             None => defaults.timeout_ms,
-            Some(&[low, high]) if low >= 1 && low <= high && high <= i32::MAX as u32 => (low as i32, high as i32),
+            Some(&[low, high]) if low >= 1 && low <= high && high <= i32::MAX as u32 => {
+                (low as i32, high as i32)
+            }
             Some(_) => {
-                return Err(config_error("zk-timeout-ms", "expected the minimum and the maximum, such as 4000,40000"));
+                return Err(config_error(
+                    "zk-timeout-ms",
+                    "expected the minimum and the maximum, such as 4000,40000",
+                ));
             }
         };
         if self.zk_super_digest.as_ref().is_some_and(|digest| !digest.contains(':')) {
-            return Err(config_error("zk-super-digest", "expected USER:HASH, as in ZooKeeper's superDigest"));
+            return Err(config_error(
+                "zk-super-digest",
+                "expected USER:HASH, as in ZooKeeper's superDigest",
+            ));
         }
         let frame_max = self.zk_max_request_bytes.unwrap_or(defaults.frame_max);
         if !(1024..=FRAME_LIMIT).contains(&frame_max) {
-            let text = format!("must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch");
+            let text = format!(
+                "must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch"
+            );
             return Err(config_error("zk-max-request-bytes", text));
         }
-        let required_schemes = self.zk_required_auth.iter().flatten().map(|name| self.parse_scheme(name.trim()));
+        let required_schemes =
+            self.zk_required_auth.iter().flatten().map(|name| self.parse_scheme(name.trim()));
         let required_schemes = required_schemes.collect::<Result<_, _>>()?;
         let default_settings = Settings::default();
-        let settings = (self.zk_ttl_nodes.is_some() || self.zk_enforce_quota.is_some()).then(|| Settings {
-            ttl_nodes: self.zk_ttl_nodes.unwrap_or(default_settings.ttl_nodes),
-            enforce_quota: self.zk_enforce_quota.unwrap_or(default_settings.enforce_quota),
-        });
+        let settings =
+            (self.zk_ttl_nodes.is_some() || self.zk_enforce_quota.is_some()).then(|| Settings {
+                ttl_nodes: self.zk_ttl_nodes.unwrap_or(default_settings.ttl_nodes),
+                enforce_quota: self.zk_enforce_quota.unwrap_or(default_settings.enforce_quota),
+            });
         let per_address_max = self.zk_max_conns_per_address.unwrap_or(defaults.per_address_max);
         Ok(Config {
             timeout_ms,
@@ -119,7 +142,8 @@ impl Args {
         Err(config_error("zk-required-auth", text))
     }
 
-    /// The settings that the four-letter word `conf` prints, with ZooKeeper's names and in its order.
+    /// The settings that the four-letter word `conf` prints, with ZooKeeper's names and in its
+    /// order.
     fn conf_entries(
         &self,
         timeout_ms: (i32, i32),
@@ -128,8 +152,9 @@ impl Args {
         node: &NodeSettings<'_>,
     ) -> Vec<(String, String)> {
         let data_dir = node.data_dir.display().to_string();
-        let format_port =
-            |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port())).to_string();
+        let format_port = |address: Option<SocketAddr>| {
+            address.map_or(-1, |address| i32::from(address.port())).to_string()
+        };
         let entries = [
             ("clientPort", format_port(address)),
             ("secureClientPort", format_port(self.zk_tls)),
@@ -161,13 +186,20 @@ impl quorate_door::Server for Server {
 
     const PAGE_PREFIX: Option<&'static str> = Some("/commands");
 
-    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+    fn validate(
+        args: &Args,
+        node: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Config), ConfigError> {
         if args.zk_tls.is_some() && !node.has_tls {
             return Err(config_error("zk-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
-        let address = args.zk.unwrap_or(Listen::At(SocketAddr::from(([127, 0, 0, 1], 2181)))).address();
+        let address =
+            args.zk.unwrap_or(Listen::At(SocketAddr::from(([127, 0, 0, 1], 2181)))).address();
         let plain_listener = address.map(|address| (PLAIN_LISTENER, address));
-        let addresses = plain_listener.into_iter().chain(args.zk_tls.map(|address| (TLS_LISTENER, address))).collect();
+        let addresses = plain_listener
+            .into_iter()
+            .chain(args.zk_tls.map(|address| (TLS_LISTENER, address)))
+            .collect();
         Ok((addresses, args.config(address, node)?))
     }
 
@@ -180,7 +212,8 @@ impl quorate_door::Server for Server {
         let users = config.jaas_file.as_ref().map(|file| {
             let text = (host.read_file)(file).map_err(|error| config_error("zk-sasl", error))?;
             let users = jaas::parse_users(&String::from_utf8_lossy(&text));
-            let users = users.map_err(|error| config_error("zk-sasl", format!("{}: {error}", file.display())))?;
+            let users = users
+                .map_err(|error| config_error("zk-sasl", format!("{}: {error}", file.display())))?;
             Ok(Arc::new(Users::new(users, host.random)))
         });
         let mut proposed_secret = [0; 32];
@@ -207,7 +240,8 @@ impl quorate_door::Server for Server {
         self.stats.observe(state);
     }
 
-    /// Writes the numeric values of the `monitor` page under the names that ZooKeeper's metrics provider uses.
+    /// Writes the numeric values of the `monitor` page under the names that ZooKeeper's metrics
+    /// provider uses.
     fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
         for (name, value) in pages::metrics(&self.stats, now.as_millis()) {
             if value.is_number() {

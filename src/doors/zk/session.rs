@@ -1,8 +1,9 @@
 //! One connection's state and its queue of requests.
 //!
-//! Responses are sent in request order. Reads and writes can be in flight together, because each read runs after all earlier
-//! writes and before all later writes. A `sync` waits until all earlier requests have completed. Writes that follow a `sync` wait
-//! for it, whereas reads that follow it are issued at once as linearizable reads.
+//! Responses are sent in request order. Reads and writes can be in flight together, because each
+//! read runs after all earlier writes and before all later writes. A `sync` waits until all earlier
+//! requests have completed. Writes that follow a `sync` wait for it, whereas reads that follow it
+//! are issued at once as linearizable reads.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,7 +18,9 @@ use quorate_realms::tree::ops::{code, kind, op};
 use quorate_realms::tree::read::{Query, internal_op};
 use quorate_state::RealmId;
 
-use super::classify::{RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path};
+use super::classify::{
+    RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path,
+};
 use super::conn_stats::{CompletedRequest, ConnStats};
 use super::local_sessions::{Scope, UPGRADE_TOKEN};
 use super::long_reads::LongReads;
@@ -30,7 +33,8 @@ use super::{Zk, keeper, scans, watch_ops, wire, words, write_header};
 /// The time limit for a new connection to open its session.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
-/// The door stops reading from a connection whose queue holds this many requests, or `QUEUED_BYTES_MAX` bytes.
+/// The door stops reading from a connection whose queue holds this many requests, or
+/// `QUEUED_BYTES_MAX` bytes.
 const QUEUED_REQUESTS_MAX: usize = 16 << 10;
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
@@ -63,24 +67,31 @@ pub struct Session {
     pub(super) nonce: Option<Box<str>>,
     /// A copy of `Config::reconfig`.
     pub(super) is_reconfig_enabled: bool,
-    /// Whether the client has read ClickHouse Keeper's feature flags, and therefore expects Keeper's format for `multiRead`.
+    /// Whether the client has read ClickHouse Keeper's feature flags, and therefore expects
+    /// Keeper's format for `multiRead`.
     is_keeper: bool,
     pub(super) last_received_at: Nanos,
     pub(super) precheck: PrecheckState,
     pub(super) queue: VecDeque<QueuedRequest>,
-    /// Reads in progress that take several turns. Their responses precede the responses to all requests in `queue`.
+    /// Reads in progress that take several turns. Their responses precede the responses to all
+    /// requests in `queue`.
     pub(super) long_reads: LongReads,
-    /// The index in `queue` of the next request to issue. All earlier requests have been issued or are answered by the door.
+    /// The index in `queue` of the next request to issue. All earlier requests have been issued or
+    /// are answered by the door.
     issued_count: usize,
-    /// The class of the request that was issued when no other was in flight. It decides which further requests can be issued.
+    /// The class of the request that was issued when no other was in flight. It decides which
+    /// further requests can be issued.
     in_flight_class: RequestClass,
-    /// The number of chunks of a `setWatches` request that are not issued yet. All later requests wait for them.
+    /// The number of chunks of a `setWatches` request that are not issued yet. All later requests
+    /// wait for them.
     unissued_chunk_count: u32,
     /// The number of issued requests that await a result.
     in_flight_count: u32,
-    /// The number of in-flight requests whose response can grow with the number of znodes (see `is_list`).
+    /// The number of in-flight requests whose response can grow with the number of znodes (see
+    /// `is_list`).
     in_flight_list_count: u32,
-    /// The sequence number that the edge gave this connection's last write, or 0 if it has issued no write.
+    /// The sequence number that the edge gave this connection's last write, or 0 if it has issued
+    /// no write.
     last_write_sequence: u64,
     /// The zxid of the last response from the realm.
     pub(super) last_reply_zxid: u64,
@@ -88,7 +99,8 @@ pub struct Session {
     pub(super) request_bytes: usize,
     /// The last zxid that the client has seen, from its handshake request.
     pub(super) last_zxid: i64,
-    /// Whether the client's handshake included the optional `readOnly` field. The response includes it only in that case.
+    /// Whether the client's handshake included the optional `readOnly` field. The response includes
+    /// it only in that case.
     pub(super) has_read_only_flag: bool,
     /// Whether the session's password is derived from the cluster's secret.
     pub(super) has_secret: bool,
@@ -139,7 +151,8 @@ impl Session {
     /// Handles the end of the session, or its move to another connection.
     pub fn on_session_lost(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         match self.phase {
-            // `on_connected` sees this flag when the handshake's reply arrives, and closes the connection.
+            // `on_connected` sees this flag when the handshake's reply arrives, and closes the
+            // connection.
             Phase::Opening => self.is_lost = true,
             // The last response may wait behind a long read.
             Phase::Closing if self.queue.is_empty() => {}
@@ -183,7 +196,10 @@ impl Session {
                 || self.in_flight_list_count as usize >= PENDING_LISTS_MAX
                 || self.precheck.blocks_input()
                 || self.is_at_long_read_limit();
-            if is_output_full || matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_)) || is_queue_full {
+            if is_output_full
+                || matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_))
+                || is_queue_full
+            {
                 break StopReason::SessionBusy;
             }
             if !cx.can_admit() {
@@ -213,7 +229,11 @@ impl Session {
         };
         let is_login = matches!(header.opcode, op::AUTH | op::SASL);
         let is_authenticated = is_login || self.has_required_auth(door);
-        if header.opcode == op::PING && is_authenticated && self.queue.is_empty() && self.long_reads.is_none() {
+        if header.opcode == op::PING
+            && is_authenticated
+            && self.queue.is_empty()
+            && self.long_reads.is_none()
+        {
             return self.on_ping(door, cx, header.xid);
         }
         door.edge_stats().outstanding_requests.add(1);
@@ -225,19 +245,33 @@ impl Session {
             state: RequestState::Disconnect,
             is_scan: false,
         };
-        let ready_state = |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
-        let flags_response = keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
+        let ready_state =
+            |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
+        let flags_response =
+            keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
         let state = match classify(header.opcode, record, self.ids()) {
             _ if !is_authenticated => {
-                door.log_denial(self, cx.now, op::name(header.opcode), b"", "zk-required-auth is not satisfied");
+                door.log_denial(
+                    self,
+                    cx.now,
+                    op::name(header.opcode),
+                    b"",
+                    "zk-required-auth is not satisfied",
+                );
                 ready_state(code::AUTH_REQUIRED, true)
             }
             Ok(_) if flags_response.is_some() => {
                 self.is_keeper = true;
-                RequestState::Ready { err: code::OK, body: flags_response.unwrap_or_default(), close_after: false }
+                RequestState::Ready {
+                    err: code::OK,
+                    body: flags_response.unwrap_or_default(),
+                    close_after: false,
+                }
             }
             Ok(RequestKind::TooManyWatches) => ready_state(code::BAD_ARGUMENTS, false),
-            Ok(RequestKind::Realm) if header.opcode == op::CLOSE_SESSION && self.scope == Scope::Local => {
+            Ok(RequestKind::Realm)
+                if header.opcode == op::CLOSE_SESSION && self.scope == Scope::Local =>
+            {
                 door.stats.local_sessions.close(self.id);
                 ready_state(code::OK, true)
             }
@@ -247,7 +281,10 @@ impl Session {
                     self.upgrade_if_needed(door, cx, header.opcode, record);
                 }
                 let is_held = self.hold_for_precheck(door, cx, header.opcode) || request.is_scan;
-                if self.issued_count == self.queue.len() && self.can_issue(header.opcode) && !is_held {
+                if self.issued_count == self.queue.len()
+                    && self.can_issue(header.opcode)
+                    && !is_held
+                {
                     let state = self.issue(cx, header.opcode, record, false);
                     self.push(QueuedRequest { state, ..request });
                     self.issued_count += 1;
@@ -258,7 +295,9 @@ impl Session {
             Ok(RequestKind::WatchOp) => RequestState::Deferred(record.into()),
             Ok(RequestKind::Ping) => ready_state(code::OK, false),
             Ok(RequestKind::AclTooLong) => ready_state(code::INVALID_ACL, false),
-            Ok(RequestKind::WhoAmI) => RequestState::Ready { err: code::OK, body: self.who_am_i(), close_after: false },
+            Ok(RequestKind::WhoAmI) => {
+                RequestState::Ready { err: code::OK, body: self.who_am_i(), close_after: false }
+            }
             Ok(RequestKind::Auth) => match self.on_auth(door, cx.now, record) {
                 true => ready_state(code::OK, false),
                 false => {
@@ -272,9 +311,12 @@ impl Session {
             }
             Ok(RequestKind::Unknown) => ready_state(code::UNIMPLEMENTED, true),
             Err(DecodeError::BadLength { .. }) => RequestState::Disconnect,
-            Err(DecodeError::Truncated | DecodeError::BadMultiOp(_)) => ready_state(code::MARSHALLING_ERROR, false),
+            Err(DecodeError::Truncated | DecodeError::BadMultiOp(_)) => {
+                ready_state(code::MARSHALLING_ERROR, false)
+            }
         };
-        if matches!(state, RequestState::Ready { close_after: true, .. } | RequestState::Disconnect) {
+        if matches!(state, RequestState::Ready { close_after: true, .. } | RequestState::Disconnect)
+        {
             self.phase = Phase::Closing;
         }
         self.push(QueuedRequest { state, ..request });
@@ -293,15 +335,24 @@ impl Session {
 
     /// The memory used by the queue and the client's ids, in bytes.
     pub(super) fn queue_bytes(&self) -> usize {
-        self.request_bytes + self.queue.capacity() * size_of::<QueuedRequest>() + self.ids.bytes().len()
+        self.request_bytes
+            + self.queue.capacity() * size_of::<QueuedRequest>()
+            + self.ids.bytes().len()
     }
 
-    /// Responds to a ping on an idle connection. This is the most common request, so it bypasses the queue.
+    /// Responds to a ping on an idle connection. This is the most common request, so it bypasses
+    /// the queue.
     fn on_ping(&self, door: &Zk, cx: &mut Cx<'_>, xid: i32) {
         door.edge_stats().packets_sent.add(1);
         door.edge_stats().latencies.record(0);
         let now_ms = cx.now.as_millis();
-        self.stats.record_response(CompletedRequest { xid, opcode: op::PING, zxid: door.zxid, now_ms, latency_us: 0 });
+        self.stats.record_response(CompletedRequest {
+            xid,
+            opcode: op::PING,
+            zxid: door.zxid,
+            now_ms,
+            latency_us: 0,
+        });
         let mut reply = [0; 20];
         reply[3] = 16;
         reply[4..8].copy_from_slice(&xid.to_be_bytes());
@@ -317,13 +368,23 @@ impl Session {
                 && !matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2)
     }
 
-    /// Returns the class of a request. While membership changes are disabled, a `reconfig` counts as an ordinary write, which the
-    /// realm rejects.
+    /// Returns the class of a request. While membership changes are disabled, a `reconfig` counts
+    /// as an ordinary write, which the realm rejects.
     pub(super) fn class_of(&self, opcode: i32) -> RequestClass {
-        if opcode == op::RECONFIG && self.is_reconfig_enabled { RequestClass::Reconfig } else { class_of(opcode) }
+        if opcode == op::RECONFIG && self.is_reconfig_enabled {
+            RequestClass::Reconfig
+        } else {
+            class_of(opcode)
+        }
     }
 
-    fn issue(&mut self, cx: &mut Cx<'_>, opcode: i32, record: &[u8], is_scan: bool) -> RequestState {
+    fn issue(
+        &mut self,
+        cx: &mut Cx<'_>,
+        opcode: i32,
+        record: &[u8],
+        is_scan: bool,
+    ) -> RequestState {
         let class = self.class_of(opcode);
         if self.in_flight_count == 0 {
             self.in_flight_class = class;
@@ -332,7 +393,11 @@ impl Session {
         self.in_flight_list_count += u32::from(is_list(opcode));
         if class == RequestClass::Reconfig {
             self.read_config(cx);
-            return RequestState::Reconfig(Box::new(Reconfig::new(record, cx.now, self.timeout_ms)));
+            return RequestState::Reconfig(Box::new(Reconfig::new(
+                record,
+                cx.now,
+                self.timeout_ms,
+            )));
         }
         if class == RequestClass::Write {
             self.write_guard = self.owner_token.upgrade();
@@ -358,12 +423,19 @@ impl Session {
         }
         if matches!(opcode, op::SET_WATCHES | op::SET_WATCHES2) {
             let chunks = watch_ops::split_set_watches(record);
-            chunks.iter().take(CHUNKS_IN_FLIGHT_MAX).for_each(|chunk| self.issue_query(cx, opcode, chunk));
+            chunks
+                .iter()
+                .take(CHUNKS_IN_FLIGHT_MAX)
+                .for_each(|chunk| self.issue_query(cx, opcode, chunk));
             self.unissued_chunk_count = chunks.len().saturating_sub(CHUNKS_IN_FLIGHT_MAX) as u32;
             return RequestState::SetWatches(chunks);
         }
         let is_keeper_multi = opcode == op::MULTI_READ && self.is_keeper;
-        self.issue_query(cx, if is_keeper_multi { internal_op::KEEPER_MULTI_READ } else { opcode }, record);
+        self.issue_query(
+            cx,
+            if is_keeper_multi { internal_op::KEEPER_MULTI_READ } else { opcode },
+            record,
+        );
         RequestState::Issued(match opcode {
             op::EXISTS
             | op::GET_DATA
@@ -380,7 +452,9 @@ impl Session {
         let query = Query { session: self.id, ids: self.ids.bytes(), opcode, record };
         match self.in_flight_class == RequestClass::Quorum {
             true => cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out)),
-            false => cx.read_after(RealmId::Tree, self.last_write_sequence, 0, |out| query.write(out)),
+            false => {
+                cx.read_after(RealmId::Tree, self.last_write_sequence, 0, |out| query.write(out))
+            }
         }
     }
 
@@ -435,7 +509,9 @@ impl Session {
             return cx.close("a four-letter word");
         }
         self.last_reply_zxid = zxid;
-        if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) = self.queue.front_mut() {
+        if let Some(QueuedRequest { state: RequestState::SetWatches(chunks), opcode, .. }) =
+            self.queue.front_mut()
+        {
             let opcode = *opcode;
             let chunk = chunks.pop_front().expect("a response to a chunk");
             let is_last = chunks.is_empty();
@@ -481,10 +557,12 @@ impl Session {
         request
     }
 
-    /// Responds to the finished requests at the front of the queue, and issues as many deferred requests as possible.
+    /// Responds to the finished requests at the front of the queue, and issues as many deferred
+    /// requests as possible.
     pub(super) fn process_queue(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         loop {
-            // The door answers a watch operation itself, as soon as the operation reaches the front of the queue.
+            // The door answers a watch operation itself, as soon as the operation reaches the front
+            // of the queue.
             let is_answered_by_door = |request: &QueuedRequest| match request.state {
                 RequestState::Deferred(_) => is_watch_op(request.opcode),
                 _ => !request.state.is_issued(),
@@ -504,14 +582,18 @@ impl Session {
 
     /// Issues the next request. Returns false if no request can be issued now.
     fn issue_next(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
-        let Some(opcode) = self.queue.get(self.issued_count).map(|next| next.opcode) else { return false };
+        let Some(opcode) = self.queue.get(self.issued_count).map(|next| next.opcode) else {
+            return false;
+        };
         if self.precheck.blocks_input() && self.issued_count + 1 == self.queue.len() {
             self.begin_precheck(cx);
             return false;
         }
         let can_issue = !is_watch_op(opcode) && self.can_issue(opcode);
-        // A scan that has taken the node's lock must be issued, so the connection must remain the session's owner until then.
-        let _owner_guard = self.queue[self.issued_count].is_scan.then(|| self.owner_token.upgrade());
+        // A scan that has taken the node's lock must be issued, so the connection must remain the
+        // session's owner until then.
+        let _owner_guard =
+            self.queue[self.issued_count].is_scan.then(|| self.owner_token.upgrade());
         if self.close_if_replaced(cx) {
             return false;
         }
@@ -526,9 +608,14 @@ impl Session {
                 true
             }
             // The request must wait. It is tried again when the next result arrives.
-            RequestState::Deferred(_) if !can_issue || self.in_flight_count > 0 && !cx.can_admit() => false,
             RequestState::Deferred(_)
-                if next_request.is_scan && !door.scans.try_begin(cx.conn, &door.stats.scan_lock) =>
+                if !can_issue || self.in_flight_count > 0 && !cx.can_admit() =>
+            {
+                false
+            }
+            RequestState::Deferred(_)
+                if next_request.is_scan
+                    && !door.scans.try_begin(cx.conn, &door.stats.scan_lock) =>
             {
                 false
             }
@@ -547,7 +634,9 @@ impl Session {
     fn respond_locally(&mut self, door: &mut Zk, cx: &mut Cx<'_>, request: QueuedRequest) {
         self.record_reply(door, &request, cx.now);
         let (err, body, close_after) = match request.state {
-            RequestState::Disconnect => return self.close_after_output(cx, "invalid length in a request record"),
+            RequestState::Disconnect => {
+                return self.close_after_output(cx, "invalid length in a request record");
+            }
             RequestState::Ready { err, body, close_after } => (err, body, close_after),
             RequestState::Deferred(record) => {
                 let (err, body) = self.on_watch_op(door, cx, request.opcode, &record);
@@ -562,8 +651,8 @@ impl Session {
             _ if err == code::AUTH_REQUIRED => 0,
             // ZooKeeper sends this zxid for a request that it did not process.
             _ if err == code::UNIMPLEMENTED => -1,
-            // The zxids of responses must not decrease, and the edge's zxid may be higher than those of the responses that are
-            // still to come.
+            // The zxids of responses must not decrease, and the edge's zxid may be higher than
+            // those of the responses that are still to come.
             _ if self.in_flight_count > 0 => self.last_reply_zxid as i64,
             _ => door.zxid as i64,
         };
@@ -581,6 +670,12 @@ impl Session {
         edge_stats.latencies.record(latency_us);
         let QueuedRequest { xid, opcode, .. } = *request;
         let now_ms = now.as_millis();
-        self.stats.record_response(CompletedRequest { xid, opcode, zxid: door.zxid, now_ms, latency_us });
+        self.stats.record_response(CompletedRequest {
+            xid,
+            opcode,
+            zxid: door.zxid,
+            now_ms,
+            latency_us,
+        });
     }
 }

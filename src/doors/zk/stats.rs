@@ -1,4 +1,5 @@
-//! The statistics for the four-letter words, admin pages and metrics, per edge and for the whole node.
+//! The statistics for the four-letter words, admin pages and metrics, per edge and for the whole
+//! node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -46,7 +47,8 @@ pub struct EdgeStats {
     pub watches: Counter,
     pub auth_failures: Counter,
     pub latencies: Latencies,
-    /// The number of data watches, of connections that have a watch, and of paths that have a data watch.
+    /// The number of data watches, of connections that have a watch, and of paths that have a data
+    /// watch.
     pub data_watches: Counter,
     pub watching_conns: Counter,
     pub watched_paths: Counter,
@@ -82,9 +84,11 @@ pub struct EnsembleStats {
     pub voters: Counter,
     /// The leader's id, or 0 if there is no leader.
     pub leader: Counter,
-    /// The number of members that are in contact with this node if it is the leader, and otherwise 0.
+    /// The number of members that are in contact with this node if it is the leader, and
+    /// otherwise 0.
     pub followers: Counter,
-    /// The monotonic time at which this node became the leader. It is meaningful only while the node leads.
+    /// The monotonic time at which this node became the leader. It is meaningful only while the
+    /// node leads.
     pub leading_since_ms: Counter,
 }
 
@@ -142,8 +146,10 @@ impl ServerStats {
         // A single node reports itself as standalone.
         if cluster_view.members.len() > 1 {
             let is_leader = cluster_view.leader == Some(cluster_view.node_id);
-            let is_voter =
-                cluster_view.members.iter().any(|member| member.node == cluster_view.node_id && member.is_voter);
+            let is_voter = cluster_view
+                .members
+                .iter()
+                .any(|member| member.node == cluster_view.node_id && member.is_voter);
             let mode = match (is_leader, is_voter) {
                 (true, _) => Mode::Leader,
                 (false, true) => Mode::Follower,
@@ -155,7 +161,11 @@ impl ServerStats {
             let voter_count = cluster_view.members.iter().filter(|member| member.is_voter).count();
             self.ensemble.leader.set(cluster_view.leader.map_or(0, |node| u64::from(node.0)));
             self.ensemble.voters.set(voter_count as u64);
-            self.ensemble.followers.set(if is_leader { cluster_view.live.followers.read() } else { 0 });
+            self.ensemble.followers.set(if is_leader {
+                cluster_view.live.followers.read()
+            } else {
+                0
+            });
             self.mode.store(mode as u8, Ordering::Relaxed);
         }
         let tree = state.machine.tree();
@@ -167,7 +177,8 @@ impl ServerStats {
         self.tree.sessions.set(sessions);
         self.listings.dump.fill(self.listings.last_dump_request(), || {
             let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-            let ephemerals = tree.ephemerals().map(|(session, paths)| (session, paths.map(to_text).collect()));
+            let ephemerals =
+                tree.ephemerals().map(|(session, paths)| (session, paths.map(to_text).collect()));
             Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemerals.collect() }
         });
     }

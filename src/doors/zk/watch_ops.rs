@@ -14,7 +14,8 @@ use super::{Zk, wire};
 /// The maximum number of watches that are restored with one read of the realm.
 const WATCHES_PER_CHUNK: usize = 16;
 
-/// The maximum number of such reads that a connection has in flight. Each path may cost a disk read, during which writes wait.
+/// The maximum number of such reads that a connection has in flight. Each path may cost a disk
+/// read, during which writes wait.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = VECTOR_COUNT;
 
 /// The cost of adding one watch, in the unit of `Cx::spend`.
@@ -33,7 +34,8 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
         let mut paths = strings(vector).peekable();
         while paths.peek().is_some() {
             let mut chunk = since_zxid.to_vec();
-            // A chunk holds paths of only one vector. Write a length of 0 for each vector before it.
+            // A chunk holds paths of only one vector. Write a length of 0 for each vector before
+            // it.
             chunk.resize(8 + 4 * index, 0);
             let count_offset = chunk.len();
             chunk.put_i32(0);
@@ -54,8 +56,15 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
 }
 
 impl Session {
-    /// Handles `addWatch`, `checkWatches` or `removeWatches`. Returns the error code and the body of the response.
-    pub(super) fn on_watch_op(&mut self, door: &mut Zk, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) -> (i32, Vec<u8>) {
+    /// Handles `addWatch`, `checkWatches` or `removeWatches`. Returns the error code and the body
+    /// of the response.
+    pub(super) fn on_watch_op(
+        &mut self,
+        door: &mut Zk,
+        cx: &mut Cx<'_>,
+        opcode: i32,
+        record: &[u8],
+    ) -> (i32, Vec<u8>) {
         let mut reader = Reader::new(record);
         let (Ok(path), Ok(watch_type)) = (reader.bytes(), reader.i32()) else {
             return (code::MARSHALLING_ERROR, Vec::new());
@@ -96,8 +105,9 @@ impl Session {
         (if has_watch { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// Restores a reconnected client's watches. `missed_events` holds one byte per watch: the type of the event that the watch
-    /// has missed, or `event::NONE`. A watch that has missed an event fires at once, and the other watches are registered.
+    /// Restores a reconnected client's watches. `missed_events` holds one byte per watch: the type
+    /// of the event that the watch has missed, or `event::NONE`. A watch that has missed an event
+    /// fires at once, and the other watches are registered.
     pub(super) fn restore_watches(
         &mut self,
         door: &mut Zk,

@@ -1,7 +1,7 @@
 //! ZooKeeper's two watch tables, for data and for children, indexed by path and by connection.
 //!
-//! A watch belongs to its connection, not to the session, and ends with the connection. A connection gets one event per change
-//! and table, even if it watches in several modes.
+//! A watch belongs to its connection, not to the session, and ends with the connection. A
+//! connection gets one event per change and table, even if it watches in several modes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +38,8 @@ enum PathSet {
     Many(BTreeSet<Arc<[u8]>>, usize),
 }
 
-/// The connections that watch one path, each with its `mode` bits. Most paths have a single watcher.
+/// The connections that watch one path, each with its `mode` bits. Most paths have a single
+/// watcher.
 #[derive(Debug)]
 enum Watchers {
     One(ConnId, u8),
@@ -56,16 +57,16 @@ struct Table {
 pub struct Watches {
     data_table: Table,
     child_table: Table,
-    /// The number of recursive watches, by the length of their path. After a change, only the ancestors whose paths have one of
-    /// these lengths need to be looked up.
+    /// The number of recursive watches, by the length of their path. After a change, only the
+    /// ancestors whose paths have one of these lengths need to be looked up.
     recursive_counts: BTreeMap<usize, usize>,
     by_conn: PathsByConn,
     /// The watched paths of closed connections that have not been removed yet.
     closed_conns: Vec<(ConnId, PathSet)>,
 }
 
-/// Each connection's watched paths. They are indexed by `ConnId::slot`, so that an event for thousands of watchers needs no
-/// search per watcher.
+/// Each connection's watched paths. They are indexed by `ConnId::slot`, so that an event for
+/// thousands of watchers needs no search per watcher.
 #[derive(Debug, Default)]
 struct PathsByConn {
     /// The generation of the connection in each slot, and its paths.
@@ -173,7 +174,9 @@ impl PathsByConn {
     }
 
     fn iter(&self) -> impl Iterator<Item = (ConnId, &PathSet)> {
-        (0..).zip(&self.slots).map(|(slot, (generation, paths))| (ConnId { slot, generation: *generation }, paths))
+        (0..)
+            .zip(&self.slots)
+            .map(|(slot, (generation, paths))| (ConnId { slot, generation: *generation }, paths))
     }
 }
 
@@ -210,8 +213,8 @@ impl Watchers {
         }
     }
 
-    /// Removes the one-time watches. Calls `visit` for each watcher, with its connection and with true if it has no watch left.
-    /// Returns false if no watchers remain.
+    /// Removes the one-time watches. Calls `visit` for each watcher, with its connection and with
+    /// true if it has no watch left. Returns false if no watchers remain.
     fn consume(&mut self, mut visit: impl FnMut(ConnId, bool)) -> bool {
         match self {
             Watchers::One(conn, modes) => {
@@ -219,7 +222,8 @@ impl Watchers {
                 visit(*conn, *modes == 0);
                 *modes != 0
             }
-            // Usually all watches are one-time. Dropping the whole map avoids rebalancing it after each removal.
+            // Usually all watches are one-time. Dropping the whole map avoids rebalancing it after
+            // each removal.
             Watchers::Many(map) if map.values().all(|modes| *modes == mode::ONCE) => {
                 std::mem::take(map).into_keys().for_each(|conn| visit(conn, true));
                 false
@@ -280,8 +284,8 @@ impl Watches {
         })
     }
 
-    /// The estimated memory of a connection's watches, in bytes. A path that several connections watch counts in full for each of
-    /// them.
+    /// The estimated memory of a connection's watches, in bytes. A path that several connections
+    /// watch counts in full for each of them.
     pub fn conn_bytes(&self, conn: ConnId) -> usize {
         self.by_conn.get(conn).map_or(0, |paths| match paths {
             PathSet::None => 0,
@@ -290,8 +294,8 @@ impl Watches {
         })
     }
 
-    /// Returns the number of data watches, of connections that have a watch, and of paths that have a data watch. Unlike
-    /// ZooKeeper, it also counts connections that have only child watches.
+    /// Returns the number of data watches, of connections that have a watch, and of paths that have
+    /// a data watch. Unlike ZooKeeper, it also counts connections that have only child watches.
     pub fn summary(&self) -> (usize, usize, usize) {
         (self.data_table.count, self.by_conn.count, self.data_table.paths.len())
     }
@@ -309,7 +313,8 @@ impl Watches {
         match (old_modes & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
             (false, true) => *self.recursive_counts.entry(path.len()).or_default() += 1,
             (true, false) => {
-                let count = self.recursive_counts.get_mut(&path.len()).expect("the watch was counted");
+                let count =
+                    self.recursive_counts.get_mut(&path.len()).expect("the watch was counted");
                 *count -= 1;
                 if *count == 0 {
                     self.recursive_counts.remove(&path.len());
@@ -317,13 +322,15 @@ impl Watches {
             }
             _ => {}
         }
-        let table = if kind == WatchKind::Data { &mut self.data_table } else { &mut self.child_table };
+        let table =
+            if kind == WatchKind::Data { &mut self.data_table } else { &mut self.child_table };
         table.count += usize::from(old_modes == 0);
         table.count -= usize::from(modes == 0);
         if modes != 0 {
             let conn_path = self.by_conn.get(conn).and_then(|paths| paths.get(path));
             // All watchers of a path share one copy of it.
-            let known_path = conn_path.or_else(|| table.paths.get_key_value(path).map(|(path, _)| path));
+            let known_path =
+                conn_path.or_else(|| table.paths.get_key_value(path).map(|(path, _)| path));
             let shared_path: Arc<[u8]> = known_path.cloned().unwrap_or_else(|| path.into());
             self.by_conn.insert(conn, shared_path.clone());
             return table.set(shared_path, conn, modes);
@@ -336,8 +343,8 @@ impl Watches {
 
     /// Adds modes to a connection's watch on a path.
     pub fn add(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
-        // Free at least as much memory as the new watch takes. Otherwise clients could add watches faster than the door removes
-        // the watches of closed connections.
+        // Free at least as much memory as the new watch takes. Otherwise clients could add watches
+        // faster than the door removes the watches of closed connections.
         let mut freed_bytes = 0;
         while freed_bytes < WATCH_BYTES + path.len() && self.has_pending_cleanup() {
             freed_bytes += self.cleanup_step();
@@ -345,14 +352,16 @@ impl Watches {
         self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
     }
 
-    /// Removes modes from a connection's watch on a path. Returns true if the watch had any of them.
+    /// Removes modes from a connection's watch on a path. Returns true if the watch had any of
+    /// them.
     pub fn remove(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) -> bool {
         let old_modes = self.modes(kind, path, conn);
         self.set(kind, path, conn, old_modes & !modes);
         old_modes & modes != 0
     }
 
-    /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there may be thousands of them.
+    /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there
+    /// may be thousands of them.
     pub fn on_closed(&mut self, conn: ConnId) {
         self.closed_conns.extend(self.by_conn.take(conn).map(|paths| (conn, paths)));
     }
@@ -364,7 +373,8 @@ impl Watches {
 
     /// Removes one watched path of a closed connection, and returns the number of bytes freed.
     pub fn cleanup_step(&mut self) -> usize {
-        let Some((conn, path)) = self.closed_conns.last_mut().and_then(|(conn, paths)| Some((*conn, paths.pop()?)))
+        let Some((conn, path)) =
+            self.closed_conns.last_mut().and_then(|(conn, paths)| Some((*conn, paths.pop()?)))
         else {
             self.closed_conns.pop();
             return 0;
@@ -374,8 +384,8 @@ impl Watches {
         WATCH_BYTES + path.len()
     }
 
-    /// Appends the connections that must be notified of a change at `path` to `recipients`, without duplicates. Removes the
-    /// one-time watches on `path`.
+    /// Appends the connections that must be notified of a change at `path` to `recipients`, without
+    /// duplicates. Removes the one-time watches on `path`.
     pub fn fire(&mut self, kind: WatchKind, path: &[u8], recipients: &mut Vec<ConnId>) {
         let start = recipients.len();
         let (table, other_table) = match kind {
@@ -414,7 +424,9 @@ impl Watches {
         }
         for &length in self.recursive_counts.range(..path.len()).map(|(length, _)| length).rev() {
             let is_ancestor = length == 1 || path[length] == b'/';
-            if let Some(watchers) = self.data_table.paths.get(&path[..length]).filter(|_| is_ancestor) {
+            if let Some(watchers) =
+                self.data_table.paths.get(&path[..length]).filter(|_| is_ancestor)
+            {
                 watchers.for_each(|conn, modes| {
                     if modes & mode::RECURSIVE != 0 {
                         recipients.push(conn);
@@ -426,9 +438,17 @@ impl Watches {
 
     /// Each connection with the paths that it watches in the data table.
     pub fn by_conn(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
-        self.by_conn.iter().filter(|(_, paths)| !matches!(paths, PathSet::None)).map(move |(conn, paths)| {
-            (conn, paths.iter().map(|path| &path[..]).filter(move |path| self.data_table.modes(path, conn) != 0))
-        })
+        self.by_conn.iter().filter(|(_, paths)| !matches!(paths, PathSet::None)).map(
+            move |(conn, paths)| {
+                (
+                    conn,
+                    paths
+                        .iter()
+                        .map(|path| &path[..])
+                        .filter(move |path| self.data_table.modes(path, conn) != 0),
+                )
+            },
+        )
     }
 }
 
@@ -459,10 +479,13 @@ mod tests {
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [2]);
         assert!(watches.remove(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT));
         assert!(!watches.remove(WatchKind::Data, b"/a", conn(2), mode::ANY));
-        assert!(watches.is_empty() && watches.by_conn.count == 0 && watches.data_table.paths.is_empty());
+        assert!(
+            watches.is_empty() && watches.by_conn.count == 0 && watches.data_table.paths.is_empty()
+        );
     }
 
-    /// Runs random operations on the watch tables and on a plain map, and checks that both give the same results.
+    /// Runs random operations on the watch tables and on a plain map, and checks that both give the
+    /// same results.
     #[test]
     fn tables_agree_with_a_model() {
         let mut rng = quorate_base::Rng::new(5);
@@ -492,9 +515,13 @@ mod tests {
                 }
                 _ => {
                     let is_match = |key: &(bool, String, u32)| key.0 == is_data && key.1 == path;
-                    let recipients: Vec<u32> = model.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
+                    let recipients: Vec<u32> =
+                        model.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
                     assert_eq!(fire(&mut watches, kind, &path), recipients);
-                    model.iter_mut().filter(|(key, _)| is_match(key)).for_each(|(_, modes)| *modes &= !mode::ONCE);
+                    model
+                        .iter_mut()
+                        .filter(|(key, _)| is_match(key))
+                        .for_each(|(_, modes)| *modes &= !mode::ONCE);
                 }
             }
             model.retain(|_, modes| *modes != 0);

@@ -1,12 +1,13 @@
-//! Frames, handshakes, headers and events of the ZooKeeper protocol. The tree realm encodes the records of operations.
+//! Frames, handshakes, headers and events of the ZooKeeper protocol. The tree realm encodes the
+//! records of operations.
 
 use quorate_realms::tree::jute::{self, Reader, Write};
 
 /// The default limit on a frame's body in bytes, the same as ZooKeeper's.
 pub const DEFAULT_FRAME_MAX: u32 = 0xf_ffff;
 
-/// The highest value to which the limit on a frame's body can be set, in bytes. A request of this size still fits into a batch
-/// after the server has added its envelope and the client's auth ids.
+/// The highest value to which the limit on a frame's body can be set, in bytes. A request of this
+/// size still fits into a batch after the server has added its envelope and the client's auth ids.
 pub const FRAME_LIMIT: u32 = (2 << 20) - (16 << 10);
 
 /// The reserved values of `xid`, ZooKeeper's request id.
@@ -24,8 +25,8 @@ pub struct BadLength {
     pub max: u32,
 }
 
-/// Returns the first frame's body and its size including the length field, or `Ok(None)` if the frame is incomplete. `max` is the
-/// limit on the body in bytes.
+/// Returns the first frame's body and its size including the length field, or `Ok(None)` if the
+/// frame is incomplete. `max` is the limit on the body in bytes.
 pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadLength> {
     let Some((header, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
     let length = i32::from_be_bytes(*header);
@@ -63,8 +64,8 @@ pub struct ConnectRequest<'a> {
     pub timeout_ms: i32,
     pub session: u64,
     pub password: Option<&'a [u8]>,
-    /// Whether the client accepts a read-only server. `None` for an old client, which neither sends this flag nor expects it in
-    /// the response.
+    /// Whether the client accepts a read-only server. `None` for an old client, which neither sends
+    /// this flag nor expects it in the response.
     pub read_only: Option<bool>,
 }
 
@@ -144,7 +145,8 @@ pub fn write_response(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32, body: &[
     });
 }
 
-/// Writes a watch event. `zxid` is -1 for a change that the client missed while it was disconnected.
+/// Writes a watch event. `zxid` is -1 for a change that the client missed while it was
+/// disconnected.
 pub fn write_event(out: &mut Vec<u8>, zxid: i64, kind: u8, path: &[u8]) {
     const CONNECTED: i32 = 3;
     write_frame(out, |out| {
@@ -157,7 +159,8 @@ pub fn write_event(out: &mut Vec<u8>, zxid: i64, kind: u8, path: &[u8]) {
     });
 }
 
-/// Derives a session's password as ZooKeeper does, so that clients can resume their sessions after an import.
+/// Derives a session's password as ZooKeeper does, so that clients can resume their sessions after
+/// an import.
 pub fn password(session: u64) -> [u8; 16] {
     // The linear congruential generator of `java.util.Random`.
     const MULTIPLIER: u64 = 0x5_deec_e66d;
@@ -182,8 +185,14 @@ mod tests {
 
     #[test]
     fn passwords_match_zookeeper() {
-        assert_eq!(password(0x0100_0000_0000_0001).to_vec(), hex("054cc74a37327db215e702e20c73f005"));
-        assert_eq!(password(0x0100_08b3_13e4_0000).to_vec(), hex("5e65edaa93ce63d36cd29b3e94e897e0"));
+        assert_eq!(
+            password(0x0100_0000_0000_0001).to_vec(),
+            hex("054cc74a37327db215e702e20c73f005")
+        );
+        assert_eq!(
+            password(0x0100_08b3_13e4_0000).to_vec(),
+            hex("5e65edaa93ce63d36cd29b3e94e897e0")
+        );
     }
 
     #[test]
@@ -193,7 +202,10 @@ mod tests {
         let (body, frame_bytes) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
         assert_eq!(frame_bytes, bytes.len());
         let connect = ConnectRequest::read(body).unwrap();
-        assert_eq!((connect.timeout_ms, connect.session, connect.read_only), (30_000, 0, Some(false)));
+        assert_eq!(
+            (connect.timeout_ms, connect.session, connect.read_only),
+            (30_000, 0, Some(false))
+        );
         assert_eq!(ConnectRequest::read(&body[..44]).unwrap().read_only, None);
         assert!(ConnectRequest::read(&body[..43]).is_err());
     }
@@ -210,7 +222,10 @@ mod tests {
     fn a_ping_is_parsed_and_answered() {
         let bytes = hex("00000008 fffffffe 0000000b");
         let (body, _) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
-        assert_eq!(RequestHeader::split(body), Ok((RequestHeader { xid: xid::PING, opcode: 11 }, &[][..])));
+        assert_eq!(
+            RequestHeader::split(body),
+            Ok((RequestHeader { xid: xid::PING, opcode: 11 }, &[][..]))
+        );
         let mut out = Vec::new();
         write_response(&mut out, xid::PING, 7, 0, &[]);
         assert_eq!(out, hex("00000010 fffffffe 0000000000000007 00000000"));

@@ -1,6 +1,8 @@
-//! The four-letter words, in ZooKeeper's formats. A connection that starts with such a word receives a text and is then closed.
+//! The four-letter words, in ZooKeeper's formats. A connection that starts with such a word
+//! receives a text and is then closed.
 //!
-//! Counters and lists cover the whole node. `wchs` counts a path once for each edge that watches it.
+//! Counters and lists cover the whole node. `wchs` counts a path once for each edge that watches
+//! it.
 
 use std::fmt::Write;
 
@@ -10,9 +12,10 @@ use super::Zk;
 use super::listings::{SessionPaths, sessions_by_path};
 use super::stats::{Mode, ServerStats};
 
-/// The version that the door reports: the ZooKeeper release that it imitates, followed by quorate's version. Some tools require
-/// the build date at the end.
-pub const VERSION: &str = concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
+/// The version that the door reports: the ZooKeeper release that it imitates, followed by quorate's
+/// version. Some tools require the build date at the end.
+pub const VERSION: &str =
+    concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
 
 /// The response of a node that has no leader.
 const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
@@ -72,7 +75,12 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
         }
         Word::Envi => {
             let _ = writeln!(text, "Environment:\nzookeeper.version={VERSION}");
-            let _ = writeln!(text, "os.name={}\nos.arch={}", std::env::consts::OS, std::env::consts::ARCH);
+            let _ = writeln!(
+                text,
+                "os.name={}\nos.arch={}",
+                std::env::consts::OS,
+                std::env::consts::ARCH
+            );
         }
         Word::Wchs => {
             let stats = &door.stats;
@@ -107,7 +115,8 @@ pub fn list_watches(word: Word, watches: SessionPaths) -> String {
 /// Writes the response to a word that needed data from the realm.
 pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut Vec<u8>) {
     let read_stat = |index: usize| {
-        body.get(index * 8..index * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
+        body.get(index * 8..index * 8 + 8)
+            .map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
     // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
     let node_count = read_stat(0) + 1;
@@ -136,13 +145,20 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
                 };
             }
         }
-        Word::Dirs => _ = writeln!(text, "datadir_size: {tree_size_bytes}\nlogdir_size: {tree_size_bytes}"),
+        Word::Dirs => {
+            _ = writeln!(text, "datadir_size: {tree_size_bytes}\nlogdir_size: {tree_size_bytes}")
+        }
         Word::Dump => {
             out.extend_from_slice(body);
             let conns = door.stats.conns();
             let _ = writeln!(text, "Connections dump:\nConnections Sets (1)/({}):", conns.len());
             for conn in conns {
-                let _ = writeln!(text, "\tip: /{} sessionId: 0x{:x}", conn.remote_addr, conn.session.get());
+                let _ = writeln!(
+                    text,
+                    "\tip: /{} sessionId: 0x{:x}",
+                    conn.remote_addr,
+                    conn.session.get()
+                );
             }
         }
         _ => unreachable!("the other words need no query"),
@@ -176,9 +192,14 @@ pub fn round_mean(mean: f64) -> Value {
     serde_json::json!((mean * 10_000.0).round() / 10_000.0)
 }
 
-/// The values for the four-letter word `mntr`, with ZooKeeper's names and mostly in its order. `tree_stats` holds the number of
-/// znodes, the number of ephemeral znodes, the size of the tree in bytes and the number of sessions.
-pub fn monitor_values(stats: &ServerStats, tree_stats: [u64; 4], now_ms: u64) -> Vec<(&'static str, Value)> {
+/// The values for the four-letter word `mntr`, with ZooKeeper's names and mostly in its order.
+/// `tree_stats` holds the number of znodes, the number of ephemeral znodes, the size of the tree in
+/// bytes and the number of sessions.
+pub fn monitor_values(
+    stats: &ServerStats,
+    tree_stats: [u64; 4],
+    now_ms: u64,
+) -> Vec<(&'static str, Value)> {
     let [node_count, ephemeral_count, tree_size_bytes, session_count] = tree_stats;
     let (mean, max) = stats.latency_ms();
     let mut values: Vec<(&'static str, Value)> =

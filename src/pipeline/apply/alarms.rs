@@ -5,29 +5,35 @@ use quorate_realms::kv::ops::{Alarm, alarm};
 use super::Apply;
 
 impl Apply {
-    /// Logs the alarms that were raised or cleared since the last call. The stage calls it only when its queue of batches is
-    /// empty, so that replay at startup does not log old alarms again.
+    /// Logs the alarms that were raised or cleared since the last call. The stage calls it only
+    /// when its queue of batches is empty, so that replay at startup does not log old alarms again.
     pub(super) fn log_alarms(&mut self) {
         let kv = self.machine.kv();
         if *kv.alarms() == self.alarms {
             return;
         }
         let active_alarms = kv.alarms().to_vec();
-        for Alarm { kind, member } in active_alarms.iter().filter(|alarm| !self.alarms.contains(alarm)) {
+        for Alarm { kind, member } in
+            active_alarms.iter().filter(|alarm| !self.alarms.contains(alarm))
+        {
             let (bytes, quota) = kv.quota_usage();
             match *kind {
                 alarm::NO_SPACE => tracing::warn!(
-                    "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota is {quota}, and requests that \
-                     add data are rejected. Delete keys or compact their history (`etcdctl compact REVISION`), or start a node \
-                     with a larger quota; then `etcdctl alarm disarm`"
+                    "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota \
+                     is {quota}, and requests that add data are rejected. Delete keys or compact \
+                     their history (`etcdctl compact REVISION`), or start a node with a larger \
+                     quota; then `etcdctl alarm disarm`"
                 ),
                 _ => tracing::error!(
-                    "alarm CORRUPT of member {member:x}: writes to keys are rejected. Compare the members (`etcdctl \
-                     endpoint hashkv --cluster`), replace the one that differs, then `etcdctl alarm disarm`"
+                    "alarm CORRUPT of member {member:x}: writes to keys are rejected. Compare the \
+                     members (`etcdctl endpoint hashkv --cluster`), replace the one that differs, \
+                     then `etcdctl alarm disarm`"
                 ),
             }
         }
-        for Alarm { kind, member } in self.alarms.iter().filter(|alarm| !active_alarms.contains(alarm)) {
+        for Alarm { kind, member } in
+            self.alarms.iter().filter(|alarm| !active_alarms.contains(alarm))
+        {
             let name = if *kind == alarm::NO_SPACE { "NOSPACE" } else { "CORRUPT" };
             tracing::info!("alarm {name} of member {member:x} is cleared");
         }

@@ -1,5 +1,5 @@
-//! The apply stage's part of checkpoints and backups. It measures the state, ends a generation when the storage stage asks for
-//! that, and hands over the changed leaves.
+//! The apply stage's part of checkpoints and backups. It measures the state, ends a generation when
+//! the storage stage asks for that, and hands over the changed leaves.
 
 use std::collections::VecDeque;
 
@@ -13,8 +13,8 @@ use quorate_storage::message::{StateEvent, StateProgress, StateRequest};
 use super::Apply;
 use crate::message::{FrozenState, ResultSlot};
 
-/// How many times the state is measured while the log grows by `CheckpointLimits::log_allowance_bytes`. While memory is low, it is
-/// measured after every batch.
+/// How many times the state is measured while the log grows by
+/// `CheckpointLimits::log_allowance_bytes`. While memory is low, it is measured after every batch.
 const SAMPLES_PER_ALLOWANCE: u64 = 64;
 
 #[derive(Default)]
@@ -44,8 +44,8 @@ pub(super) struct Checkpoints {
 #[derive(Debug, Default)]
 struct Replay {
     last_index: Index,
-    /// The bytes of log replayed since the last checkpoint. If they exceed both `threshold_bytes` and a quarter of the state's
-    /// size, the replay ends with a new checkpoint.
+    /// The bytes of log replayed since the last checkpoint. If they exceed both `threshold_bytes`
+    /// and a quarter of the state's size, the replay ends with a new checkpoint.
     replayed_bytes: u64,
     threshold_bytes: u64,
 }
@@ -53,27 +53,31 @@ struct Replay {
 impl Apply {
     /// Configures checkpoints. Call this before the first turn.
     pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
-        self.losses.interrupted_command = config.reader.as_ref().and_then(|reader| reader.interrupted_command());
+        self.losses.interrupted_command =
+            config.reader.as_ref().and_then(|reader| reader.interrupted_command());
         self.checkpoint_config = config;
     }
 
-    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than `threshold_bytes`, and more than a
-    /// quarter of the state's size, then writes a checkpoint. Otherwise a node that crashes repeatedly would replay the same log
-    /// at each startup.
+    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than
+    /// `threshold_bytes`, and more than a quarter of the state's size, then writes a checkpoint.
+    /// Otherwise a node that crashes repeatedly would replay the same log at each startup.
     pub fn set_replay_target(&mut self, last_index: Index, threshold_bytes: u64) {
         self.checkpoints.replay = Replay { last_index, replayed_bytes: 0, threshold_bytes };
     }
 
-    /// Whether this batch ends the replay, and the replay was long enough that a checkpoint pays off after a few restarts.
+    /// Whether this batch ends the replay, and the replay was long enough that a checkpoint pays
+    /// off after a few restarts.
     fn ends_long_replay(&mut self, batch: &Batch) -> bool {
         let replay = &mut self.checkpoints.replay;
         if batch.index() > replay.last_index {
             return false;
         }
         let batch_bytes = batch.block().padded().len() as u64;
-        replay.replayed_bytes = if batch.has_flag(flag::SNAPSHOT) { 0 } else { replay.replayed_bytes + batch_bytes };
+        replay.replayed_bytes =
+            if batch.has_flag(flag::SNAPSHOT) { 0 } else { replay.replayed_bytes + batch_bytes };
         batch.index() == replay.last_index
-            && replay.replayed_bytes > replay.threshold_bytes.max(self.machine.update_size_estimate() / 4)
+            && replay.replayed_bytes
+                > replay.threshold_bytes.max(self.machine.update_size_estimate() / 4)
     }
 
     fn has_replayed(&self) -> bool {
@@ -90,7 +94,8 @@ impl Apply {
         // A short command can move many values into the history.
         if progress.is_memory_low
             || config.limits.excess_bytes() > 0
-            || *log_bytes - progress.log_bytes >= config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
+            || *log_bytes - progress.log_bytes
+                >= config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
         {
             self.measure_state();
         }
@@ -148,7 +153,8 @@ impl Apply {
         }
     }
 
-    /// Whether the budget is used up, and no checkpoint can free memory, for example because the disk is full.
+    /// Whether the budget is used up, and no checkpoint can free memory, for example because the
+    /// disk is full.
     fn is_out_of_memory(&self) -> bool {
         let limits = &self.checkpoint_config.limits;
         // Simulations set the budget to 0 in order to evict all leaves.
@@ -159,17 +165,21 @@ impl Apply {
 
     /// Whether the next batch must wait for the storage stage.
     pub(super) fn is_write_stalled(&self) -> bool {
-        let Checkpoints { progress, dirty_limit, begin_after, awaits_continue, .. } = &self.checkpoints;
-        let is_over_limit = progress.is_memory_low && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
+        let Checkpoints { progress, dirty_limit, begin_after, awaits_continue, .. } =
+            &self.checkpoints;
+        let is_over_limit = progress.is_memory_low
+            && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
         // Without its history, the node can write no checkpoint until it has reached the drop.
-        let is_over_limit = is_over_limit || self.is_out_of_memory() && self.losses.drops.is_empty();
+        let is_over_limit =
+            is_over_limit || self.is_out_of_memory() && self.losses.drops.is_empty();
         // A checkpoint that cannot begin yet needs the next batch.
         *awaits_continue
             || is_over_limit && begin_after.is_none() && self.is_between_batches()
             || self.paging.spill_wait.is_some()
     }
 
-    /// Sends the newest measurement and the next changed leaves to the storage stage. Returns when more leaves can follow.
+    /// Sends the newest measurement and the next changed leaves to the storage stage. Returns when
+    /// more leaves can follow.
     pub(super) fn poll_checkpoints(&mut self) -> Nanos {
         self.begin_checkpoint();
         self.checkpoint_config.volume.is_out_of_memory.set(self.is_out_of_memory().into());
@@ -193,14 +203,17 @@ impl Apply {
         let checkpoints = &self.checkpoints;
         if !checkpoints.saved_tables.can_collect(self.machine.unshared_mut()) {
             Nanos::MAX
-        } else if limits.can_plan_slowly(checkpoints.log_bytes) && !limits.nears_dirty_limit(&checkpoints.progress) {
+        } else if limits.can_plan_slowly(checkpoints.log_bytes)
+            && !limits.nears_dirty_limit(&checkpoints.progress)
+        {
             volume.next_step_at(self.now, checkpoints.last_collection_at)
         } else {
             self.now
         }
     }
 
-    /// Freezes the state for each pending backup. A backup includes at least everything up to the commit index known at startup.
+    /// Freezes the state for each pending backup. A backup includes at least everything up to the
+    /// commit index known at startup.
     pub(super) fn freeze_for_backups(&mut self) {
         self.pending_backups.retain(ResultSlot::is_awaited);
         if self.pending_backups.is_empty()
@@ -211,7 +224,11 @@ impl Apply {
         let base = self.last_applied;
         for result_slot in self.pending_backups.drain(..) {
             let [encoder, sizing_encoder] = [(); 2].map(|()| self.machine.freeze(base.index));
-            result_slot.put(FrozenState { base, encoder, size_calculator: SizeCalculator::new(sizing_encoder) });
+            result_slot.put(FrozenState {
+                base,
+                encoder,
+                size_calculator: SizeCalculator::new(sizing_encoder),
+            });
         }
     }
 }

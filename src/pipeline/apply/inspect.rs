@@ -9,8 +9,8 @@ impl Apply {
     pub fn describe_largest_command(&self) -> String {
         let (_, bytes, Envelope { realm, kind, origin, session, .. }) = self.largest_command;
         format!(
-            "the largest command was of {} KiB with its effects, of realm {realm}, kind {kind}, session {session:x}, from \
-             node {}",
+            "the largest command was of {} KiB with its effects, of realm {realm}, kind {kind}, \
+             session {session:x}, from node {}",
             bytes >> 10,
             origin.node()
         )

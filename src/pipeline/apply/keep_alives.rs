@@ -1,5 +1,5 @@
-//! Holds the keep-alives for sessions and leases that the leader does not know yet. Their sender may have applied more batches
-//! than the leader has.
+//! Holds the keep-alives for sessions and leases that the leader does not know yet. Their sender
+//! may have applied more batches than the leader has.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,8 @@ use quorate_realms::Machine;
 
 use crate::message::KeepAlives;
 
-/// The maximum number of deferred ids. Further keep-alives for unknown ids are dropped, as if the network had lost them.
+/// The maximum number of deferred ids. Further keep-alives for unknown ids are dropped, as if the
+/// network had lost them.
 const DEFERRED_IDS_MAX: usize = 32 << 10;
 
 #[derive(Default)]
@@ -20,7 +21,12 @@ pub struct DeferredKeepAlives {
 
 impl DeferredKeepAlives {
     /// Renews the timers that exist, and defers the other ids.
-    pub fn renew_or_defer(&mut self, mut keep_alives: KeepAlives, machine: &mut Machine, now: Nanos) {
+    pub fn renew_or_defer(
+        &mut self,
+        mut keep_alives: KeepAlives,
+        machine: &mut Machine,
+        now: Nanos,
+    ) {
         renew(&mut keep_alives, machine, now);
         keep_alives.ids.truncate(DEFERRED_IDS_MAX - self.id_count);
         if !keep_alives.ids.is_empty() {
@@ -37,8 +43,14 @@ impl DeferredKeepAlives {
         }
     }
 
-    /// Retries the messages that no longer wait for a batch. Returns the next one whose ids are still unknown.
-    pub fn pop_expired(&mut self, applied: Index, machine: &mut Machine, now: Nanos) -> Option<KeepAlives> {
+    /// Retries the messages that no longer wait for a batch. Returns the next one whose ids are
+    /// still unknown.
+    pub fn pop_expired(
+        &mut self,
+        applied: Index,
+        machine: &mut Machine,
+        now: Nanos,
+    ) -> Option<KeepAlives> {
         while self.queue.front()?.last_index <= applied {
             let mut keep_alives = self.queue.pop_front()?;
             self.id_count -= keep_alives.ids.len();

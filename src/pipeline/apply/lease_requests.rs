@@ -21,7 +21,8 @@ fn size_bytes(request: &LeaseRequest) -> usize {
 }
 
 impl LeaseQueue {
-    /// The cluster time at which the first waiting request arrived. A timer that is due later must not overtake it.
+    /// The cluster time at which the first waiting request arrived. A timer that is due later must
+    /// not overtake it.
     pub fn oldest_time(&self) -> Nanos {
         self.requests.front().map_or(Nanos::MAX, |request| request.time)
     }
@@ -39,12 +40,19 @@ impl Apply {
         let mut visits = work::RECORDS_PER_TURN;
         while self.is_leader
             && visits > 0
-            && self.lease_requests.requests.front().is_some_and(|request| request.commit_index <= self.applied)
+            && self
+                .lease_requests
+                .requests
+                .front()
+                .is_some_and(|request| request.commit_index <= self.applied)
             && let Some(request) = self.lease_requests.requests.pop_front()
         {
             self.lease_requests.bytes -= size_bytes(&request);
-            let reply =
-                self.machine.unshared_mut().kv_mut().serve_lease_request(&request.bytes, request.time, &mut visits);
+            let reply = self.machine.unshared_mut().kv_mut().serve_lease_request(
+                &request.bytes,
+                request.time,
+                &mut visits,
+            );
             self.notify_order(ApplyOut::LeaseReply { to: request.from, id: request.id, reply });
         }
         self.work += (work::RECORDS_PER_TURN - visits) * work::RECORD_COST;

@@ -1,8 +1,9 @@
 //! Limits the old pages that read views keep in memory and on disk.
 //!
-//! Read views share these pages, so no single connection can be charged for them. The apply stage first tries to make room by
-//! evicting leaves. If eviction frees too little, the edges disconnect the readers of old read views. They also do that if a
-//! checkpoint runs out of space, because a view keeps the extents of an older one.
+//! Read views share these pages, so no single connection can be charged for them. The apply stage
+//! first tries to make room by evicting leaves. If eviction frees too little, the edges disconnect
+//! the readers of old read views. They also do that if a checkpoint runs out of space, because a
+//! view keeps the extents of an older one.
 
 use std::sync::Arc;
 
@@ -15,17 +16,20 @@ use crate::message::EdgeOut;
 
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
 const HISTORY_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
-/// The threshold for revoking read views is the memory budget divided by this number. A read view is revoked if two amounts
-/// exceed the threshold: the node's memory use beyond its budget, and the old pages that the view may keep alive.
+/// The threshold for revoking read views is the memory budget divided by this number. A read view
+/// is revoked if two amounts exceed the threshold: the node's memory use beyond its budget, and the
+/// old pages that the view may keep alive.
 const MEMORY_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
 struct IssuedView {
     view: WeakView,
     realm: u8,
-    /// `Machine::superseded_bytes` when the read view was taken. It is `None` if the state has since been replaced.
+    /// `Machine::superseded_bytes` when the read view was taken. It is `None` if the state has
+    /// since been replaced.
     superseded_bytes: Option<u64>,
-    /// The number of checkpoints that were complete at the first check of this view. `None` until then.
+    /// The number of checkpoints that were complete at the first check of this view. `None` until
+    /// then.
     checkpoint_count: Option<u64>,
 }
 
@@ -47,7 +51,9 @@ impl IssuedViews {
     pub fn add<T: Send + Sync + 'static>(&mut self, machine: &Machine, realm: u8, view: &Arc<T>) {
         // Reads of an unchanged catalog share one read view.
         let last_view = self.views.iter().rev().find(|entry| entry.realm == realm);
-        if last_view.is_some_and(|last_view| std::ptr::addr_eq(last_view.view.as_ptr(), Arc::as_ptr(view))) {
+        if last_view
+            .is_some_and(|last_view| std::ptr::addr_eq(last_view.view.as_ptr(), Arc::as_ptr(view)))
+        {
             return;
         }
         if self.views.len() == self.views.capacity() {
@@ -78,8 +84,8 @@ impl IssuedViews {
 }
 
 impl Apply {
-    /// Releases the compacted history that the `kv` realm keeps for watches, once it is unused or the node needs the space. Returns
-    /// the time of the next check.
+    /// Releases the compacted history that the `kv` realm keeps for watches, once it is unused or
+    /// the node needs the space. Returns the time of the next check.
     pub(super) fn release_history(&mut self) -> Nanos {
         if !self.machine.kv().has_retained_history() {
             return Nanos::MAX;
@@ -96,7 +102,8 @@ impl Apply {
     fn needs_memory(&self) -> bool {
         let limits = &self.checkpoint_config.limits;
         let threshold_bytes = limits.memory_budget / MEMORY_DIVISOR;
-        // Simulations set the memory budget to 0 in order to evict all leaves. That must not revoke any views.
+        // Simulations set the memory budget to 0 in order to evict all leaves. That must not revoke
+        // any views.
         threshold_bytes > 0 && limits.excess_bytes() > threshold_bytes
     }
 
@@ -117,14 +124,21 @@ impl Apply {
         *next_check_at = self.now.plus(CHECK_INTERVAL);
         views.retain(|entry| entry.view.strong_count() > 0);
         let old_views = Vec::from_iter(views.iter_mut().filter_map(|entry| {
-            let holds_memory = entry.retained_bytes(&self.machine).is_none_or(|bytes| bytes > threshold_bytes);
-            let holds_checkpoint = *entry.checkpoint_count.get_or_insert(checkpoint_count) < checkpoint_count;
-            (needs_memory && holds_memory || needs_disk && holds_checkpoint).then(|| entry.view.clone())
+            let holds_memory =
+                entry.retained_bytes(&self.machine).is_none_or(|bytes| bytes > threshold_bytes);
+            let holds_checkpoint =
+                *entry.checkpoint_count.get_or_insert(checkpoint_count) < checkpoint_count;
+            (needs_memory && holds_memory || needs_disk && holds_checkpoint)
+                .then(|| entry.view.clone())
         }));
         if !old_views.is_empty() {
             let revoked_views = Arc::new(RevokedViews::new(old_views));
             // Skip edges whose channel is nearly full. The next check sends them the revoked views.
-            let edges = self.channels.edges.iter_mut().filter(|(tx, _)| tx.free_slots() > super::RESERVED_SLOTS);
+            let edges = self
+                .channels
+                .edges
+                .iter_mut()
+                .filter(|(tx, _)| tx.free_slots() > super::RESERVED_SLOTS);
             edges.for_each(|(tx, _)| tx.send(EdgeOut::Revoked(revoked_views.clone())));
         }
     }

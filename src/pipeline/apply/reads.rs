@@ -1,5 +1,5 @@
-//! Serves reads in arrival order, with a bounded amount of work per turn. A long read of the tree is offloaded to its edge
-//! together with a read view, so that it does not delay writes.
+//! Serves reads in arrival order, with a bounded amount of work per turn. A long read of the tree
+//! is offloaded to its edge together with a read view, so that it does not delay writes.
 
 use std::sync::Arc;
 
@@ -37,13 +37,15 @@ pub(super) struct ReadState {
     responses: ReadResponses,
     /// The average size of recent responses, used to preallocate the response buffer.
     average_response_bytes: usize,
-    /// For each edge, the number of read messages to serve before the next batch starts. An empty list means that the next turn
-    /// must count the messages in the channels.
+    /// For each edge, the number of read messages to serve before the next batch starts. An empty
+    /// list means that the next turn must count the messages in the channels.
     pending_messages: Vec<usize>,
-    /// Local reads wait until this index is applied. It is the commit index that this node knew at startup.
+    /// Local reads wait until this index is applied. It is the commit index that this node knew at
+    /// startup.
     min_read_index: Index,
-    /// The index of the last batch that was queued when `pending_messages` was counted. Later batches must wait, because a client
-    /// may have sent their writes after a read that has not been counted yet.
+    /// The index of the last batch that was queued when `pending_messages` was counted. Later
+    /// batches must wait, because a client may have sent their writes after a read that has not
+    /// been counted yet.
     pub apply_limit: Index,
     /// For each edge, the time until which it gets views.
     subscriptions: Vec<Nanos>,
@@ -66,7 +68,8 @@ impl Apply {
         self.applied >= self.reads.min_read_index
     }
 
-    /// Tells the doors the revision, and whether access control is enabled. Until the state is recovered, they must assume that it is.
+    /// Tells the doors the revision, and whether access control is enabled. Until the state is
+    /// recovered, they must assume that it is.
     pub(super) fn publish_live_status(&self) {
         if self.is_stateless || !self.can_serve_local_reads() {
             self.cluster_view.live.assume_authentication();
@@ -91,18 +94,20 @@ impl Apply {
     }
 
     pub(super) fn account_read_work(&mut self) {
-        self.work += self.read_records_per_turn.saturating_sub(self.reads.budget.visits) * work::RECORD_COST;
+        self.work +=
+            self.read_records_per_turn.saturating_sub(self.reads.budget.visits) * work::RECORD_COST;
     }
 
     pub(super) fn begin_reads(&mut self) {
         self.reads.budget.visits = self.read_records_per_turn;
     }
 
-    /// Serves the local reads that arrived before the next batch and do not wait for a write. Returns false if some remain.
+    /// Serves the local reads that arrived before the next batch and do not wait for a write.
+    /// Returns false if some remain.
     pub(super) fn serve_local_reads(&mut self) -> bool {
         if !self.can_serve_local_reads() {
-            // The reads wait in their channels. Apply no batch beyond `min_read_index`, because the reads must not see writes
-            // that were sent after them.
+            // The reads wait in their channels. Apply no batch beyond `min_read_index`, because the
+            // reads must not see writes that were sent after them.
             self.reads.apply_limit = self.reads.min_read_index;
             return true;
         }
@@ -142,17 +147,19 @@ impl Apply {
         true
     }
 
-    /// Clears the counts of pending read messages. `serve_local_reads` then counts again, and includes the reads that arrived
-    /// while batches were applied.
+    /// Clears the counts of pending read messages. `serve_local_reads` then counts again, and
+    /// includes the reads that arrived while batches were applied.
     pub(super) fn end_reads(&mut self) {
         self.reads.pending_messages.clear();
     }
 
-    /// Serves the deferred reads whose write has been applied. Returns false if some remain, in which case no command may be
-    /// applied.
+    /// Serves the deferred reads whose write has been applied. Returns false if some remain, in
+    /// which case no command may be applied.
     pub(super) fn serve_ready_reads(&mut self, edge_id: usize) -> bool {
         while self.deferred_reads[edge_id].has_ready() {
-            if self.reads.current_message.is_some() || self.channels.edges[edge_id].0.free_slots() <= 1 {
+            if self.reads.current_message.is_some()
+                || self.channels.edges[edge_id].0.free_slots() <= 1
+            {
                 return false;
             }
             let reads = self.deferred_reads[edge_id].take_ready().expect("checked above");
@@ -195,11 +202,15 @@ impl Apply {
 
     /// Continues serving the current read message. Returns true once all its reads are served.
     pub(super) fn continue_reads(&mut self) -> bool {
-        let has_capacity = |reads: &Reads| self.channels.edges[usize::from(reads.edge_id)].0.free_slots() > 1;
-        let Some((reads, mut index)) = self.reads.current_message.take_if(|(reads, _)| has_capacity(reads)) else {
+        let has_capacity =
+            |reads: &Reads| self.channels.edges[usize::from(reads.edge_id)].0.free_slots() > 1;
+        let Some((reads, mut index)) =
+            self.reads.current_message.take_if(|(reads, _)| has_capacity(reads))
+        else {
             return self.reads.current_message.is_none();
         };
-        let expected_bytes = self.reads.average_response_bytes * (reads.items.len() - index).min(READ_RECORDS_PER_TURN);
+        let expected_bytes = self.reads.average_response_bytes
+            * (reads.items.len() - index).min(READ_RECORDS_PER_TURN);
         self.reads.responses.bytes.reserve(expected_bytes.min(MESSAGE_BYTES));
         let is_done = loop {
             if index == reads.items.len() {
@@ -211,15 +222,18 @@ impl Apply {
             if self.reads.budget.visits == 0 {
                 break false;
             }
-            if self.reads.responses.bytes.len() >= MESSAGE_BYTES && self.reads.budget.resume.is_none() {
+            if self.reads.responses.bytes.len() >= MESSAGE_BYTES
+                && self.reads.budget.resume.is_none()
+            {
                 if self.channels.edges[usize::from(reads.edge_id)].0.free_slots() <= 1 {
                     break false;
                 }
                 self.send_responses(reads.edge_id);
             }
             if index.is_multiple_of(PREFETCH_KEYS_MAX) && self.reads.budget.resume.is_none() {
-                reads
-                    .prefetch_group(index, |realm, queries| self.machine.unshared_mut().prefetch_reads(realm, queries));
+                reads.prefetch_group(index, |realm, queries| {
+                    self.machine.unshared_mut().prefetch_reads(realm, queries)
+                });
             }
             match self.reads.budget.resume.is_none().then(|| self.prepare_query(&reads, index)) {
                 Some(Readiness::Blocked) => break false,
@@ -232,19 +246,30 @@ impl Apply {
             }
             let item = reads.items[index];
             let query = reads.query(index);
-            // A read counts as long if it began in an earlier turn. Such a read may visit all the records that this turn allows.
+            // A read counts as long if it began in an earlier turn. Such a read may visit all the
+            // records that this turn allows.
             let is_long = self.reads.budget.resume.is_some();
-            let ReadResponses { items, bytes, kv_views, tree_views, catalog, .. } = &mut self.reads.responses;
+            let ReadResponses { items, bytes, kv_views, tree_views, catalog, .. } =
+                &mut self.reads.responses;
             let abandoned_reads = self.reads.abandoned_reads.get(usize::from(reads.edge_id));
             let mut visit_count = 0;
-            let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visit_count);
+            let permission =
+                self.machine.authorize_query(item.realm, item.user, query, &mut visit_count);
             self.reads.budget.spend(visit_count, 0);
             if let Err(error) = permission {
                 self.reads.budget.spend(1, 0);
                 reply::write_status(bytes, error, self.machine.kv().revision());
-            } else if !is_long && abandoned_reads.is_some_and(|reads| reads.contains(item.tag as u32)) {
+            } else if !is_long
+                && abandoned_reads.is_some_and(|reads| reads.contains(item.tag as u32))
+            {
                 self.reads.budget.spend(1, 0);
-            } else if self.machine.try_forward_query(item.realm, item.user, item.is_linearizable, query, bytes) {
+            } else if self.machine.try_forward_query(
+                item.realm,
+                item.user,
+                item.is_linearizable,
+                query,
+                bytes,
+            ) {
                 self.reads.budget.spend(1, query.len());
             } else if let Some(view) = self.machine.kv_view(item.realm, query) {
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
@@ -259,11 +284,16 @@ impl Apply {
                 if progress.is_none() {
                     break false;
                 }
-                let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.read_records_per_turn));
+                let view = is_long
+                    .then(|| self.machine.tree_view(item.realm, query, self.read_records_per_turn));
                 // This turn may visit no more records, so the next iteration ends the loop.
                 let Some(view) = view.flatten() else { continue };
                 bytes.truncate(
-                    self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.response_offset),
+                    self.reads
+                        .budget
+                        .resume
+                        .as_ref()
+                        .map_or(bytes.len(), |position| position.response_offset),
                 );
                 bytes.extend_from_slice(query);
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
@@ -275,7 +305,8 @@ impl Apply {
         };
         if is_done || self.reads.budget.resume.is_none() {
             let ReadResponses { items, bytes, .. } = &self.reads.responses;
-            self.reads.average_response_bytes = (bytes.len() / items.len().max(1)).min(RESPONSE_RESERVE_MAX);
+            self.reads.average_response_bytes =
+                (bytes.len() / items.len().max(1)).min(RESPONSE_RESERVE_MAX);
             self.send_responses(reads.edge_id);
         }
         if !is_done {
@@ -294,7 +325,8 @@ impl Apply {
 
     /// Whether any reads must be served before the next command is applied.
     pub(super) fn has_blocking_reads(&self) -> bool {
-        self.reads.current_message.is_some() || self.deferred_reads.iter().any(DeferredReads::has_ready)
+        self.reads.current_message.is_some()
+            || self.deferred_reads.iter().any(DeferredReads::has_ready)
     }
 
     /// Discards a partial response after the state has been replaced, so that the read starts over.
@@ -306,7 +338,8 @@ impl Apply {
     }
 
     fn send_responses(&mut self, edge_id: u8) {
-        let responses = ReadResponses { index: self.applied, ..std::mem::take(&mut self.reads.responses) };
+        let responses =
+            ReadResponses { index: self.applied, ..std::mem::take(&mut self.reads.responses) };
         if !responses.items.is_empty() {
             self.channels.edges[usize::from(edge_id)].0.send(EdgeOut::ReadResponses(responses));
         }
@@ -332,7 +365,8 @@ impl Apply {
         }
     }
 
-    /// Sends views to the edges, between two commands. `is_wanted` receives the end of an edge's subscription.
+    /// Sends views to the edges, between two commands. `is_wanted` receives the end of an edge's
+    /// subscription.
     pub(super) fn send_views(&mut self, is_wanted: impl Fn(Nanos) -> bool) {
         if !self.is_serving() || !self.can_serve_local_reads() {
             return;

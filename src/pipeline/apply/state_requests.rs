@@ -25,7 +25,9 @@ impl Apply {
                 .flatten()
                 .or_else(|| self.channels.storage.1.try_recv());
             match request {
-                Some(request) if may_roll_back && !request.can_overtake() => deferred_requests.push_back(request),
+                Some(request) if may_roll_back && !request.can_overtake() => {
+                    deferred_requests.push_back(request)
+                }
                 Some(request) => self.execute_state_request(request),
                 None => return,
             }
@@ -46,7 +48,8 @@ impl Apply {
                     Some(loaded) => self.replace_state(*loaded),
                     None => self.set_state(Machine::new(), SavedTables::default()),
                 }
-                // This follows `Loaded`, so the order stage learns of this load before the next transfer begins.
+                // This follows `Loaded`, so the order stage learns of this load before the next
+                // transfer begins.
                 self.send_to_storage(StateEvent::Replaced);
             }
             StateRequest::Resume => self.is_paused = false,
@@ -76,8 +79,9 @@ impl Apply {
             }
             StateRequest::Evict(cold) => self.evict(&cold),
             StateRequest::MarkForRewrite(leaves) => {
-                let marked_leaves =
-                    leaves.iter().filter(|leaf| saved_tables.mark_for_rewrite(&mut *self.machine, leaf));
+                let marked_leaves = leaves
+                    .iter()
+                    .filter(|leaf| saved_tables.mark_for_rewrite(&mut *self.machine, leaf));
                 let offsets = marked_leaves.map(|leaf| leaf.offset()).collect();
                 self.send_to_storage(StateEvent::Marked(offsets));
             }
@@ -85,7 +89,9 @@ impl Apply {
             StateRequest::HistoryBlockLost(first_entry) => self.on_history_block_lost(first_entry),
             StateRequest::Restart => self.halt(self.restart(None)),
             StateRequest::Lost(leaves) => self.set_lost_leaves(Some(leaves)),
-            StateRequest::Find(id, _) if self.is_stateless || self.is_paused && self.applied.0 == 0 => {
+            StateRequest::Find(id, _)
+                if self.is_stateless || self.is_paused && self.applied.0 == 0 =>
+            {
                 self.send_to_storage(StateEvent::Found(id, Default::default()))
             }
             StateRequest::Find(id, request) => {
@@ -95,8 +101,9 @@ impl Apply {
         }
     }
 
-    /// Stops serving until the checkpoint at `base` is loaded. The state is kept if it is at least as new. This happens when the
-    /// node needs the checkpoint only because it has lost a batch of its log.
+    /// Stops serving until the checkpoint at `base` is loaded. The state is kept if it is at least
+    /// as new. This happens when the node needs the checkpoint only because it has lost a batch of
+    /// its log.
     fn pause(&mut self, base: Base) {
         if !self.is_stateless && base.index <= self.applied {
             self.notify_order(ApplyOut::Loaded { base, applied: self.applied, is_replaced: false });
@@ -108,7 +115,8 @@ impl Apply {
 
     /// Installs `machine`, and cancels all work on the old state.
     fn set_state(&mut self, mut machine: Machine, saved_tables: SavedTables) {
-        // Batches for the old state may still be in the channel. The order stage sends no more until the load has ended.
+        // Batches for the old state may still be in the channel. The order stage sends no more
+        // until the load has ended.
         self.drain_order_messages();
         self.queue.clear();
         machine.inherit_settings(&self.machine);
@@ -134,7 +142,8 @@ impl Apply {
         self.announce_level();
         self.ticks = self.ticks.max(base.ticks);
         self.machine.on_become_leader(self.ticks);
-        // The checkpoint includes the effects of every command that the local edges had in the log up to its index.
+        // The checkpoint includes the effects of every command that the local edges had in the log
+        // up to its index.
         for edge_id in 0..self.channels.edges.len() as u8 {
             let origin = Origin::new(self.node_id, edge_id, self.boot);
             let last_sequence = self.machine.core().applied_sequence(origin);
@@ -143,8 +152,8 @@ impl Apply {
             self.pending_resets.push((edge_id, last_sequence + 1));
         }
         self.notify_order(ApplyOut::Loaded { base, applied: base.index, is_replaced: true });
-        // Report now: the order stage keeps commands until they are reported as applied, and the next batch may not arrive for a
-        // long time.
+        // Report now: the order stage keeps commands until they are reported as applied, and the
+        // next batch may not arrive for a long time.
         self.report_applied();
     }
 }

@@ -7,12 +7,25 @@ use quorate_state::{Command, Envelope, RealmId};
 use super::Apply;
 
 impl Apply {
-    /// Applies a command that is not in the log, so that this node's state diverges from the other replicas.
+    /// Applies a command that is not in the log, so that this node's state diverges from the other
+    /// replicas.
     pub fn tamper(&mut self) {
-        let envelope = Envelope { realm: RealmId::Register as u8, kind: register::WRITE, ..Envelope::default() };
+        let envelope = Envelope {
+            realm: RealmId::Register as u8,
+            kind: register::WRITE,
+            ..Envelope::default()
+        };
         let command = Command { envelope, payload: &register::encode_write(0, u64::MAX) };
-        let ctx = ApplyContext { index: self.applied, wall_ms: 0, ticks: self.ticks, ..ApplyContext::default() };
-        let _ = self.machine.apply(&ctx, &command, false, &mut self.effects).expect("a command of this release");
+        let ctx = ApplyContext {
+            index: self.applied,
+            wall_ms: 0,
+            ticks: self.ticks,
+            ..ApplyContext::default()
+        };
+        let _ = self
+            .machine
+            .apply(&ctx, &command, false, &mut self.effects)
+            .expect("a command of this release");
     }
 
     /// Closes the views of the edges, as the first write of a turn does.
@@ -25,7 +38,8 @@ impl Apply {
         &mut self.machine
     }
 
-    /// Returns the batches started since the last call. The first call enables recording and returns an empty list.
+    /// Returns the batches started since the last call. The first call enables recording and
+    /// returns an empty list.
     pub fn take_recorded_batches(&mut self) -> Vec<Batch> {
         self.recorded_batches.replace(Vec::new()).unwrap_or_default()
     }

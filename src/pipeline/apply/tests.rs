@@ -25,7 +25,12 @@ struct Harness {
 
 /// The envelope of a command from the only edge of node 1.
 fn envelope(realm: RealmId, kind: u8) -> Envelope {
-    Envelope { realm: realm as u8, kind, origin: Origin::new(NodeId(1), 0, BootCount(1)), ..Envelope::default() }
+    Envelope {
+        realm: realm as u8,
+        kind,
+        origin: Origin::new(NodeId(1), 0, BootCount(1)),
+        ..Envelope::default()
+    }
 }
 
 fn seconds(count: u64) -> Nanos {
@@ -39,7 +44,12 @@ fn clock(count: u64) -> ApplyIn {
 
 /// A keep-alive from node 2 for a ZooKeeper session.
 fn keep_alive(session: u64, time: Nanos, last_index: Index) -> ApplyIn {
-    ApplyIn::KeepAlives(KeepAlives { from: NodeId(2), time, last_index, ids: vec![(RealmId::Tree as u8, session)] })
+    ApplyIn::KeepAlives(KeepAlives {
+        from: NodeId(2),
+        time,
+        last_index,
+        ids: vec![(RealmId::Tree as u8, session)],
+    })
 }
 
 impl Harness {
@@ -110,8 +120,13 @@ impl Harness {
     fn put(&mut self, keys: impl Iterator<Item = u64>) {
         let mut builder = BatchBuilder::default();
         for key in keys {
-            let put = Put { key: key.to_be_bytes().to_vec(), value: vec![7; 100], ..Put::default() };
-            self.push(&mut builder, envelope(RealmId::Kv, WRITE), &Write { ops: vec![Op::Put(put)] }.encode());
+            let put =
+                Put { key: key.to_be_bytes().to_vec(), value: vec![7; 100], ..Put::default() };
+            self.push(
+                &mut builder,
+                envelope(RealmId::Kv, WRITE),
+                &Write { ops: vec![Op::Put(put)] }.encode(),
+            );
         }
         self.seal(1, builder, 0, Nanos(0));
     }
@@ -124,23 +139,37 @@ impl Harness {
 
     fn seal(&mut self, epoch: u64, builder: BatchBuilder, flags: u16, ticks: Nanos) {
         self.last_index = self.last_index.next();
-        let batch = builder.seal(ClusterId(1), Epoch(epoch), self.last_index, Chain::default(), flags, 7, ticks);
+        let batch = builder.seal(
+            ClusterId(1),
+            Epoch(epoch),
+            self.last_index,
+            Chain::default(),
+            flags,
+            7,
+            ticks,
+        );
         self.order.0.send(ApplyIn::Committed(vec![batch]));
     }
 
     fn open_session(&mut self, ticks: Nanos) -> u64 {
         // Apply the command to a scratch state machine to learn the session id.
-        let envelope = Envelope { sequence: self.next_sequence, ..envelope(RealmId::Tree, kind::OPEN_SESSION) };
+        let envelope = Envelope {
+            sequence: self.next_sequence,
+            ..envelope(RealmId::Tree, kind::OPEN_SESSION)
+        };
         let payload = 10_000i32.to_be_bytes();
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
-        let outcome = Machine::new().apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects).unwrap();
+        let outcome = Machine::new()
+            .apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects)
+            .unwrap();
         assert_eq!(outcome, quorate_realms::machine::ApplyResult::Done);
         self.commit(ticks, &[(kind::OPEN_SESSION, 0, payload.to_vec())]);
         u64::from_be_bytes(effects.reply[12..20].try_into().unwrap())
     }
 
-    /// Sends one read of /x for each element of `after`. The element is the sequence number of the write that the read waits for.
+    /// Sends one read of /x for each element of `after`. The element is the sequence number of the
+    /// write that the read waits for.
     fn read(&mut self, after: &[u64]) {
         let mut reads = Reads::default();
         let query = query(op::GET_DATA, false);
@@ -150,20 +179,24 @@ impl Harness {
         self.edge.0.send(reads);
     }
 
-    /// Describes the messages to the edge: each outcome's sequence number, and each read's awaited write and result.
+    /// Describes the messages to the edge: each outcome's sequence number, and each read's awaited
+    /// write and result.
     fn take_edge_messages(&mut self) -> Vec<String> {
         let mut messages = Vec::new();
         while let Some(message) = self.edge.1.try_recv() {
             match message {
                 EdgeOut::Outcomes(outcomes) => {
-                    messages.extend(outcomes.items.iter().map(|(sequence, _)| format!("write {sequence}")));
+                    messages.extend(
+                        outcomes.items.iter().map(|(sequence, _)| format!("write {sequence}")),
+                    );
                 }
                 EdgeOut::ReadResponses(responses) => {
                     let mut start = 0;
                     for &(after, end) in &responses.items {
                         let response = &responses.bytes[start..end as usize];
                         start = end as usize;
-                        let data = response.get(16..17).map_or("nothing".into(), String::from_utf8_lossy);
+                        let data =
+                            response.get(16..17).map_or("nothing".into(), String::from_utf8_lossy);
                         messages.push(format!("read after {after}: {data}"));
                     }
                 }
@@ -184,7 +217,8 @@ fn query(opcode: i32, sets_watch: bool) -> Vec<u8> {
     let mut query = Vec::new();
     record.put_bytes(b"/x");
     record.put_bool(sets_watch);
-    Query { session: 1, ids: AuthIdSet::default().bytes(), opcode, record: &record }.write(&mut query);
+    Query { session: 1, ids: AuthIdSet::default().bytes(), opcode, record: &record }
+        .write(&mut query);
     query
 }
 
@@ -215,7 +249,8 @@ fn reads_are_answered_between_the_writes_of_a_batch() {
     assert_eq!(harness.take_edge_messages(), ["write 1"]);
     // The edge sends reads first, so they are in the channel before the writes commit.
     harness.read(&[0, 2, 3, 4]);
-    harness.commit(seconds(1), &[create(session, "/x", b"a"), set(session, b"b"), set(session, b"c")]);
+    harness
+        .commit(seconds(1), &[create(session, "/x", b"a"), set(session, b"b"), set(session, b"c")]);
     harness.read(&[0, 4]);
     harness.apply.turn(Nanos(0));
     let expected = [
@@ -247,7 +282,11 @@ fn local_reads_wait_for_the_known_commit_index() {
     harness.commit(seconds(1), &[set(session, b"c")]);
     assert!(harness.apply.turn(Nanos(0)).has_more_work, "the read can be answered now");
     harness.apply.turn(Nanos(0));
-    assert_eq!(harness.take_edge_messages(), ["write 3", "read after 0: b", "write 4"], "it sees no later write");
+    assert_eq!(
+        harness.take_edge_messages(),
+        ["write 3", "read after 0: b", "write 4"],
+        "it sees no later write"
+    );
 }
 
 #[test]
@@ -271,8 +310,8 @@ fn batch_pauses_when_the_edge_channel_is_full() {
     assert_eq!(messages, expected);
 }
 
-/// A follower may apply the opening of a session before the leader does. The leader must then defer a keep-alive for that
-/// session.
+/// A follower may apply the opening of a session before the leader does. The leader must then defer
+/// a keep-alive for that session.
 #[test]
 fn keep_alives_wait_until_their_session_is_applied() {
     let mut harness = Harness::new();
@@ -282,19 +321,29 @@ fn keep_alives_wait_until_their_session_is_applied() {
     harness.order.0.send(clock(5));
     harness.order.0.send(keep_alive(session, seconds(5), harness.last_index));
     let take_unknown_sessions = |harness: &mut Harness| {
-        let as_expiry = |message| if let ApplyOut::Expired { to, ids } = message { Some((to, ids)) } else { None };
+        let as_expiry = |message| {
+            if let ApplyOut::Expired { to, ids } = message { Some((to, ids)) } else { None }
+        };
         harness.take_order_messages().into_iter().filter_map(as_expiry).collect::<Vec<_>>()
     };
     harness.apply.turn(Nanos(0));
     assert_eq!(take_unknown_sessions(&mut harness), []);
-    assert_eq!(harness.session_deadlines(), [(session, 15_000)], "the timeout restarts at the keep-alive");
+    assert_eq!(
+        harness.session_deadlines(),
+        [(session, 15_000)],
+        "the timeout restarts at the keep-alive"
+    );
     // Once all batches are applied, an unknown session is reported as expired.
     harness.order.0.send(keep_alive(session + 1, seconds(5), harness.last_index));
     harness.apply.turn(Nanos(0));
-    assert_eq!(take_unknown_sessions(&mut harness), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
+    assert_eq!(
+        take_unknown_sessions(&mut harness),
+        [(from, vec![(RealmId::Tree as u8, session + 1)])]
+    );
 }
 
-/// The leader applies the opening of a session only after its timeout has passed, and has more batches to apply.
+/// The leader applies the opening of a session only after its timeout has passed, and has more
+/// batches to apply.
 #[test]
 fn a_deferred_keep_alive_counts_before_its_session_can_expire() {
     let mut harness = Harness::new();
@@ -305,10 +354,16 @@ fn a_deferred_keep_alive_counts_before_its_session_can_expire() {
     harness.order.0.send(clock(12));
     harness.order.0.send(keep_alive(session, seconds(9), harness.last_index));
     harness.apply_all();
-    assert!(!harness.take_order_messages().iter().any(|message| matches!(message, ApplyOut::TimerCommands { .. })));
+    assert!(
+        !harness
+            .take_order_messages()
+            .iter()
+            .any(|message| matches!(message, ApplyOut::TimerCommands { .. }))
+    );
 }
 
-/// The order stage may have committed batches that it has not passed on yet, for example while it reads them from the disk.
+/// The order stage may have committed batches that it has not passed on yet, for example while it
+/// reads them from the disk.
 #[test]
 fn an_unknown_session_is_not_reported_while_the_log_may_still_open_it() {
     let mut harness = Harness::new();
@@ -317,14 +372,17 @@ fn an_unknown_session_is_not_reported_while_the_log_may_still_open_it() {
     for is_expired in [false, true] {
         harness.apply_all();
         let messages = harness.take_order_messages();
-        assert_eq!(messages.iter().any(|message| matches!(message, ApplyOut::Expired { .. })), is_expired);
+        assert_eq!(
+            messages.iter().any(|message| matches!(message, ApplyOut::Expired { .. })),
+            is_expired
+        );
         harness.put(0..1);
     }
 }
 
-/// A new leader may not have applied all committed batches yet, for example after a restart of the whole cluster. Checks that it
-/// measures session timeouts from the first batch of its epoch, and neither from the time of its stale state nor with its clock
-/// from an earlier epoch.
+/// A new leader may not have applied all committed batches yet, for example after a restart of the
+/// whole cluster. Checks that it measures session timeouts from the first batch of its epoch, and
+/// neither from the time of its stale state nor with its clock from an earlier epoch.
 #[test]
 fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     let mut harness = Harness::new();
@@ -346,8 +404,9 @@ fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     assert!(!harness.take_order_messages().iter().any(is_expiry), "no session was due to expire");
 }
 
-/// Checks that a timeout is measured from the arrival of the keep-alive. Measuring from the leader's last clock reading, which is
-/// taken every 10 ms, would expire the session up to 10 ms early.
+/// Checks that a timeout is measured from the arrival of the keep-alive. Measuring from the
+/// leader's last clock reading, which is taken every 10 ms, would expire the session up to 10 ms
+/// early.
 #[test]
 fn session_timeout_restarts_when_a_keep_alive_arrives() {
     let mut harness = Harness::new();
@@ -359,32 +418,46 @@ fn session_timeout_restarts_when_a_keep_alive_arrives() {
     assert_eq!(harness.session_deadlines(), [(session, 15_009)]);
 }
 
-/// The order stage runs before the apply stage in each round. Checks that the apply stage requests another round after it has
-/// sent an urgent message, which would otherwise stay in the channel until a heartbeat wakes the loop.
+/// The order stage runs before the apply stage in each round. Checks that the apply stage requests
+/// another round after it has sent an urgent message, which would otherwise stay in the channel
+/// until a heartbeat wakes the loop.
 #[test]
 fn message_to_the_order_stage_requests_another_turn() {
     let mut harness = Harness::new();
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
     harness.storage.0.send(StateRequest::Pause(Base::default()));
     assert!(harness.apply.turn(Nanos(0)).has_more_work);
-    assert!(matches!(harness.order.1.try_recv(), Some(ApplyOut::Loaded { is_replaced: false, .. })));
+    assert!(matches!(
+        harness.order.1.try_recv(),
+        Some(ApplyOut::Loaded { is_replaced: false, .. })
+    ));
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
 }
 
-/// Applies a write that takes several turns in an exactly-once session. Checks that the node whose client waits for the reply
-/// reaches the same state as another node.
+/// Applies a write that takes several turns in an exactly-once session. Checks that the node whose
+/// client waits for the reply reaches the same state as another node.
 #[test]
 fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     let digests = [NodeId(1), NodeId(2)].map(|node| {
         let mut harness = Harness::for_node(node);
-        let ops = (0..600u64).map(|key| Op::Put(Put { key: key.to_be_bytes().to_vec(), ..Put::default() }));
+        let ops = (0..600u64)
+            .map(|key| Op::Put(Put { key: key.to_be_bytes().to_vec(), ..Put::default() }));
         let commands = [
-            (RealmId::Core, core::OPEN_SESSION, 0, core::OpenSession { window: 4, ttl_ms: 10_000 }.encode().to_vec()),
+            (
+                RealmId::Core,
+                core::OPEN_SESSION,
+                0,
+                core::OpenSession { window: 4, ttl_ms: 10_000 }.encode().to_vec(),
+            ),
             (RealmId::Kv, WRITE, 1, Write { ops: ops.collect() }.encode()),
         ];
         for (realm, kind, session, payload) in commands {
             let mut builder = BatchBuilder::default();
-            harness.push(&mut builder, Envelope { session, request: session, ..envelope(realm, kind) }, &payload);
+            harness.push(
+                &mut builder,
+                Envelope { session, request: session, ..envelope(realm, kind) },
+                &payload,
+            );
             harness.seal(1, builder, 0, Nanos(0));
         }
         assert!(harness.apply_all() > 1, "the command must take several turns");
@@ -394,21 +467,22 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     assert_eq!(digests[0], digests[1]);
 }
 
-/// Checks that the replicas compare their digests after the first command of a node that has just started. This is the equivalent
-/// of etcd's `InitialCorruptCheck`.
+/// Checks that the replicas compare their digests after the first command of a node that has just
+/// started. This is the equivalent of etcd's `InitialCorruptCheck`.
 #[test]
 fn first_command_after_boot_triggers_a_digest_check() {
     let mut harness = Harness::for_node(NodeId(2));
     (0..3).for_each(|key| harness.put(key..=key));
     harness.apply_all();
     let messages = harness.take_order_messages().into_iter();
-    let digest_indexes =
-        messages.filter_map(|out| if let ApplyOut::Digest { index, .. } = out { Some(index) } else { None });
+    let digest_indexes = messages.filter_map(|out| {
+        if let ApplyOut::Digest { index, .. } = out { Some(index) } else { None }
+    });
     assert_eq!(digest_indexes.collect::<Vec<_>>(), [Index(1)]);
 }
 
-/// Checks that listing a znode with many children delays a write by at most a few turns, because the listing is handed to the
-/// edge.
+/// Checks that listing a znode with many children delays a write by at most a few turns, because
+/// the listing is handed to the edge.
 #[test]
 fn no_write_waits_for_a_long_listing() {
     let mut harness = Harness::new();
@@ -431,18 +505,21 @@ fn no_write_waits_for_a_long_listing() {
         edge_messages.extend(std::iter::from_fn(|| harness.edge.1.try_recv()));
         harness.take_order_messages();
     }
-    let EdgeOut::ReadResponses(responses) = &edge_messages[0] else { panic!("the read came first") };
+    let EdgeOut::ReadResponses(responses) = &edge_messages[0] else {
+        panic!("the read came first")
+    };
     let cursor = &mut QueryBudget::default();
     let reply = &mut Vec::new();
     let mut turn_count = 1;
-    while responses.tree_views[0].1.read_step(&responses.bytes, cursor, reply) == Progress::Pending {
+    while responses.tree_views[0].1.read_step(&responses.bytes, cursor, reply) == Progress::Pending
+    {
         turn_count += 1;
     }
     assert!(turn_count > 10 && reply[12..16] == 200i32.to_be_bytes(), "{turn_count} turns");
 }
 
-/// Checks that only a long replay ends with a checkpoint. Without that checkpoint, a node that crashes often would replay the
-/// same log at each startup.
+/// Checks that only a long replay ends with a checkpoint. Without that checkpoint, a node that
+/// crashes often would replay the same log at each startup.
 #[test]
 fn a_long_replay_ends_with_a_checkpoint() {
     for (threshold, expected) in [(10_000, Some(Index(2))), (1 << 20, None)] {
@@ -450,10 +527,11 @@ fn a_long_replay_ends_with_a_checkpoint() {
         harness.apply.set_replay_target(Index(2), threshold);
         (0..2).for_each(|index| harness.put(index * 100..index * 100 + 100));
         harness.apply.turn(Nanos(1));
-        let request = std::iter::from_fn(|| harness.storage.1.try_recv()).find_map(|event| match event {
-            StateEvent::CheckpointRequested { index } => Some(index),
-            _ => None,
-        });
+        let request =
+            std::iter::from_fn(|| harness.storage.1.try_recv()).find_map(|event| match event {
+                StateEvent::CheckpointRequested { index } => Some(index),
+                _ => None,
+            });
         assert_eq!((harness.apply.applied(), request), (Index(2), expected));
     }
 }
@@ -473,7 +551,9 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
             queries: vec![quorate_realms::kv::ops::READ_VIEW],
         });
         harness.apply.turn(Nanos(0));
-        let Some(EdgeOut::ReadResponses(mut responses)) = harness.edge.1.try_recv() else { panic!("no answer") };
+        let Some(EdgeOut::ReadResponses(mut responses)) = harness.edge.1.try_recv() else {
+            panic!("no answer")
+        };
         responses.kv_views.remove(0).1
     });
     harness.apply.checkpoint_config.limits.memory_budget = 1 << 20;
@@ -482,12 +562,14 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
     assert!(harness.edge.1.is_empty());
     harness.apply.checkpoint_config.limits.memory_used = || 2 << 20;
     harness.apply.turn(seconds(2));
-    let Some(EdgeOut::Revoked(revoked)) = harness.edge.1.try_recv() else { panic!("nothing is revoked") };
+    let Some(EdgeOut::Revoked(revoked)) = harness.edge.1.try_recv() else {
+        panic!("nothing is revoked")
+    };
     assert!(revoked.contains(&old_view) && !revoked.contains(&new_view));
 }
 
-/// Checks that a restarted node assumes that authentication is on until it has recovered its users. Otherwise it would accept
-/// writes from anonymous clients into the log.
+/// Checks that a restarted node assumes that authentication is on until it has recovered its users.
+/// Otherwise it would accept writes from anonymous clients into the log.
 #[test]
 fn authentication_counts_as_enabled_until_the_state_is_recovered() {
     let mut harness = Harness::new();
@@ -519,7 +601,10 @@ fn no_view_opens_within_a_batch() {
 fn replacing_the_state_closes_the_views() {
     let mut harness = Harness::new();
     let view = next_view(&mut harness).unwrap();
-    assert!(next_view(&mut harness).is_none() && view.acquire().is_some(), "an idle turn keeps the view open");
+    assert!(
+        next_view(&mut harness).is_none() && view.acquire().is_some(),
+        "an idle turn keeps the view open"
+    );
     harness.storage.0.send(StateRequest::Replace(None));
     harness.apply.execute_state_requests();
     assert!(view.acquire().is_none());

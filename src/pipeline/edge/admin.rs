@@ -1,5 +1,5 @@
-//! Passes operator requests from the admin thread to an edge's event loop, such as listing the most expensive connections or
-//! closing a connection.
+//! Passes operator requests from the admin thread to an edge's event loop, such as listing the most
+//! expensive connections or closing a connection.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,8 +59,9 @@ pub struct EdgeAdminHandle {
 const NOT_POISONED: &str = "the lock is not poisoned";
 
 impl EdgeAdminHandle {
-    /// Requests a list of the most expensive connections, and returns the id to pass to `take_list`. The edge builds the list
-    /// over its next turns. The caller must wake the edge's event loop. Only one request may be outstanding.
+    /// Requests a list of the most expensive connections, and returns the id to pass to
+    /// `take_list`. The edge builds the list over its next turns. The caller must wake the edge's
+    /// event loop. Only one request may be outstanding.
     pub fn request_list(&self, sort_key: SortKey) -> u64 {
         *self.sort_key.lock().expect(NOT_POISONED) = sort_key;
         self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
@@ -79,7 +80,8 @@ impl EdgeAdminHandle {
         self.has_commands.store(true, Ordering::Relaxed);
     }
 
-    /// The id of the latest request for a list of connections. The edge polls it to detect a new request.
+    /// The id of the latest request for a list of connections. The edge polls it to detect a new
+    /// request.
     pub(super) fn last_request_id(&self) -> u64 {
         self.last_request_id.load(Ordering::Acquire)
     }
@@ -93,8 +95,8 @@ impl EdgeAdminHandle {
     }
 
     pub(super) fn take_commands(&self) -> Vec<EdgeCommand> {
-        // The flag only avoids locking in every turn. The flag changes only under the mutex, and the mutex orders access to the
-        // commands.
+        // The flag only avoids locking in every turn. The flag changes only under the mutex, and
+        // the mutex orders access to the commands.
         if !self.has_commands.load(Ordering::Relaxed) {
             return Vec::new();
         }

@@ -1,7 +1,8 @@
 //! The connections of one edge, with their sessions, unprocessed input and unsent output.
 //!
-//! Every call into a session goes through `with_session`, which then queues the session's timer, schedules its output, and
-//! schedules a retry of its buffered input. Idle connections own no buffers.
+//! Every call into a session goes through `with_session`, which then queues the session's timer,
+//! schedules its output, and schedules a retry of its buffered input. Idle connections own no
+//! buffers.
 
 mod disconnect;
 mod input;
@@ -17,7 +18,9 @@ use list::Listing;
 use memory::MemoryTracker;
 use quorate_base::ports::{Listener, Net};
 use quorate_base::{ConnId, Identity, Nanos, Origin, work};
-use quorate_doors::{AnySession, Cx, Doors, Link, PendingRequests, RequestLimits, Usage, door_index};
+use quorate_doors::{
+    AnySession, Cx, Doors, Link, PendingRequests, RequestLimits, Usage, door_index,
+};
 use quorate_observe::Throttle;
 
 use crate::edge::admin::EdgeAdminHandle;
@@ -44,7 +47,8 @@ pub(super) struct Connection {
     remote_port: u16,
     /// The position of the connection's door in `quorate_doors::NAMES`.
     door_index: u8,
-    /// The session, or `None` after the door has released it and only the last output remains to be sent.
+    /// The session, or `None` after the door has released it and only the last output remains to be
+    /// sent.
     session: Option<AnySession>,
     link: Link,
     read_order: ReadOrder,
@@ -66,11 +70,11 @@ pub(super) struct Connection {
     is_dirty: bool,
     /// Whether the connection is listed in `Connections::connections_to_retry`.
     is_retrying: bool,
-    /// Whether the session is waiting because the edge has too many requests in flight. The session is called once another
-    /// request can be admitted.
+    /// Whether the session is waiting because the edge has too many requests in flight. The session
+    /// is called once another request can be admitted.
     is_parked: bool,
-    /// Whether a send has completed that the session was waiting for. If so, the session is called in the next turn, even if it
-    /// has since rescheduled its timer.
+    /// Whether a send has completed that the session was waiting for. If so, the session is called
+    /// in the next turn, even if it has since rescheduled its timer.
     is_woken: bool,
     /// The deadline of this connection's earliest entry in `timers`.
     queued_timer_at: Nanos,
@@ -84,7 +88,8 @@ impl Connection {
         self.link.unsent_bytes() + self.sending_bytes
     }
 
-    /// Adds this connection, whose id is `conn`, to the list `dirty_connections` unless it is already listed.
+    /// Adds this connection, whose id is `conn`, to the list `dirty_connections` unless it is
+    /// already listed.
     fn mark_dirty(&mut self, conn: ConnId, dirty_connections: &mut Vec<ConnId>) {
         if !self.is_dirty {
             self.is_dirty = true;
@@ -127,19 +132,25 @@ pub(super) struct Connections {
     pub(super) work: usize,
     /// The value of `work` at which this turn must end.
     turn_work_limit: usize,
-    /// The most expensive call into a session in this round of the event loop, as (time, work in the unit of
-    /// `quorate_base::work`, connection).
+    /// The most expensive call into a session in this round of the event loop, as (time, work in
+    /// the unit of `quorate_base::work`, connection).
     largest_call: (Nanos, usize, ConnId),
 }
 
-/// The number of connections that a scan over all connections visits per turn. Also limits the timers that fire per turn.
+/// The number of connections that a scan over all connections visits per turn. Also limits the
+/// timers that fire per turn.
 const CONNECTIONS_PER_TURN: usize = 1000;
 
-/// A connection may be closed while a send of up to this size is in flight. The network layer completes the send.
+/// A connection may be closed while a send of up to this size is in flight. The network layer
+/// completes the send.
 const CLOSABLE_SEND_BYTES_MAX: usize = 16 << 10;
 
 impl Connections {
-    pub(super) fn new(origin: Origin, request_limits: RequestLimits, limits: ConnectionLimits) -> Connections {
+    pub(super) fn new(
+        origin: Origin,
+        request_limits: RequestLimits,
+        limits: ConnectionLimits,
+    ) -> Connections {
         let counters = Counters::default();
         counters.connections_max.set(limits.connections_max as u64);
         counters.writes_pending_max.set(request_limits.writes as u64);
@@ -176,12 +187,13 @@ impl Connections {
     pub(super) fn begin_turn(&mut self, now: Nanos) {
         self.now = now;
         self.turn_work_limit = self.work + work::TURN_BUDGET;
-        self.log_throttle
-            .flush(now, |text, suppressed| tracing::warn!("{suppressed} similar events in the last minute: {text}"));
+        self.log_throttle.flush(now, |text, suppressed| {
+            tracing::warn!("{suppressed} similar events in the last minute: {text}")
+        });
     }
 
-    /// Adds the cost of one call that handles `bytes` bytes to `work`. Returns false if this turn had already reached its work
-    /// limit.
+    /// Adds the cost of one call that handles `bytes` bytes to `work`. Returns false if this turn
+    /// had already reached its work limit.
     pub(super) fn charge_work(&mut self, bytes: usize) -> bool {
         let has_budget = !self.is_budget_spent();
         self.work += work::CALL_COST + bytes + std::mem::take(&mut self.pending.work_spent);
@@ -231,7 +243,10 @@ impl Connections {
 
     /// Returns the connection, or `None` if it is closed.
     pub(super) fn get(&self, conn: ConnId) -> Option<&Connection> {
-        self.slots.get(conn.slot as usize)?.as_ref().filter(|connection| connection.generation == conn.generation)
+        self.slots
+            .get(conn.slot as usize)?
+            .as_ref()
+            .filter(|connection| connection.generation == conn.generation)
     }
 
     /// Returns the index of the connection's door, or `None` if the connection is closed.
@@ -267,7 +282,8 @@ impl Connections {
             self.slots.resize_with(slot + 1, || None);
         }
         assert!(self.slots[slot].is_none(), "the network assigned slot {slot} twice");
-        // A door may reject a client immediately. `with_session` skips closing connections, so the close must be scheduled here.
+        // A door may reject a client immediately. `with_session` skips closing connections, so the
+        // close must be scheduled here.
         self.unsent_bytes += link.unsent_bytes();
         let is_closing = link.close_reason.is_some();
         self.slots[slot] = Some(Connection {
@@ -302,23 +318,27 @@ impl Connections {
         self.with_session(conn, |_, _| {});
     }
 
-    /// Calls `f` for the session of `conn`, then updates the connection. Returns `None` if the connection is closing or closed.
+    /// Calls `f` for the session of `conn`, then updates the connection. Returns `None` if the
+    /// connection is closing or closed.
     pub(super) fn with_session<R>(
         &mut self,
         conn: ConnId,
         f: impl FnOnce(&mut AnySession, &mut Cx<'_>) -> R,
     ) -> Option<R> {
-        let connection =
-            find_connection(&mut self.slots, conn).filter(|connection| connection.link.close_reason.is_none())?;
+        let connection = find_connection(&mut self.slots, conn)
+            .filter(|connection| connection.link.close_reason.is_none())?;
         let session = connection.session.as_mut()?;
         let unsent_before = connection.link.unsent_bytes();
         let issued_before = self.pending.issued_count;
-        let mut cx = Cx::new(self.now, conn, self.is_serving, &mut connection.link, &mut self.pending);
+        let mut cx =
+            Cx::new(self.now, conn, self.is_serving, &mut connection.link, &mut self.pending);
         let result = f(session, &mut cx);
-        connection.request_count =
-            connection.request_count.saturating_add((self.pending.issued_count - issued_before) as u32);
+        connection.request_count = connection
+            .request_count
+            .saturating_add((self.pending.issued_count - issued_before) as u32);
         self.unsent_bytes += connection.link.unsent_bytes() - unsent_before;
-        let work = connection.link.unsent_bytes() - unsent_before + std::mem::take(&mut self.pending.work_spent);
+        let work = connection.link.unsent_bytes() - unsent_before
+            + std::mem::take(&mut self.pending.work_spent);
         self.work += work::CALL_COST + work;
         if work >= self.largest_call.1 || self.largest_call.0 != self.now {
             self.largest_call = (self.now, work, conn);
@@ -363,7 +383,8 @@ impl Connections {
             connection.queued_timer_at = self.now;
             self.timers.push(Reverse((self.now, conn)));
         }
-        !(self.dirty_connections.is_empty() && self.connections_to_retry.is_empty()) || self.deadline() <= self.now
+        !(self.dirty_connections.is_empty() && self.connections_to_retry.is_empty())
+            || self.deadline() <= self.now
     }
 
     pub(super) fn on_closed(&mut self, doors: &mut Doors, conn: ConnId) {
@@ -371,7 +392,8 @@ impl Connections {
         self.remove(doors, conn);
     }
 
-    /// Starts at most one send for each connection with pending output, and finishes closing connections.
+    /// Starts at most one send for each connection with pending output, and finishes closing
+    /// connections.
     pub(super) fn flush(&mut self, doors: &mut Doors, net: &mut impl Net) {
         self.pending.authenticated.drain(..).for_each(|conn| net.mark_authenticated(conn));
         for (conn, reason) in std::mem::take(&mut self.pending.timed_out) {
@@ -399,7 +421,8 @@ impl Connections {
             connection.sending_bytes = buffer.len();
             connection.send_started_at = self.now;
             // With TLS, count the bytes a second time, because TLS holds an encrypted copy.
-            connection.sending_capacity = buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
+            connection.sending_capacity =
+                buffer.capacity() + if net.tls_bytes(conn) > 0 { buffer.len() } else { 0 };
             self.sends_in_flight += 1;
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
@@ -416,8 +439,9 @@ impl Connections {
         let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         if connection.link.close_reason.is_some() {
             self.end_session(doors, conn);
-            // If output is queued behind the send in flight, `on_sent` reschedules the connection. The close also waits for a
-            // large send, because its buffer must keep counting towards the memory limit until the send completes.
+            // If output is queued behind the send in flight, `on_sent` reschedules the connection.
+            // The close also waits for a large send, because its buffer must keep counting towards
+            // the memory limit until the send completes.
             let is_done = |connection: &mut Connection| {
                 connection.link.unsent_bytes() == 0
                     && (connection.sending_bytes <= CLOSABLE_SEND_BYTES_MAX
@@ -437,7 +461,10 @@ impl Connections {
         let is_waiting = connection.link.unsent_bytes() > 0
             || connection.link.close_reason.is_some()
             || connection.input_block == InputBlock::Output;
-        if connection.sending_bytes > 0 && is_waiting && !std::mem::replace(&mut connection.is_blocked_on_send, true) {
+        if connection.sending_bytes > 0
+            && is_waiting
+            && !std::mem::replace(&mut connection.is_blocked_on_send, true)
+        {
             self.send_blocked_count += 1;
         }
     }
@@ -473,8 +500,8 @@ impl Connections {
         }
     }
 
-    /// Continues two scans over all connections. One tells the sessions that `is_serving` has changed, and the other detects
-    /// stalled sends. Returns true if either scan is unfinished.
+    /// Continues two scans over all connections. One tells the sessions that `is_serving` has
+    /// changed, and the other detects stalled sends. Returns true if either scan is unfinished.
     pub(super) fn scan_connections(&mut self, doors: &mut Doors) -> bool {
         if let Some(start) = self.notify_cursor {
             let end = self.slots.len().min(start + CONNECTIONS_PER_TURN);
@@ -496,8 +523,11 @@ impl Connections {
             self.stall_check_cursor = (end < self.slots.len()).then_some(end);
             if self.stall_check_cursor.is_none() {
                 let is_idle = self.sends_in_flight == 0;
-                self.next_stall_check_at =
-                    if is_idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
+                self.next_stall_check_at = if is_idle {
+                    Nanos::MAX
+                } else {
+                    self.now.plus(Nanos(self.limits.stall_timeout.0 / 2))
+                };
             }
         }
         self.notify_cursor.is_some() || self.stall_check_cursor.is_some()
@@ -505,7 +535,9 @@ impl Connections {
 
     fn check_stall(&mut self, slot: usize) {
         let Some(connection) = &mut self.slots[slot] else { return };
-        if connection.sending_bytes > 0 && self.now.since(connection.send_started_at) >= self.limits.stall_timeout {
+        if connection.sending_bytes > 0
+            && self.now.since(connection.send_started_at) >= self.limits.stall_timeout
+        {
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
             self.counters.disconnects_stalled.add(1);
             self.unsent_bytes -= connection.link.unsent_bytes();
@@ -555,7 +587,10 @@ impl Connections {
 }
 
 fn find_connection(slots: &mut [Option<Connection>], conn: ConnId) -> Option<&mut Connection> {
-    slots.get_mut(conn.slot as usize)?.as_mut().filter(|connection| connection.generation == conn.generation)
+    slots
+        .get_mut(conn.slot as usize)?
+        .as_mut()
+        .filter(|connection| connection.generation == conn.generation)
 }
 
 #[cfg(test)]
@@ -563,6 +598,10 @@ impl Connections {
     /// The number of allocated buffers across all connections.
     pub(super) fn allocated_buffer_count(&self) -> usize {
         let connections = self.slots.iter().flatten();
-        connections.map(|open| usize::from(open.input.capacity() > 0) + usize::from(open.link.owns_buffer())).sum()
+        connections
+            .map(|open| {
+                usize::from(open.input.capacity() > 0) + usize::from(open.link.owns_buffer())
+            })
+            .sum()
     }
 }

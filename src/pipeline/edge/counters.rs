@@ -17,7 +17,8 @@ counters!(
         disconnects_memory: Total,
         /// Connections closed because a send stalled for too long.
         disconnects_stalled: Total,
-        /// Times this node lost contact with a leader that has a quorum. Each loss disconnects ZooKeeper clients.
+        /// Times this node lost contact with a leader that has a quorum. Each loss disconnects
+        /// ZooKeeper clients.
         leader_losses: Total,
         /// Times that a connection had to wait because too many requests were in progress.
         throttled: Total,

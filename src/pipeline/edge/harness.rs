@@ -1,4 +1,5 @@
-//! Runs an edge without a real network. The caller acts as the network and holds the other end of each channel.
+//! Runs an edge without a real network. The caller acts as the network and holds the other end of
+//! each channel.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -98,16 +99,24 @@ impl Harness {
         let (to_apply, apply) = channel(4);
         let (from_order, order_rx) = channel(256);
         let (from_apply, apply_rx) = channel(1024);
-        let channels = EdgeChannels { to_order, to_apply, from_order: order_rx, from_apply: apply_rx };
+        let channels =
+            EdgeChannels { to_order, to_apply, from_order: order_rx, from_apply: apply_rx };
         let doors = Doors { native: Some(native::Native::default()), ..Doors::default() };
-        let edge = Edge::new(Origin::new(NodeId(1), 2, BootCount(7)), request_limits, limits, doors, channels);
+        let edge = Edge::new(
+            Origin::new(NodeId(1), 2, BootCount(7)),
+            request_limits,
+            limits,
+            doors,
+            channels,
+        );
         let (net, received) = Default::default();
         Harness { edge, net, received, now: Nanos(1), order, apply, from_order, from_apply }
     }
 
     /// Creates an edge with the default limits, and connects clients to its first `count` slots.
     pub fn with_clients(count: u32) -> Harness {
-        let mut harness = Harness::with_limits(RequestLimits::default(), ConnectionLimits::default());
+        let mut harness =
+            Harness::with_limits(RequestLimits::default(), ConnectionLimits::default());
         (0..count).for_each(|slot| harness.connect_client(slot));
         harness
     }
@@ -117,7 +126,12 @@ impl Harness {
     }
 
     pub fn connect_to(&mut self, conn: ConnId, listener: Listener) {
-        self.on_net(NetEvent::Accepted { conn, listener, from: ([127, 0, 0, 1], 9).into(), identity: None });
+        self.on_net(NetEvent::Accepted {
+            conn,
+            listener,
+            from: ([127, 0, 0, 1], 9).into(),
+            identity: None,
+        });
     }
 
     pub fn connect(&mut self, slot: u32) {
@@ -177,19 +191,30 @@ impl Harness {
         frames
     }
 
-    /// Returns (connections, pending writes, pending write bytes, pending reads, throttled connections).
+    /// Returns (connections, pending writes, pending write bytes, pending reads, throttled
+    /// connections).
     pub fn gauges(&self) -> (u64, u64, u64, u64, u64) {
         let counters = self.edge.counters();
-        let [writes, bytes, reads] = [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];
-        (counters.connections.read(), writes.read(), bytes.read(), reads.read(), counters.throttled_connections.read())
+        let [writes, bytes, reads] =
+            [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];
+        (
+            counters.connections.read(),
+            writes.read(),
+            bytes.read(),
+            reads.read(),
+            counters.throttled_connections.read(),
+        )
     }
 
     pub fn take_proposals(&mut self) -> Option<Proposals> {
-        let EdgeIn::Proposals(proposals) = self.order.try_recv()? else { panic!("expected proposals") };
+        let EdgeIn::Proposals(proposals) = self.order.try_recv()? else {
+            panic!("expected proposals")
+        };
         Some(proposals)
     }
 
-    /// Acts as the apply stage: sends the edge an outcome for each (sequence, reply), and runs a turn.
+    /// Acts as the apply stage: sends the edge an outcome for each (sequence, reply), and runs a
+    /// turn.
     pub fn send_outcomes(&mut self, items: &[(u64, &[u8])]) {
         let mut outcomes = Outcomes { index: Index(5), ..Outcomes::default() };
         for (sequence, reply) in items {

@@ -1,4 +1,5 @@
-//! Limits on the connections of an edge stage. Their memory is limited separately, by `MemoryAccount`.
+//! Limits on the connections of an edge stage. Their memory is limited separately, by
+//! `MemoryAccount`.
 
 use quorate_base::Nanos;
 
@@ -8,8 +9,9 @@ pub struct ConnectionLimits {
     pub connections_max: usize,
     /// The edge stops reading from a connection whose unsent output exceeds this size.
     pub output_high_water_bytes: usize,
-    /// A connection is closed if a send makes no progress for this long. The timeout is long, because a stalled client is
-    /// harmless while memory is available, whereas a disconnected client reconnects and repeats its requests.
+    /// A connection is closed if a send makes no progress for this long. The timeout is long,
+    /// because a stalled client is harmless while memory is available, whereas a disconnected
+    /// client reconnects and repeats its requests.
     pub stall_timeout: Nanos,
 }
 

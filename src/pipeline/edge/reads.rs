@@ -1,11 +1,14 @@
-//! Serves reads from the view that the apply stage has opened (see `gate`), and forwards the others to that stage.
+//! Serves reads from the view that the apply stage has opened (see `gate`), and forwards the others
+//! to that stage.
 //!
-//! A view arrives on the same channel as changes and outcomes. So the edge has delivered every event and reply that precedes
-//! the view, and none that follows it. Three more rules keep the requests of a connection in order:
+//! A view arrives on the same channel as changes and outcomes. So the edge has delivered every
+//! event and reply that precedes the view, and none that follows it. Three more rules keep the
+//! requests of a connection in order:
 //!
 //! - A read does not overtake an earlier read that waits here or at the apply stage.
 //! - A read that must follow a pending write goes to the apply stage.
-//! - A write waits briefly for the waiting reads of its connection. They then go to the apply stage before the write leaves.
+//! - A write waits briefly for the waiting reads of its connection. They then go to the apply stage
+//!   before the write leaves.
 
 use std::mem::{swap, take};
 
@@ -22,7 +25,8 @@ use crate::message::Reads;
 const WAIT_MAX: Nanos = Nanos(200_000);
 /// If a turn has no time left for a read of this age, the apply stage takes it over.
 const BACKLOG_AGE_MAX: Nanos = Nanos(5_000_000);
-/// Each turn visits and copies all waiting reads. If they exceed one of these limits, they all go to the apply stage.
+/// Each turn visits and copies all waiting reads. If they exceed one of these limits, they all go
+/// to the apply stage.
 const WAITING_READS_MAX: usize = 4096;
 const WAITING_BYTES_MAX: usize = 512 << 10;
 
@@ -32,7 +36,8 @@ pub(super) struct ReadQueue {
     view: ViewHandle,
     /// Until this time, the apply stage opens a view for this edge whenever it is idle.
     subscribed_until: Nanos,
-    /// Whether a read has timed out since the last view arrived. If so, the apply stage is busy, and waiting would not help.
+    /// Whether a read has timed out since the last view arrived. If so, the apply stage is busy,
+    /// and waiting would not help.
     is_view_overdue: bool,
     waiting: Reads,
     /// The next message to the apply stage.
@@ -75,7 +80,9 @@ impl ReadQueue {
 
     /// Adds linearizable reads whose read index is known.
     pub fn on_confirmed(&mut self, read_index: Index, reads: &Reads) {
-        reads.iter().for_each(|(item, query)| self.waiting.push(ReadItem { read_index, ..item }, query));
+        reads
+            .iter()
+            .for_each(|(item, query)| self.waiting.push(ReadItem { read_index, ..item }, query));
     }
 
     /// Moves local reads from `batch` to the queue.
@@ -85,25 +92,36 @@ impl ReadQueue {
             swap(&mut self.waiting.queries, &mut batch.bytes);
         } else {
             let offset = self.waiting.queries.len() as u32;
-            self.waiting.items.extend(batch.items.drain(..).map(|item| ReadItem { end: item.end + offset, ..item }));
+            self.waiting.items.extend(
+                batch.items.drain(..).map(|item| ReadItem { end: item.end + offset, ..item }),
+            );
             self.waiting.queries.append(&mut batch.bytes);
         }
     }
 
-    /// The time at which a waiting read must be tried again. It is 0 if a read has not been tried yet.
+    /// The time at which a waiting read must be tried again. It is 0 if a read has not been tried
+    /// yet.
     pub fn deadline(&self) -> Nanos {
-        self.waiting.items.iter().map(|item| item.wait_deadline).chain(self.write_deadline).min().unwrap_or(Nanos::MAX)
+        self.waiting
+            .items
+            .iter()
+            .map(|item| item.wait_deadline)
+            .chain(self.write_deadline)
+            .min()
+            .unwrap_or(Nanos::MAX)
     }
 }
 
 impl Edge {
-    /// Lets the simulator hold the view while the apply stage runs, as an edge does in the middle of a group of reads.
+    /// Lets the simulator hold the view while the apply stage runs, as an edge does in the middle
+    /// of a group of reads.
     #[cfg(feature = "testing")]
     pub fn hold_view(&self) -> impl Sized + use<> {
         self.reads.view.acquire()
     }
 
-    /// Serves or forwards the queued reads, except those that can wait. Returns true if it has served any.
+    /// Serves or forwards the queued reads, except those that can wait. Returns true if it has
+    /// served any.
     pub(super) fn serve_reads(&mut self) -> bool {
         self.reads.append(&mut self.connections.pending.local_reads);
         if self.reads.waiting.items.is_empty() {
@@ -128,11 +146,12 @@ impl Edge {
         served_count > 0
     }
 
-    /// Serves a few reads, and returns the rest of them to the queue. Groups are small, because a write must copy its pages
-    /// while the edge holds the view.
+    /// Serves a few reads, and returns the rest of them to the queue. Groups are small, because a
+    /// write must copy its pages while the edge holds the view.
     fn serve_group(&mut self, reads: &Reads, start: usize, work_limit: usize) {
         let shared_view = self.reads.view.acquire();
-        let mut view = shared_view.as_ref().map(|view| view.lock().expect("only this thread takes the lock"));
+        let mut view =
+            shared_view.as_ref().map(|view| view.lock().expect("only this thread takes the lock"));
         if let Some(view) = view.as_mut().filter(|_| self.connections.work < work_limit) {
             reads.prefetch_group(start, |realm, queries| view.prefetch(realm, queries));
         }
@@ -145,7 +164,9 @@ impl Edge {
                 continue;
             }
             self.reads.waiting.push(item, query);
-            if let Some(order) = self.connections.read_order(conn).filter(|order| order.route < route) {
+            if let Some(order) =
+                self.connections.read_order(conn).filter(|order| order.route < route)
+            {
                 order.route = route;
                 self.reads.blocked_connections.push(conn);
             }
@@ -162,14 +183,19 @@ impl Edge {
         work_limit: usize,
     ) -> Route {
         let Some(&mut order) = self.connections.read_order(conn) else { return Route::Apply };
-        if order.route == Route::Apply || item.after_sequence >= self.connections.pending.oldest_sequence() {
+        if order.route == Route::Apply
+            || item.after_sequence >= self.connections.pending.oldest_sequence()
+        {
             return Route::Apply;
         }
         let is_next = order.route == Route::View && order.forwarded_count == 0;
         match view.filter(|_| is_next && item.read_index <= self.reads.view.index) {
             Some(_) if self.connections.work >= work_limit => {
                 item.wait_deadline = Nanos(0);
-                let age = self.connections.now.since(self.connections.pending.requester(item.tag).started_at);
+                let age = self
+                    .connections
+                    .now
+                    .since(self.connections.pending.requester(item.tag).started_at);
                 if age < BACKLOG_AGE_MAX { Route::Wait } else { Route::Apply }
             }
             Some(view) => self.execute_read(view, item, query),
@@ -179,13 +205,16 @@ impl Edge {
                 item.wait_deadline = self.connections.now.plus(WAIT_MAX);
                 Route::Wait
             }
-            None => self.wait_for_view(item, view.is_some() && item.read_index <= self.reads.view.index),
+            None => {
+                self.wait_for_view(item, view.is_some() && item.read_index <= self.reads.view.index)
+            }
         }
     }
 
     fn execute_read(&mut self, view: &CurrentView, item: &ReadItem, query: &[u8]) -> Route {
         if self.connections.pending.requester(item.tag).wants_found
-            && let Some((found, page)) = view.keys.as_ref().and_then(|keys| keys.get(item.user, query))
+            && let Some((found, page)) =
+                view.keys.as_ref().and_then(|keys| keys.get(item.user, query))
         {
             self.connections.work += work::RECORD_COST;
             self.complete_read(item.tag, ReadResult::Found(&found, Some(page)));
@@ -203,7 +232,8 @@ impl Edge {
         route
     }
 
-    /// Decides whether a read waits. If `has_view` is set, it waits only for earlier reads at the apply stage.
+    /// Decides whether a read waits. If `has_view` is set, it waits only for earlier reads at the
+    /// apply stage.
     fn wait_for_view(&mut self, item: &mut ReadItem, has_view: bool) -> Route {
         let now = self.connections.now;
         let queue = &mut self.reads;
@@ -224,8 +254,10 @@ impl Edge {
 
     /// Forwards all unserved reads of a connection, or none of them.
     fn forward_or_keep(&mut self, reads: &Reads) {
-        let is_overloaded = reads.items.len() > WAITING_READS_MAX || reads.queries.len() > WAITING_BYTES_MAX;
-        let write_deadline = self.reads.write_deadline.take().unwrap_or(self.connections.now.plus(WAIT_MAX));
+        let is_overloaded =
+            reads.items.len() > WAITING_READS_MAX || reads.queries.len() > WAITING_BYTES_MAX;
+        let write_deadline =
+            self.reads.write_deadline.take().unwrap_or(self.connections.now.plus(WAIT_MAX));
         for (item, query) in reads.iter() {
             let conn = self.connections.pending.requester(item.tag).conn;
             let has_write = self.connections.has_unsent_write(conn);
@@ -245,7 +277,10 @@ impl Edge {
             self.reads.forwarded.push(item, query);
         }
         for conn in self.reads.blocked_connections.drain(..) {
-            self.connections.read_order(conn).into_iter().for_each(|order| order.route = Route::View);
+            self.connections
+                .read_order(conn)
+                .into_iter()
+                .for_each(|order| order.route = Route::View);
         }
     }
 }

@@ -37,20 +37,26 @@ fn writes_and_replies_are_batched_per_turn() {
     let proposals = harness.take_proposals().unwrap();
     assert_eq!((proposals.first_sequence, proposals.count, proposals.origin.edge_id()), (1, 4, 2));
     assert_eq!(payloads(&proposals), [put(&[0; 20]), put(&[1; 20]), put(&[2; 20]), put(b"x")]);
-    assert!(Command::decode_all(&proposals.commands).map(|command| command.envelope.sequence).eq(1..=4));
+    assert!(
+        Command::decode_all(&proposals.commands).map(|command| command.envelope.sequence).eq(1..=4)
+    );
     assert!(harness.take_proposals().is_none());
 
     harness.send_outcomes(&[(1, b"a"), (2, b"bb"), (3, b""), (4, b"d")]);
     assert_eq!(harness.net.send_count, 2, "one per connection");
     let reply = ResponseKind::Reply as u8;
-    assert_eq!(harness.frames(0), [(reply, 10, b"a".to_vec()), (reply, 11, b"bb".to_vec()), (reply, 12, vec![])]);
+    assert_eq!(
+        harness.frames(0),
+        [(reply, 10, b"a".to_vec()), (reply, 11, b"bb".to_vec()), (reply, 12, vec![])]
+    );
     assert_eq!(harness.frames(1), [(reply, 99, b"d".to_vec())]);
 }
 
 #[test]
 fn frames_split_at_any_byte_are_reassembled() {
     let puts: Vec<_> = (0..20).map(|n| put(&vec![n as u8; n * 37 % 90])).collect();
-    let stream: Vec<u8> = (0..).zip(&puts).flat_map(|(n, put)| frame(RequestKind::Write, n, put)).collect();
+    let stream: Vec<u8> =
+        (0..).zip(&puts).flat_map(|(n, put)| frame(RequestKind::Write, n, put)).collect();
     for chunk_size in [1, 2, 7, 15, 16, 17, 64, 333] {
         let mut harness = Harness::with_clients(1);
         stream.chunks(chunk_size).for_each(|chunk| harness.receive(0, chunk));
@@ -61,8 +67,10 @@ fn frames_split_at_any_byte_are_reassembled() {
 
 #[test]
 fn connection_pauses_without_permits_and_resumes() {
-    let mut harness =
-        Harness::with_limits(RequestLimits { writes: 2, ..RequestLimits::default() }, ConnectionLimits::default());
+    let mut harness = Harness::with_limits(
+        RequestLimits { writes: 2, ..RequestLimits::default() },
+        ConnectionLimits::default(),
+    );
     harness.connect_client(0);
     harness.connect_client(1);
     let burst: Vec<u8> = (0..5).flat_map(|n| frame(RequestKind::Write, n, &put(b"x"))).collect();
@@ -74,8 +82,8 @@ fn connection_pauses_without_permits_and_resumes() {
     assert_eq!(harness.gauges(), (2, 2, proposals.commands.len() as u64, 0, 2));
     harness.turn();
     assert!(harness.take_proposals().is_none(), "nothing enters without a permit");
-    // Two writes complete, which makes room for two more. Both places go to the connection that has waited longest, which then
-    // queues behind the other connection.
+    // Two writes complete, which makes room for two more. Both places go to the connection that has
+    // waited longest, which then queues behind the other connection.
     harness.send_outcomes(&[(1, b""), (2, b"")]);
     assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"x"), put(b"x")]);
     harness.send_outcomes(&[(3, b""), (4, b"")]);
@@ -86,8 +94,10 @@ fn connection_pauses_without_permits_and_resumes() {
 
 #[test]
 fn outcomes_for_closed_connections_return_their_permits() {
-    let mut harness =
-        Harness::with_limits(RequestLimits { writes: 1, ..RequestLimits::default() }, ConnectionLimits::default());
+    let mut harness = Harness::with_limits(
+        RequestLimits { writes: 1, ..RequestLimits::default() },
+        ConnectionLimits::default(),
+    );
     harness.connect_client(0);
     harness.send_put(0, 1, b"x");
     harness.turn();
@@ -105,11 +115,13 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
     (0..4).for_each(|n| harness.send_put(0, n, b"x"));
     harness.turn();
     harness.from_apply.send(EdgeOut::OutcomesUnknown { below_sequence: 2 });
-    // The first message of outcomes skips sequence number 2. The second repeats the numbers 1 and 3 before it delivers 4.
+    // The first message of outcomes skips sequence number 2. The second repeats the numbers 1 and 3
+    // before it delivers 4.
     harness.send_outcomes(&[(3, b"c")]);
     harness.complete_sends();
     harness.send_outcomes(&[(1, b"late"), (3, b"late"), (4, b"d")]);
-    let kinds: Vec<(u8, u64)> = harness.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
+    let kinds: Vec<(u8, u64)> =
+        harness.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
     let reply = ResponseKind::Reply as u8;
     let error = ResponseKind::Error as u8;
     assert_eq!(kinds, [(error, 0), (error, 1), (reply, 2), (reply, 3)]);
@@ -131,11 +143,16 @@ fn only_linearizable_reads_pass_through_the_order_stage() {
     };
     assert_eq!(linearizable_reads.queries, get(b"two"));
     respond(&mut harness, &local_reads, 1);
-    harness.from_order.send(EdgeOut::ReadsFailed(linearizable_reads.items.iter().map(|item| item.tag).collect()));
+    harness
+        .from_order
+        .send(EdgeOut::ReadsFailed(linearizable_reads.items.iter().map(|item| item.tag).collect()));
     harness.turn();
     let frames = harness.frames(0);
     assert_eq!(frames[0].0, ResponseKind::Error as u8);
-    assert_eq!(frames[1..], [1, 3].map(|request_id| (ResponseKind::Reply as u8, request_id, vec![7])));
+    assert_eq!(
+        frames[1..],
+        [1, 3].map(|request_id| (ResponseKind::Reply as u8, request_id, vec![7]))
+    );
     assert_eq!(harness.gauges(), (1, 0, 0, 0, 0));
 }
 
@@ -253,7 +270,8 @@ fn connections_above_the_limit_are_rejected() {
 fn a_connection_that_the_door_refuses_is_closed() {
     let mut harness = Harness::with_clients(0);
     let config = zk::Config { per_address_max: 1, ..zk::Config::default() };
-    harness.edge.doors.zk = Some(zk::Zk::new(harness.edge.origin(), config.into(), zk::ServerStats::new(1).into()));
+    harness.edge.doors.zk =
+        Some(zk::Zk::new(harness.edge.origin(), config.into(), zk::ServerStats::new(1).into()));
     for slot in 0..2 {
         harness.connect_to(conn(slot), zk::PLAIN_LISTENER);
     }
@@ -301,13 +319,25 @@ fn operators_see_the_most_expensive_clients() {
         turn_count > 2 && list.count_by_door["native"] == 2_500 && list.rows.len() < 2_500,
         "{turn_count} {list:?}"
     );
-    let top_rows: Vec<_> = list.rows[..3].iter().map(|row| (row.conn, row.request_rate, row.door)).collect();
+    let top_rows: Vec<_> =
+        list.rows[..3].iter().map(|row| (row.conn, row.request_rate, row.door)).collect();
     assert_eq!(top_rows[..2], [(conn(1_700), 3, "native"), (conn(2_400), 1, "native")]);
     assert_eq!(top_rows[2].1, 0);
-    assert_eq!(list_connections(&mut harness).1.rows[0].request_rate, 0, "no client has sent a request since");
+    assert_eq!(
+        list_connections(&mut harness).1.rows[0].request_rate,
+        0,
+        "no client has sent a request since"
+    );
 
     admin_handle.send(EdgeCommand::Disconnect(conn(1_700)));
-    let header = WriteHeader { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
+    let header = WriteHeader {
+        realm: RealmId::Kv,
+        kind: 1,
+        feature: 0,
+        principal: 0,
+        session: 0,
+        request: 0,
+    };
     admin_handle.send(EdgeCommand::Write(header, b"payload".to_vec()));
     while harness.order.try_recv().is_some() {}
     harness.turn();
@@ -317,7 +347,8 @@ fn operators_see_the_most_expensive_clients() {
 
 /// Sends one client `count` read responses of `bytes` bytes each, in a single message.
 fn send_read_responses(harness: &mut Harness, slot: u32, count: usize, bytes: usize) {
-    (0..count as u64).for_each(|n| harness.receive(slot, &frame(RequestKind::ReadLocal, n, &get(b"k"))));
+    (0..count as u64)
+        .for_each(|n| harness.receive(slot, &frame(RequestKind::ReadLocal, n, &get(b"k"))));
     harness.turn();
     // No view opens in this test, so the reads go to the apply stage after a short wait.
     harness.now = harness.now.plus(Nanos::from_millis(1));
@@ -336,8 +367,8 @@ fn respond(harness: &mut Harness, reads: &Reads, bytes: usize) {
     harness.from_apply.send(EdgeOut::ReadResponses(message));
 }
 
-/// Creates a harness whose edge is the first of `edge_count` edges. The connections of all these edges may use 12,000 bytes in
-/// total.
+/// Creates a harness whose edge is the first of `edge_count` edges. The connections of all these
+/// edges may use 12,000 bytes in total.
 fn low_memory_harness(edge_count: usize) -> (Harness, Arc<MemoryAccount>) {
     let mut harness = Harness::with_clients(0);
     let account = Arc::new(MemoryAccount::new(16_000, edge_count));
@@ -369,13 +400,22 @@ fn largest_connection_is_closed_when_memory_is_low() {
 fn many_small_connections_of_one_address_do_not_displace_another_client() {
     let (mut harness, _) = low_memory_harness(1);
     let from = ([10, 0, 0, 1], 9).into();
-    harness.on_net(NetEvent::Accepted { conn: conn(0), listener: native::LISTENER, from, identity: None });
+    harness.on_net(NetEvent::Accepted {
+        conn: conn(0),
+        listener: native::LISTENER,
+        from,
+        identity: None,
+    });
     send_partial_request(&mut harness, 0, 5_000);
     for slot in 1..20 {
         harness.connect_client(slot);
         send_partial_request(&mut harness, slot, 1_000);
     }
-    assert!(harness.net.closed.len() >= 12 && !harness.net.closed.contains(&0), "{:?}", harness.net.closed);
+    assert!(
+        harness.net.closed.len() >= 12 && !harness.net.closed.contains(&0),
+        "{:?}",
+        harness.net.closed
+    );
 }
 
 #[test]
@@ -383,7 +423,10 @@ fn edge_exceeds_its_memory_share_only_until_another_needs_it() {
     let (mut harness, account) = low_memory_harness(2);
     harness.connect_client(0);
     send_partial_request(&mut harness, 0, 10_000);
-    assert!(harness.turn().deadline < harness.now.plus(Nanos::from_millis(50)) && harness.net.closed.is_empty());
+    assert!(
+        harness.turn().deadline < harness.now.plus(Nanos::from_millis(50))
+            && harness.net.closed.is_empty()
+    );
     account.publish(1, quorate_doors::Usage { watches: 3_000, ..Default::default() }, 0, 0);
     harness.turn();
     assert_eq!(harness.net.closed, [0]);
@@ -399,7 +442,8 @@ fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
     harness.turn();
     let reads = harness.apply.try_recv().unwrap();
     let abandoned = harness.edge.abandoned_reads();
-    let abandoned_flags = || reads.items.iter().map(|item| abandoned.contains(item.tag as u32)).collect::<Vec<_>>();
+    let abandoned_flags =
+        || reads.items.iter().map(|item| abandoned.contains(item.tag as u32)).collect::<Vec<_>>();
     assert_eq!(abandoned_flags(), [[true; 20], [false; 20]].concat());
     respond(&mut harness, &reads, 16);
     harness.turn();
@@ -415,7 +459,11 @@ fn output_per_turn_is_bounded() {
     let counters = harness.edge.counters();
     while harness.turn().has_more_work {
         let unsent = counters.unsent_bytes.read();
-        assert!(unsent - previous_unsent < 1_300_000, "{} bytes in one turn", unsent - previous_unsent);
+        assert!(
+            unsent - previous_unsent < 1_300_000,
+            "{} bytes in one turn",
+            unsent - previous_unsent
+        );
         turn_count += 1;
         previous_unsent = unsent;
     }

@@ -2,8 +2,14 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-/// A machine that is numbered as Linux numbers x86 servers: the first threads of all cores precede the second threads.
-fn machine(cores: usize, threads_per_core: usize, cores_per_cache: usize, cores_per_numa_node: usize) -> Topology {
+/// A machine that is numbered as Linux numbers x86 servers: the first threads of all cores precede
+/// the second threads.
+fn machine(
+    cores: usize,
+    threads_per_core: usize,
+    cores_per_cache: usize,
+    cores_per_numa_node: usize,
+) -> Topology {
     let cpu = |id| {
         let core = id % cores;
         Cpu { id, core, cache: core / cores_per_cache, numa_node: core / cores_per_numa_node }
@@ -27,7 +33,11 @@ fn stages_get_their_own_threads_as_the_cores_increase() {
         (2, "edge and order on CPU 1, edge and apply on CPU 0"),
         (4, "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0, storage"),
         (8, "5 edges on CPUs 3 4 5 6 7, order on CPU 1, store on CPU 2, apply on CPU 0, storage"),
-        (16, "10 edges on CPUs 3 4 5 6 7 8 9 10 11 12, order on CPU 1, store on CPU 2, apply on CPU 0, storage"),
+        (
+            16,
+            "10 edges on CPUs 3 4 5 6 7 8 9 10 11 12, order on CPU 1, store on CPU 2, apply on CPU \
+             0, storage",
+        ),
     ] {
         assert_eq!(default_layout(&Topology::uniform(cores)), expected);
     }
@@ -35,7 +45,10 @@ fn stages_get_their_own_threads_as_the_cores_increase() {
 
 #[test]
 fn apply_and_order_get_whole_cores_from_eight_cpus_on() {
-    assert_eq!(default_layout(&machine(2, 2, 2, 2)), "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0, storage");
+    assert_eq!(
+        default_layout(&machine(2, 2, 2, 2)),
+        "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0, storage"
+    );
     let expected = "3 edges on CPUs 3 6 7, order on CPU 1, store on CPU 2, apply on CPU 0, storage";
     assert_eq!(default_layout(&machine(4, 2, 4, 4)), expected);
 }
@@ -54,7 +67,10 @@ fn apply_and_order_use_the_performance_cores_of_a_hybrid_processor() {
 #[test]
 fn apply_and_order_share_a_cache_within_the_mask() {
     let topology = masked(machine(32, 2, 8, 32), &[7, 8, 9, 16]);
-    assert_eq!(default_layout(&topology), "2 edges on CPUs 7 16, order on CPU 9, apply on CPU 8, storage");
+    assert_eq!(
+        default_layout(&topology),
+        "2 edges on CPUs 7 16, order on CPU 9, apply on CPU 8, storage"
+    );
 }
 
 #[test]
@@ -68,9 +84,15 @@ fn a_second_numa_node_is_used_only_on_request() {
 #[test]
 fn a_node_that_shares_its_cpus_is_not_pinned() {
     let host = machine(32, 2, 8, 32);
-    assert_eq!(default_layout(&Topology { quota: Some(4), ..host.clone() }), "2 edges, order, apply, storage");
+    assert_eq!(
+        default_layout(&Topology { quota: Some(4), ..host.clone() }),
+        "2 edges, order, apply, storage"
+    );
     assert_eq!(describe(&layout(4, &host, PinPolicy::Auto)), "2 edges, order, apply, storage");
-    assert_eq!(describe(&layout(8, &Topology::uniform(2), PinPolicy::Auto)), "5 edges, order, store, apply, storage");
+    assert_eq!(
+        describe(&layout(8, &Topology::uniform(2), PinPolicy::Auto)),
+        "5 edges, order, store, apply, storage"
+    );
 }
 
 #[test]

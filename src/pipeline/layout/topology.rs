@@ -27,7 +27,10 @@ pub struct Topology {
 impl Topology {
     /// A machine with `count` single-threaded cores that share one cache.
     pub fn uniform(count: usize) -> Topology {
-        Topology { cpus: (0..count).map(|id| Cpu { id, core: id, cache: 0, numa_node: 0 }).collect(), quota: None }
+        Topology {
+            cpus: (0..count).map(|id| Cpu { id, core: id, cache: 0, numa_node: 0 }).collect(),
+            quota: None,
+        }
     }
 
     /// The default of `--cores`: the size of the largest NUMA node, or the quota if that is less.
@@ -35,15 +38,17 @@ impl Topology {
         group_by(&self.cpus, |cpu| cpu.numa_node)[0].len().min(self.quota.unwrap_or(usize::MAX))
     }
 
-    /// Returns the CPU ids of each physical core, from as few NUMA nodes as have `cpu_count` CPUs together. Cores that share a
-    /// cache are adjacent, and the cache with the most CPUs comes first.
+    /// Returns the CPU ids of each physical core, from as few NUMA nodes as have `cpu_count` CPUs
+    /// together. Cores that share a cache are adjacent, and the cache with the most CPUs comes
+    /// first.
     pub fn physical_cores(&self, cpu_count: usize) -> Vec<Vec<usize>> {
         let mut cores = Vec::new();
         let mut selected_count = 0;
         for numa_node in group_by(&self.cpus, |cpu| cpu.numa_node) {
             for cache in group_by(&numa_node, |cpu| cpu.cache) {
                 let cache_cores = group_by(&cache, |cpu| cpu.core);
-                cores.extend(cache_cores.iter().map(|core| core.iter().map(|cpu| cpu.id).collect()));
+                cores
+                    .extend(cache_cores.iter().map(|core| core.iter().map(|cpu| cpu.id).collect()));
             }
             selected_count += numa_node.len();
             if selected_count >= cpu_count {
@@ -54,7 +59,8 @@ impl Topology {
     }
 }
 
-/// Groups the CPUs that have equal keys. Larger groups come first, and groups of equal size are sorted by key.
+/// Groups the CPUs that have equal keys. Larger groups come first, and groups of equal size are
+/// sorted by key.
 fn group_by(cpus: &[Cpu], key: fn(&Cpu) -> usize) -> Vec<Vec<Cpu>> {
     let mut groups = BTreeMap::<usize, Vec<Cpu>>::new();
     cpus.iter().for_each(|cpu| groups.entry(key(cpu)).or_default().push(*cpu));
@@ -70,7 +76,11 @@ impl fmt::Display for Topology {
         let caches = count(|cpu| cpu.cache);
         let numa_nodes = count(|cpu| cpu.numa_node);
         let cpus = self.cpus.len();
-        write!(f, "{cpus} CPU(s) in {cores} core(s), {caches} last-level cache(s) and {numa_nodes} NUMA node(s)")?;
+        write!(
+            f,
+            "{cpus} CPU(s) in {cores} core(s), {caches} last-level cache(s) and {numa_nodes} NUMA \
+             node(s)"
+        )?;
         self.quota.map_or(Ok(()), |quota| write!(f, ", with a quota of {quota} CPU(s)"))
     }
 }

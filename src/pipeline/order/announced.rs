@@ -11,12 +11,14 @@ use crate::message::{ClusterView, Member};
 /// The minimum interval between commit index updates to the store stage.
 const COMMIT_PERSIST_INTERVAL: Nanos = Nanos(100_000_000);
 
-/// Ensures that each change is announced once. The `update_*` methods record a value and return whether to announce it.
+/// Ensures that each change is announced once. The `update_*` methods record a value and return
+/// whether to announce it.
 #[derive(Debug, Default)]
 pub struct AnnouncedState {
     /// The view last sent to the doors.
     cluster_view: Arc<ClusterView>,
-    /// The leader, epoch, feature level and configuration version that `cluster_view` was built from.
+    /// The leader, epoch, feature level and configuration version that `cluster_view` was built
+    /// from.
     view_inputs: Option<(Option<NodeId>, Epoch, u16, Option<ConfigVersion>)>,
     /// The value last sent to the edges in `EdgeOut::Serving`.
     is_serving: bool,
@@ -52,8 +54,8 @@ impl AnnouncedState {
         self.is_member
     }
 
-    /// Records that local reads are enabled. Returns true if they were not, in which case the caller must send
-    /// `ApplyIn::MinReadIndex`.
+    /// Records that local reads are enabled. Returns true if they were not, in which case the
+    /// caller must send `ApplyIn::MinReadIndex`.
     pub fn enable_local_reads(&mut self) -> bool {
         !replace(&mut self.are_local_reads_enabled, true)
     }
@@ -79,9 +81,13 @@ impl AnnouncedState {
         is_due
     }
 
-    /// Updates the gauges in `ClusterView::live` in place. Returns a new cluster view if the leader, epoch, feature level or
-    /// configuration has changed.
-    pub fn update_cluster_view(&mut self, replica: &Replica, level: u16) -> Option<Arc<ClusterView>> {
+    /// Updates the gauges in `ClusterView::live` in place. Returns a new cluster view if the
+    /// leader, epoch, feature level or configuration has changed.
+    pub fn update_cluster_view(
+        &mut self,
+        replica: &Replica,
+        level: u16,
+    ) -> Option<Arc<ClusterView>> {
         let live_gauges = &self.cluster_view.live;
         live_gauges.leader_contact_at.set(replica.last_contact().0);
         live_gauges.followers.set(replica.peers_up() as u64);
@@ -105,12 +111,14 @@ impl AnnouncedState {
     }
 }
 
-/// Returns the member list for clients. A learner that will vote as soon as it has caught up is shown as a voter.
+/// Returns the member list for clients. A learner that will vote as soon as it has caught up is
+/// shown as a voter.
 pub fn member_infos(config: &Membership) -> Vec<Member> {
     let planned_steps = &config.plan.steps;
     let member = |member: &quorate_base::Member| Member {
         node: member.id,
-        is_voter: member.role == Role::Voter || planned_steps.contains(&Step::Promote { id: member.id }),
+        is_voter: member.role == Role::Voter
+            || planned_steps.contains(&Step::Promote { id: member.id }),
         address: member.address.clone(),
     };
     config.members().iter().map(member).collect()

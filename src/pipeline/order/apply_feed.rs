@@ -1,4 +1,5 @@
-//! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from disk.
+//! Feeds committed batches to the apply stage, from memory or, after a restart or a long lag, from
+//! disk.
 
 use quorate_base::channel::Tx;
 use quorate_base::{Index, Nanos, PAGE};
@@ -11,17 +12,18 @@ use quorate_state::Command;
 use super::{APPLY_REQUEST_ID, Order};
 use crate::message::ApplyIn;
 
-/// The maximum number of log reads in flight for the apply stage. Together they cover half of `OrderLimits::read_ahead_bytes`.
+/// The maximum number of log reads in flight for the apply stage. Together they cover half of
+/// `OrderLimits::read_ahead_bytes`.
 const FETCHES_MAX: usize = 8;
-/// The apply stage's queue holds at most this multiple of `OrderLimits::read_ahead_bytes`. The same bound applies to the
-/// committed batches that wait in the log cache.
+/// The apply stage's queue holds at most this multiple of `OrderLimits::read_ahead_bytes`. The same
+/// bound applies to the committed batches that wait in the log cache.
 const QUEUE_LIMIT_FACTOR: usize = 2;
-/// Batches are sent only while the channel to the apply stage has more than this many free slots. The remaining slots are for
-/// reads and other messages.
+/// Batches are sent only while the channel to the apply stage has more than this many free slots.
+/// The remaining slots are for reads and other messages.
 const RESERVED_SLOTS: usize = 8;
 
-/// The position of the apply stage in the log. That stage receives batches in order and without gaps. It receives no batches
-/// while it loads a snapshot.
+/// The position of the apply stage in the log. That stage receives batches in order and without
+/// gaps. It receives no batches while it loads a snapshot.
 #[derive(Debug, Default)]
 pub struct ApplyFeed {
     /// The last batch that the apply stage has reported as applied.
@@ -36,15 +38,17 @@ pub struct ApplyFeed {
     last_searched: Index,
     /// The number of log reads in flight.
     fetches_in_flight: usize,
-    /// Whether so many batches are queued or read ahead that the feed must wait until the apply stage makes progress.
+    /// Whether so many batches are queued or read ahead that the feed must wait until the apply
+    /// stage makes progress.
     pub is_at_limit: bool,
-    /// Whether the feed is paused, because the apply stage is loading a snapshot or waiting for one.
+    /// Whether the feed is paused, because the apply stage is loading a snapshot or waiting for
+    /// one.
     pub is_loading: bool,
 }
 
 impl ApplyFeed {
-    /// Creates a feed that starts with the batch after `base`. Unless `base` is 0, the feed is paused until that checkpoint is
-    /// loaded.
+    /// Creates a feed that starts with the batch after `base`. Unless `base` is 0, the feed is
+    /// paused until that checkpoint is loaded.
     pub fn new(base: Index) -> ApplyFeed {
         ApplyFeed {
             applied: base,
@@ -57,7 +61,10 @@ impl ApplyFeed {
     }
 
     pub fn on_applied(&mut self, index: Index) {
-        assert!(index <= self.last_sent, "batch {index} was applied, but never sent to the apply stage");
+        assert!(
+            index <= self.last_sent,
+            "batch {index} was applied, but never sent to the apply stage"
+        );
         self.applied = self.applied.max(index);
     }
 
@@ -66,8 +73,9 @@ impl ApplyFeed {
         self.fetches_in_flight -= 1;
     }
 
-    /// Resumes the feed after the apply stage has loaded a snapshot. Replacing the state drops the queued batches, so the feed
-    /// sends them again. If the state was kept, the batches are still queued.
+    /// Resumes the feed after the apply stage has loaded a snapshot. Replacing the state drops the
+    /// queued batches, so the feed sends them again. If the state was kept, the batches are still
+    /// queued.
     pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
         self.is_loading = false;
         self.applied = applied;
@@ -77,8 +85,15 @@ impl ApplyFeed {
         }
     }
 
-    /// Sends the committed drops ahead of their batches. Returns the index up to which batches may follow.
-    fn send_drops(&mut self, log: &Log, commit: Index, apply: &mut Tx<ApplyIn>, store: &mut Tx<StoreIn>) -> Index {
+    /// Sends the committed drops ahead of their batches. Returns the index up to which batches may
+    /// follow.
+    fn send_drops(
+        &mut self,
+        log: &Log,
+        commit: Index,
+        apply: &mut Tx<ApplyIn>,
+        store: &mut Tx<StoreIn>,
+    ) -> Index {
         self.last_searched = self.last_searched.max(self.last_sent);
         while self.last_searched < commit && !self.is_loading {
             let index = self.last_searched.next();
@@ -88,11 +103,16 @@ impl ApplyFeed {
                     if self.fetches_in_flight == 0 && !log.is_unknown(index) {
                         self.fetches_in_flight += 1;
                         let bytes = (header.length as usize).next_multiple_of(PAGE);
-                        store.send_or_queue(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from: index, bytes });
+                        store.send_or_queue(StoreIn::Fetch {
+                            request_id: APPLY_REQUEST_ID,
+                            from: index,
+                            bytes,
+                        });
                     }
                     return self.last_sent;
                 };
-                let drops = Command::decode_all(batch.body()).filter_map(|command| DropCommand::decode(&command));
+                let drops = Command::decode_all(batch.body())
+                    .filter_map(|command| DropCommand::decode(&command));
                 drops.for_each(|command| apply.send_or_queue(ApplyIn::Drop(command)));
             }
             self.last_searched = index;
@@ -100,26 +120,39 @@ impl ApplyFeed {
         self.last_searched.min(commit)
     }
 
-    /// Returns the next batches up to index `commit` that are in memory, at most `max_batches`, and records them as sent.
+    /// Returns the next batches up to index `commit` that are in memory, at most `max_batches`, and
+    /// records them as sent.
     fn take_batches(&mut self, log: &Log, commit: Index, max_batches: usize) -> Vec<Batch> {
         let indexes = self.last_sent.next().0..=commit.0.min(self.last_sent.0 + max_batches as u64);
-        let batches: Vec<Batch> = indexes.map_while(|index| log.batch(Index(index)).cloned()).collect();
+        let batches: Vec<Batch> =
+            indexes.map_while(|index| log.batch(Index(index)).cloned()).collect();
         self.last_sent = Index(self.last_sent.0 + batches.len() as u64);
         batches
     }
 
-    /// Reads up to `limit` bytes ahead of the apply stage, with several reads in flight to keep the disk busy. Batches that did
-    /// not arrive because of damage or a truncation are requested again once no read is in flight.
+    /// Reads up to `limit` bytes ahead of the apply stage, with several reads in flight to keep the
+    /// disk busy. Batches that did not arrive because of damage or a truncation are requested again
+    /// once no read is in flight.
     fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<StoreIn>) {
-        self.last_requested =
-            if self.fetches_in_flight == 0 { self.last_sent } else { self.last_requested.max(self.last_sent) };
-        let padded_len =
-            |index| log.header(index).map_or(PAGE, |header| (header.length as usize).next_multiple_of(PAGE));
-        let is_missing =
-            |index| index > log.base().index && log.batch(index).is_none() && !log.is_unknown(index) && index <= commit;
+        self.last_requested = if self.fetches_in_flight == 0 {
+            self.last_sent
+        } else {
+            self.last_requested.max(self.last_sent)
+        };
+        let padded_len = |index| {
+            log.header(index).map_or(PAGE, |header| (header.length as usize).next_multiple_of(PAGE))
+        };
+        let is_missing = |index| {
+            index > log.base().index
+                && log.batch(index).is_none()
+                && !log.is_unknown(index)
+                && index <= commit
+        };
         let fetch_bytes = limit / (2 * FETCHES_MAX);
         let mut read_ahead_bytes = log.bytes_between(self.applied, self.last_requested);
-        while self.fetches_in_flight < FETCHES_MAX && read_ahead_bytes < limit && is_missing(self.last_requested.next())
+        while self.fetches_in_flight < FETCHES_MAX
+            && read_ahead_bytes < limit
+            && is_missing(self.last_requested.next())
         {
             let from = self.last_requested.next();
             let mut bytes = 0;
@@ -143,15 +176,26 @@ impl Order {
         let log = self.replica.log();
         let commit = self.replica.applicable_index();
         feed.is_at_limit = false;
-        let last_index = feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.store.0);
-        while feed.last_sent < last_index && !feed.is_loading && self.channels.apply.0.free_slots() > RESERVED_SLOTS {
-            if log.bytes_between(feed.applied, feed.last_sent) >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes {
+        let last_index =
+            feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.store.0);
+        while feed.last_sent < last_index
+            && !feed.is_loading
+            && self.channels.apply.0.free_slots() > RESERVED_SLOTS
+        {
+            if log.bytes_between(feed.applied, feed.last_sent)
+                >= QUEUE_LIMIT_FACTOR * self.limits.read_ahead_bytes
+            {
                 feed.is_at_limit = true;
                 break;
             }
             let batches = feed.take_batches(log, last_index, self.limits.apply_batches_max);
             if batches.is_empty() {
-                feed.read_ahead(log, commit, self.limits.read_ahead_bytes, &mut self.channels.store.0);
+                feed.read_ahead(
+                    log,
+                    commit,
+                    self.limits.read_ahead_bytes,
+                    &mut self.channels.store.0,
+                );
                 break;
             }
             for batch in &batches {
@@ -163,8 +207,9 @@ impl Order {
             self.channels.apply.0.send_or_queue(ApplyIn::Committed(batches));
         }
         self.replica.evict(feed.last_sent);
-        // The apply stage may fall far behind while it waits for the disk. To bound memory, drop the durable batches beyond the
-        // limit of `QUEUE_LIMIT_FACTOR` from the cache, and read them from disk later.
+        // The apply stage may fall far behind while it waits for the disk. To bound memory, drop
+        // the durable batches beyond the limit of `QUEUE_LIMIT_FACTOR` from the cache, and read
+        // them from disk later.
         feed.last_evicted = feed.last_evicted.max(feed.last_sent);
         while feed.last_evicted < commit.min(self.replica.durable()) {
             feed.last_evicted = feed.last_evicted.next();

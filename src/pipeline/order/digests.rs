@@ -21,17 +21,25 @@ pub enum DigestVerdict {
 }
 
 impl Digests {
-    pub fn compare(&mut self, node_id: NodeId, from: NodeId, index: Index, digest: u128) -> DigestVerdict {
+    pub fn compare(
+        &mut self,
+        node_id: NodeId,
+        from: NodeId,
+        index: Index,
+        digest: u128,
+    ) -> DigestVerdict {
         let reports = self.0.entry(index).or_default();
         if !reports.iter().any(|&(id, _)| id == from) {
             reports.push((from, digest));
         }
-        let local_digest = reports.iter().find(|&&(id, _)| id == node_id).map(|&(_, digest)| digest);
+        let local_digest =
+            reports.iter().find(|&&(id, _)| id == node_id).map(|&(_, digest)| digest);
         let digests = reports.iter().map(|&(_, digest)| digest);
-        let differing_digests: Vec<u128> =
-            digests.filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest)).collect();
-        let is_outlier =
-            reports.len() - differing_digests.len() == 1 && differing_digests.windows(2).all(|pair| pair[0] == pair[1]);
+        let differing_digests: Vec<u128> = digests
+            .filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest))
+            .collect();
+        let is_outlier = reports.len() - differing_digests.len() == 1
+            && differing_digests.windows(2).all(|pair| pair[0] == pair[1]);
         while self.0.len() > RETAINED_INDEXES {
             self.0.pop_first();
         }

@@ -1,5 +1,5 @@
-//! Executes the replica's effects, and runs the maintenance at the end of each turn, such as notifying other stages and recycling
-//! the log.
+//! Executes the replica's effects, and runs the maintenance at the end of each turn, such as
+//! notifying other stages and recycling the log.
 
 use std::net::Ipv4Addr;
 
@@ -14,8 +14,8 @@ use crate::order::digests::DigestVerdict;
 use crate::order::{Order, OrderLimits};
 use crate::peer::{MemberList, PeerIn};
 
-/// The maximum bytes of log that are kept below the newest checkpoint while no member lags. Keeping more would need an older
-/// base, and so would keep the extents of more checkpoints on disk.
+/// The maximum bytes of log that are kept below the newest checkpoint while no member lags. Keeping
+/// more would need an older base, and so would keep the extents of more checkpoints on disk.
 const RETAINED_BYTES_MAX: u64 = 32 << 20;
 
 impl Order {
@@ -28,12 +28,14 @@ impl Order {
         self.timings.latencies()
     }
 
-    /// Whether the last turn sent the peers nothing but announcements of the commit index, which are not urgent.
+    /// Whether the last turn sent the peers nothing but announcements of the commit index, which
+    /// are not urgent.
     pub fn sent_only_commit_notices(&self) -> bool {
         self.has_only_commit_notices
     }
 
-    /// Tells the replica the fingerprint of the key with which this node identifies itself to its peers.
+    /// Tells the replica the fingerprint of the key with which this node identifies itself to its
+    /// peers.
     pub fn set_key(&mut self, key: Fingerprint) {
         self.replica.set_key(self.replica.member_id(), key);
     }
@@ -57,7 +59,8 @@ impl Order {
         effects.extend(self.replica.poll_effects());
         for effect in effects.drain(..) {
             match effect {
-                // Drop the offer of a checkpoint whose root this node does not have. The leader will probe the follower again.
+                // Drop the offer of a checkpoint whose root this node does not have. The leader
+                // will probe the follower again.
                 Effect::Send { msg: Msg::SnapshotOffer { base, .. }, .. }
                     if self.snapshots.root(base.index).is_none() => {}
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
@@ -89,15 +92,17 @@ impl Order {
                 Effect::LookUpKeys { members } => self.send_to_peer(PeerIn::LookUpKeys(members)),
                 Effect::Disconnect(id) => self.send_to_peer(PeerIn::Disconnect(id)),
                 Effect::Log(message) => tracing::warn!(node = %self.replica.node_id(), "{message}"),
-                Effect::Alarm(reason) => tracing::error!(node = %self.replica.node_id(), "{reason}"),
+                Effect::Alarm(reason) => {
+                    tracing::error!(node = %self.replica.node_id(), "{reason}")
+                }
                 Effect::Halt(reason) => self.halt_on_damage(reason),
             }
         }
         self.effects = effects;
     }
 
-    /// Delays local reads until this node has applied the commit index that it first learned from a leader. Otherwise clients
-    /// could mistake a new member's empty state for the cluster's state.
+    /// Delays local reads until this node has applied the commit index that it first learned from a
+    /// leader. Otherwise clients could mistake a new member's empty state for the cluster's state.
     fn enable_local_reads(&mut self) {
         if self.announced.enable_local_reads() {
             let index = self.replica.leader_commit().max(Index(1));
@@ -111,11 +116,15 @@ impl Order {
         self.queue.clear();
         self.snapshots.is_requested = false;
         self.level.begin_epoch();
-        self.raise_level(now); // A new cluster must reach `OLDEST_LEVEL` before the first command of a client.
+        // A new cluster must reach `OLDEST_LEVEL` before the first command of a client.
+        self.raise_level(now);
         self.next_check_at = now;
         self.timings.on_leader_change();
         self.send_to_apply(ApplyIn::Leading(Some(epoch)));
-        self.send_to_apply(ApplyIn::Clock { local_time: now, ticks: self.replica.cluster_time(now) });
+        self.send_to_apply(ApplyIn::Clock {
+            local_time: now,
+            ticks: self.replica.cluster_time(now),
+        });
         self.resubmit(now);
     }
 
@@ -130,8 +139,8 @@ impl Order {
         }
     }
 
-    /// Sends the commit index to the store stage, at most every 100 ms. The next write to the log persists the index, so that
-    /// this node knows it after a restart even without a leader.
+    /// Sends the commit index to the store stage, at most every 100 ms. The next write to the log
+    /// persists the index, so that this node knows it after a restart even without a leader.
     fn persist_commit_index(&mut self, now: Nanos) {
         if let Some(commit) = self.replica.persistable_commit()
             && self.announced.update_commit(now, commit)
@@ -140,15 +149,17 @@ impl Order {
         }
     }
 
-    /// Runs at the end of each turn. Announces changes of the cluster to the other stages, checks the disk space, requests a
-    /// checkpoint if one is due, and compacts the log.
+    /// Runs at the end of each turn. Announces changes of the cluster to the other stages, checks
+    /// the disk space, requests a checkpoint if one is due, and compacts the log.
     pub(super) fn maintain(&mut self, now: Nanos) {
         self.persist_commit_index(now);
         let serving = self.replica.is_serving(now);
         if self.announced.update_serving(serving) {
             self.notify_edges(|| EdgeOut::Serving(serving));
         }
-        if let Some(cluster_view) = self.announced.update_cluster_view(&self.replica, self.level.current()) {
+        if let Some(cluster_view) =
+            self.announced.update_cluster_view(&self.replica, self.level.current())
+        {
             self.notify_edges(|| EdgeOut::ClusterView(cluster_view.clone()));
             self.send_to_apply(ApplyIn::ClusterView(cluster_view));
         }
@@ -175,15 +186,18 @@ impl Order {
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
-        // When space runs out, retain nothing for lagging members. They must fetch a snapshot instead.
-        let lacks_space = self.disk_space.is_log_full || self.disk_space.volume.lacks_page_space.read() > 0;
+        // When space runs out, retain nothing for lagging members. They must fetch a snapshot
+        // instead.
+        let lacks_space =
+            self.disk_space.is_log_full || self.disk_space.volume.lacks_page_space.read() > 0;
         let OrderLimits { retained_batches, retained_bytes, .. } = self.limits;
         let retained_bytes = retained_bytes.min(RETAINED_BYTES_MAX);
-        let retained_batches = if lacks_space || self.reclaimer.is_active || self.disk_space.ceded_segments > 0 {
-            0
-        } else {
-            self.replica.log().tail_len_within(retained_batches, retained_bytes)
-        };
+        let retained_batches =
+            if lacks_space || self.reclaimer.is_active || self.disk_space.ceded_segments > 0 {
+                0
+            } else {
+                self.replica.log().tail_len_within(retained_batches, retained_bytes)
+            };
         // Compact the log by moving its base to a newer checkpoint.
         if !self.snapshots.is_rebasing()
             && let Some(base) = self.replica.next_base(retained_batches, !lacks_space)
@@ -193,11 +207,14 @@ impl Order {
         }
     }
 
-    /// Removes the log and the snapshots below `base`. This is safe only once `base` is durable in the superblock.
+    /// Removes the log and the snapshots below `base`. This is safe only once `base` is durable in
+    /// the superblock.
     pub(super) fn recycle(&mut self, base: Index) {
         while let Some((new_base, obsolete)) = self.snapshots.complete_rebase(base) {
             self.send_to_store(StoreIn::Recycle { below: new_base.index.next() });
-            obsolete.into_iter().for_each(|index| self.send_to_storage(StorageIn::RemoveRoot(index)));
+            obsolete
+                .into_iter()
+                .for_each(|index| self.send_to_storage(StorageIn::RemoveRoot(index)));
         }
     }
 
@@ -222,8 +239,8 @@ impl Order {
         let local_addr = self.replica.config().member(self.replica.node_id());
         let local_addr = local_addr.and_then(|member| {
             let port = || member.address.rsplit_once(':')?.1.parse().ok();
-            // If the address has a host name, announce only its port. The accepting peer sees this node's IP address on the
-            // connection.
+            // If the address has a host name, announce only its port. The accepting peer sees this
+            // node's IP address on the connection.
             member.address.parse().ok().or_else(|| Some((Ipv4Addr::UNSPECIFIED, port()?).into()))
         });
         let member_list = MemberList::from_replica(&self.replica);
@@ -231,20 +248,22 @@ impl Order {
         self.send_to_peer(PeerIn::Members { peers, local_addr, member_list, keys });
         let is_member = self.replica.config().contains(self.replica.member_id());
         if self.announced.update_membership(is_member) {
-            // This node has just become a member. Until now, the leader would have ignored its commands.
+            // This node has just become a member. Until now, the leader would have ignored its
+            // commands.
             self.resubmit(now);
         }
     }
 
-    /// Checks that the replicas' digests for `index` are equal. Halts this replica if it alone differs from two or more replicas
-    /// that agree.
+    /// Checks that the replicas' digests for `index` are equal. Halts this replica if it alone
+    /// differs from two or more replicas that agree.
     pub(super) fn compare_digest(&mut self, from: NodeId, index: Index, digest: u128) {
         match self.digests.compare(self.replica.node_id(), from, index, digest) {
             DigestVerdict::Consistent => {}
             DigestVerdict::Mismatch => tracing::error!(%index, "replicas disagree about the state"),
             DigestVerdict::Outlier(other_count) => self.halt_on_damage(format!(
-                "after batch {index} this replica's state differs from that of {other_count} others; it is quarantined. Keep \
-                 its data directory for analysis, wipe it and let the node rejoin"
+                "after batch {index} this replica's state differs from that of {other_count} \
+                 others; it is quarantined. Keep its data directory for analysis, wipe it and let \
+                 the node rejoin"
             )),
         }
     }

@@ -1,5 +1,6 @@
-//! Raises the feature level through the log once the builds of all members support the next level. Until then every build
-//! behaves like the oldest build, so a cluster can be upgraded node by node, and downgraded if necessary.
+//! Raises the feature level through the log once the builds of all members support the next level.
+//! Until then every build behaves like the oldest build, so a cluster can be upgraded node by node,
+//! and downgraded if necessary.
 
 use quorate_base::Nanos;
 use quorate_realms::core;
@@ -8,31 +9,37 @@ use quorate_state::{Envelope, RealmId};
 
 use super::Order;
 
-/// The feature level. A leader proposes each level at most once in its epoch, and only after the previous level is applied.
+/// The feature level. A leader proposes each level at most once in its epoch, and only after the
+/// previous level is applied.
 #[derive(Debug)]
 pub struct FeatureLevel {
-    /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and at the beginning of the log.
+    /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and
+    /// at the beginning of the log.
     pub applied: u16,
     proposed: u16,
     has_proposed_limits: bool,
 }
 
 impl FeatureLevel {
-    pub const INITIAL: FeatureLevel = FeatureLevel { applied: 1, proposed: 1, has_proposed_limits: false };
+    pub const INITIAL: FeatureLevel =
+        FeatureLevel { applied: 1, proposed: 1, has_proposed_limits: false };
 
     pub fn current(&self) -> u16 {
         self.applied.max(OLDEST_LEVEL)
     }
 
-    /// Allows the next level to be proposed again, because an earlier epoch's proposal may have been lost.
+    /// Allows the next level to be proposed again, because an earlier epoch's proposal may have
+    /// been lost.
     pub fn begin_epoch(&mut self) {
         self.proposed = self.applied;
         self.has_proposed_limits = false;
     }
 
-    /// Returns the command that raises the level, if all members support the next level and it is not yet proposed.
+    /// Returns the command that raises the level, if all members support the next level and it is
+    /// not yet proposed.
     fn propose_next(&mut self, all_support: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
-        let next_level = self.applied.checked_add(1)?.max(OLDEST_LEVEL); // A faulty member can log any level.
+        // A faulty member can log any level.
+        let next_level = self.applied.checked_add(1)?.max(OLDEST_LEVEL);
         if self.proposed >= next_level || next_level > OLDEST_LEVEL && !all_support(next_level) {
             return None;
         }
@@ -40,7 +47,8 @@ impl FeatureLevel {
         let envelope = Envelope {
             realm: RealmId::Core as u8,
             kind: core::RAISE_LEVEL,
-            feature: next_level, // A build that does not support this level halts when it reaches this command.
+            // A build that does not support this level halts when it reaches this command.
+            feature: next_level,
             ..Envelope::default()
         };
         let mut command = Vec::new();
@@ -52,8 +60,10 @@ impl FeatureLevel {
 impl Order {
     pub(super) fn raise_level(&mut self, now: Nanos) {
         self.replica.feature_level = self.level.current();
-        // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the epoch's first commit.
-        let all_support = |next| self.replica.leader_epoch().is_some() && self.replica.all_support_level(next);
+        // Clients' commands are queued from the election on, so `OLDEST_LEVEL` cannot wait for the
+        // epoch's first commit.
+        let all_support =
+            |next| self.replica.leader_epoch().is_some() && self.replica.all_support_level(next);
         if self.replica.is_leader()
             && let Some(command) = self.level.propose_next(all_support)
         {

@@ -1,4 +1,5 @@
-//! Keeps commands that need lost keys out of the log, because they would make all later commands wait.
+//! Keeps commands that need lost keys out of the log, because they would make all later commands
+//! wait.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,8 @@ use crate::message::{AdminResponse, LossReport};
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     pub report: LossReport,
-    /// The commands of timers that wait for a repair or a drop, each with the epoch in which it is valid.
+    /// The commands of timers that wait for a repair or a drop, each with the epoch in which it is
+    /// valid.
     delayed_commands: BTreeSet<(Epoch, Vec<u8>)>,
 }
 
@@ -24,7 +26,8 @@ impl Order {
     pub(super) fn admit(&mut self, mut proposal: Proposal) {
         let losses = &self.losses.report.losses;
         if !losses.is_empty()
-            && let Some(commands) = reject::reject_blocked_commands(&proposal.commands, losses, self.level.current())
+            && let Some(commands) =
+                reject::reject_blocked_commands(&proposal.commands, losses, self.level.current())
         {
             proposal.commands = commands.into();
         }
@@ -70,7 +73,8 @@ impl Order {
                 "all members must be connected, and support feature level {STORAGE_LEVEL}"
             ));
         }
-        let position = before.unwrap_or(CommandPosition { index: self.replica.last_index().next(), offset: 0 });
+        let position = before
+            .unwrap_or(CommandPosition { index: self.replica.last_index().next(), offset: 0 });
         let Some(command) = (DropCommand { position, ranges }).encode() else {
             return AdminResponse::Rejected(
                 "too many ranges are lost; use `quorate salvage`, or restore a backup".into(),
@@ -79,6 +83,9 @@ impl Order {
         let mut body = BatchBuilder::default();
         body.push(&command, 1);
         let result = self.replica.propose(now, wall_ms, body, flag::DROP | flag::SNAPSHOT);
-        result.map_or_else(|error| AdminResponse::Rejected(error.to_string()), AdminResponse::ProposedAt)
+        result.map_or_else(
+            |error| AdminResponse::Rejected(error.to_string()),
+            AdminResponse::ProposedAt,
+        )
     }
 }

@@ -1,10 +1,12 @@
-//! Handles client requests for membership changes and leadership transfers. Any node accepts a request and forwards it to the
-//! leader. The response returns along the same path once the change is committed.
+//! Handles client requests for membership changes and leadership transfers. Any node accepts a
+//! request and forwards it to the leader. The response returns along the same path once the change
+//! is committed.
 
 use std::mem;
 
 use quorate_base::{
-    ChangeOutcome, Incarnation, Index, Member, MemberChange, MemberInfo, Membership, Nanos, NodeId, Role, Step,
+    ChangeOutcome, Incarnation, Index, Member, MemberChange, MemberInfo, Membership, Nanos, NodeId,
+    Role, Step,
 };
 use quorate_replica::{Msg, PlanProgress, ProposeError};
 
@@ -12,8 +14,9 @@ use super::Order;
 use super::announced::member_infos;
 use crate::message::EdgeOut;
 
-/// How long the leader retries a change that fails for a transient reason. For example, a learner that reports being ready may
-/// still lack its last batches, or an earlier promotion may not be committed yet.
+/// How long the leader retries a change that fails for a transient reason. For example, a learner
+/// that reports being ready may still lack its last batches, or an earlier promotion may not be
+/// committed yet.
 const TRANSIENT_RETRY_PERIOD: Nanos = Nanos(1_000_000_000);
 
 /// The client or the node that waits for the outcome.
@@ -38,7 +41,8 @@ pub(super) struct ChangeRequest {
 enum ChangeState {
     /// Not started, because there is no leader or the leader's last proposal is not committed.
     New(MemberChange),
-    /// Forwarded to the leader as request `id`. `removed` is the member to remove, if the change is a removal.
+    /// Forwarded to the leader as request `id`. `removed` is the member to remove, if the change is
+    /// a removal.
     Forwarded { id: u64, removed: Option<NodeId> },
     /// The plan for the change was appended to the log at this index.
     Planned(Index),
@@ -47,7 +51,12 @@ enum ChangeState {
 }
 
 impl Order {
-    pub(super) fn on_change_request(&mut self, now: Nanos, requester: Requester, change: MemberChange) {
+    pub(super) fn on_change_request(
+        &mut self,
+        now: Nanos,
+        requester: Requester,
+        change: MemberChange,
+    ) {
         let deadline = now.plus(self.limits.read_timeout);
         let state = ChangeState::New(change);
         self.change_requests.push(ChangeRequest { requester, received_at: now, deadline, state });
@@ -65,8 +74,11 @@ impl Order {
     pub(super) fn advance_changes(&mut self, now: Nanos, wall_ms: u64) {
         for mut request in mem::take(&mut self.change_requests) {
             let outcome = self.advance_change(now, wall_ms, &mut request.state);
-            let is_transient = matches!(outcome, Some(ChangeOutcome::LearnerNotReady | ChangeOutcome::Busy));
-            let outcome = outcome.filter(|_| !is_transient || now.since(request.received_at) >= TRANSIENT_RETRY_PERIOD);
+            let is_transient =
+                matches!(outcome, Some(ChangeOutcome::LearnerNotReady | ChangeOutcome::Busy));
+            let outcome = outcome.filter(|_| {
+                !is_transient || now.since(request.received_at) >= TRANSIENT_RETRY_PERIOD
+            });
             match outcome.or((now >= request.deadline).then_some(ChangeOutcome::Unknown)) {
                 Some(outcome) => self.respond_to_change(request.requester, outcome),
                 None => self.change_requests.push(request),
@@ -76,29 +88,41 @@ impl Order {
 
     fn respond_to_change(&mut self, requester: Requester, outcome: ChangeOutcome) {
         match requester {
-            Requester::Client { edge_id, tag } => {
-                self.channels.edges[usize::from(edge_id)].tx.send_or_queue(EdgeOut::MemberChangeResult { tag, outcome })
+            Requester::Client { edge_id, tag } => self.channels.edges[usize::from(edge_id)]
+                .tx
+                .send_or_queue(EdgeOut::MemberChangeResult { tag, outcome }),
+            Requester::Node { node, id } => {
+                self.outbox.push((node, Msg::MemberChangeResult { id, outcome }))
             }
-            Requester::Node { node, id } => self.outbox.push((node, Msg::MemberChangeResult { id, outcome })),
         }
     }
 
-    /// Advances a change request to its next state, if possible. Returns an outcome when the request is finished.
-    fn advance_change(&mut self, now: Nanos, wall_ms: u64, state: &mut ChangeState) -> Option<ChangeOutcome> {
+    /// Advances a change request to its next state, if possible. Returns an outcome when the
+    /// request is finished.
+    fn advance_change(
+        &mut self,
+        now: Nanos,
+        wall_ms: u64,
+        state: &mut ChangeState,
+    ) -> Option<ChangeOutcome> {
         match state {
             ChangeState::New(change) => match self.replica.leader() {
-                Some(leader) if leader == self.replica.node_id() => match self.begin_change(now, wall_ms, change) {
-                    Ok(next) => *state = next,
-                    Err(outcome) => return outcome,
-                },
+                Some(leader) if leader == self.replica.node_id() => {
+                    match self.begin_change(now, wall_ms, change) {
+                        Ok(next) => *state = next,
+                        Err(outcome) => return outcome,
+                    }
+                }
                 Some(leader) if self.announced.is_member() => {
                     let id = self.reads.allocate_id();
                     let change = change.clone();
-                    // The removal counts as done once the committed configuration lacks the member. That test is valid only if
-                    // the committed configuration lists the member now.
+                    // The removal counts as done once the committed configuration lacks the member.
+                    // That test is valid only if the committed configuration lists the member now.
                     let (_, committed) = self.replica.log().config_for(self.replica.commit());
                     let removed = match change {
-                        MemberChange::Remove { node } => committed.member(node).map(|member| member.id),
+                        MemberChange::Remove { node } => {
+                            committed.member(node).map(|member| member.id)
+                        }
                         _ => None,
                     };
                     self.outbox.push((leader, Msg::MemberChange { id, change }));
@@ -106,8 +130,9 @@ impl Order {
                 }
                 _ => {}
             },
-            // Watch the committed configuration instead of waiting for a response. A leader that removes itself may stop before
-            // it responds, and the members no longer accept its messages.
+            // Watch the committed configuration instead of waiting for a response. A leader that
+            // removes itself may stop before it responds, and the members no longer accept its
+            // messages.
             ChangeState::Forwarded { removed: Some(removed), .. } => {
                 let (_, committed_config) = self.replica.log().config_for(self.replica.commit());
                 return committed_config.member(*removed).is_none().then_some(ChangeOutcome::Done);
@@ -117,7 +142,9 @@ impl Order {
                 PlanProgress::Started | PlanProgress::Done => return Some(ChangeOutcome::Done),
                 PlanProgress::Replaced => return Some(ChangeOutcome::Unknown),
             },
-            ChangeState::TransferringTo(transferee) if self.replica.leader() == Some(*transferee) => {
+            ChangeState::TransferringTo(transferee)
+                if self.replica.leader() == Some(*transferee) =>
+            {
                 return Some(ChangeOutcome::Done);
             }
             ChangeState::Forwarded { .. } | ChangeState::TransferringTo(_) => {}
@@ -125,17 +152,22 @@ impl Order {
         None
     }
 
-    /// If this leader is not a voter in `target`, tries to transfer leadership to a node that is a voter there. Returns whether a
-    /// transfer has started. If the leader removed itself instead, the other nodes would first have to detect the missing leader.
+    /// If this leader is not a voter in `target`, tries to transfer leadership to a node that is a
+    /// voter there. Returns whether a transfer has started. If the leader removed itself instead,
+    /// the other nodes would first have to detect the missing leader.
     fn transfer_if_leaving(&mut self, now: Nanos, target: &[MemberInfo]) -> bool {
         let will_vote = |id: NodeId| target.iter().any(|info| info.node == id && info.is_voter);
         let is_leaving = !will_vote(self.replica.node_id());
-        let transferee = self.replica.best_transferee().filter(|transferee| is_leaving && will_vote(*transferee));
-        transferee.is_some_and(|transferee| self.replica.transfer_leadership(now, transferee).is_ok())
+        let transferee = self
+            .replica
+            .best_transferee()
+            .filter(|transferee| is_leaving && will_vote(*transferee));
+        transferee
+            .is_some_and(|transferee| self.replica.transfer_leadership(now, transferee).is_ok())
     }
 
-    /// Starts the change on the leader. `Err(Some(_))` is the final outcome, and `Err(None)` means that the caller must
-    /// retry later.
+    /// Starts the change on the leader. `Err(Some(_))` is the final outcome, and `Err(None)` means
+    /// that the caller must retry later.
     fn begin_change(
         &mut self,
         now: Nanos,
@@ -151,30 +183,43 @@ impl Order {
         let config = self.replica.config();
         let member = change.node().and_then(|node| config.member(node));
         let is_address_taken = |address: &str| {
-            config.members().iter().any(|other| other.address == address && Some(other.id) != change.node())
+            config
+                .members()
+                .iter()
+                .any(|other| other.address == address && Some(other.id) != change.node())
         };
         let steps = match (change.clone(), member) {
-            (MemberChange::Reconfigure { from, .. }, _) if from != member_infos(self.replica.config()) => {
+            (MemberChange::Reconfigure { from, .. }, _)
+                if from != member_infos(self.replica.config()) =>
+            {
                 return Err(Some(ChangeOutcome::Outdated));
             }
-            (MemberChange::Reconfigure { to, .. }, _) => match plan_steps(config, &to, self.replica.node_id()) {
-                steps if steps.is_empty() => return Err(Some(ChangeOutcome::Done)),
-                steps => steps,
-            },
+            (MemberChange::Reconfigure { to, .. }, _) => {
+                match plan_steps(config, &to, self.replica.node_id()) {
+                    steps if steps.is_empty() => return Err(Some(ChangeOutcome::Done)),
+                    steps => steps,
+                }
+            }
             (MemberChange::Add { .. }, Some(_)) => return Err(Some(ChangeOutcome::MemberExists)),
             (MemberChange::Add { address, .. }, None) if is_address_taken(&address) => {
                 return Err(Some(ChangeOutcome::AddressTaken));
             }
             (MemberChange::Add { node, address, is_voter }, None) => {
-                // Only one permanent learner is allowed. A learner whose promotion is already planned does not count.
+                // Only one permanent learner is allowed. A learner whose promotion is already
+                // planned does not count.
                 let stays_learner = |member: &Member| {
-                    member.role == Role::Learner && !config.plan.steps.contains(&Step::Promote { id: member.id })
+                    member.role == Role::Learner
+                        && !config.plan.steps.contains(&Step::Promote { id: member.id })
                 };
                 if !is_voter && config.members().iter().any(stays_learner) {
                     return Err(Some(ChangeOutcome::TooManyLearners));
                 }
-                let add_learner = Step::AddLearner { id: node, incarnation: Incarnation::UNKNOWN, address };
-                [Some(add_learner), is_voter.then_some(Step::Promote { id: node })].into_iter().flatten().collect()
+                let add_learner =
+                    Step::AddLearner { id: node, incarnation: Incarnation::UNKNOWN, address };
+                [Some(add_learner), is_voter.then_some(Step::Promote { id: node })]
+                    .into_iter()
+                    .flatten()
+                    .collect()
             }
             (_, None) => return Err(Some(ChangeOutcome::MemberNotFound)),
             (MemberChange::TransferLeadership { node }, _) if node == self.replica.node_id() => {
@@ -190,7 +235,9 @@ impl Order {
                 return Err(Some(ChangeOutcome::NotALearner));
             }
             (MemberChange::Promote { node }, Some(_)) => vec![Step::Promote { id: node }],
-            (MemberChange::UpdateAddress { address, .. }, Some(_)) if is_address_taken(&address) => {
+            (MemberChange::UpdateAddress { address, .. }, Some(_))
+                if is_address_taken(&address) =>
+            {
                 return Err(Some(ChangeOutcome::AddressTaken));
             }
             (MemberChange::UpdateAddress { node, address }, Some(_)) => {
@@ -205,15 +252,17 @@ impl Order {
             Err(ProposeError::InvalidVoterChange | ProposeError::WouldLoseQuorum) => {
                 Err(Some(ChangeOutcome::NotStarted))
             }
-            Err(ProposeError::TooManyMembers | ProposeError::TooManySteps) => Err(Some(ChangeOutcome::TooManySteps)),
+            Err(ProposeError::TooManyMembers | ProposeError::TooManySteps) => {
+                Err(Some(ChangeOutcome::TooManySteps))
+            }
             Err(ProposeError::ChangePending) if has_pending_plan => Err(Some(ChangeOutcome::Busy)),
             Err(_) => Err(None),
         }
     }
 }
 
-/// Returns the steps from the current members to `target`. New voters join as learners. Removals come last, except that a member
-/// whose address is reused is removed first.
+/// Returns the steps from the current members to `target`. New voters join as learners. Removals
+/// come last, except that a member whose address is reused is removed first.
 fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Vec<Step> {
     let mut additions = Vec::new();
     let mut promotions = Vec::new();
@@ -223,9 +272,13 @@ fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Ve
         let is_voter = existing_member.is_some_and(|member| member.role == Role::Voter);
         let has_new_address = existing_member.is_none_or(|member| member.address != address);
         match existing_member {
-            Some(_) if has_new_address && id == node_id => additions.push(Step::UpdateAddress { id, address }),
+            Some(_) if has_new_address && id == node_id => {
+                additions.push(Step::UpdateAddress { id, address })
+            }
             // A new address may mean a new disk, so the member rejoins as a learner.
-            _ if has_new_address => additions.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address }),
+            _ if has_new_address => {
+                additions.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address })
+            }
             Some(&Member { incarnation, .. }) if is_voter && !should_vote => {
                 demotions.push(Step::AddLearner { id, incarnation, address });
             }
@@ -235,12 +288,13 @@ fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Ve
             promotions.push(Step::Promote { id });
         }
     }
-    let removed_members = config.members().iter().filter(|member| !target.iter().any(|info| info.node == member.id));
-    let (early_removals, late_removals): (Vec<_>, Vec<_>) =
-        removed_members.partition(|member| target.iter().any(|info| info.address == member.address));
+    let removed_members =
+        config.members().iter().filter(|member| !target.iter().any(|info| info.node == member.id));
+    let (early_removals, late_removals): (Vec<_>, Vec<_>) = removed_members
+        .partition(|member| target.iter().any(|info| info.address == member.address));
     let remove = |member: &Member| Step::Remove { id: member.id };
-    let [early_removals, late_removals] =
-        [early_removals, late_removals].map(|members| Vec::from_iter(members.into_iter().map(remove)));
+    let [early_removals, late_removals] = [early_removals, late_removals]
+        .map(|members| Vec::from_iter(members.into_iter().map(remove)));
     [early_removals, additions, promotions, demotions, late_removals].concat()
 }
 
@@ -254,15 +308,26 @@ mod tests {
 
     #[test]
     fn new_voters_are_promoted_before_removals() {
-        let voter = |id, address: &str| Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, address);
+        let voter = |id, address: &str| {
+            Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, address)
+        };
         let config = Membership::new(vec![voter(1, "a:1"), voter(2, "b:1"), voter(3, "c:1")]);
         let [node1, node2, node3, node4] = [1, 2, 3, 4].map(NodeId);
         let steps = |to: &[MemberInfo]| plan_steps(&config, to, node1);
-        let unchanged = [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")];
+        let unchanged =
+            [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")];
         assert_eq!(steps(&unchanged), []);
-        let learner = |id, incarnation, address: &str| Step::AddLearner { id, incarnation, address: address.into() };
+        let learner = |id, incarnation, address: &str| Step::AddLearner {
+            id,
+            incarnation,
+            address: address.into(),
+        };
         assert_eq!(
-            steps(&[member_info(1, true, "a:1"), member_info(2, false, "b:1"), member_info(4, true, "d:1")]),
+            steps(&[
+                member_info(1, true, "a:1"),
+                member_info(2, false, "b:1"),
+                member_info(4, true, "d:1")
+            ]),
             [
                 learner(node4, Incarnation::UNKNOWN, "d:1"),
                 Step::Promote { id: node4 },
@@ -271,7 +336,11 @@ mod tests {
             ]
         );
         assert_eq!(
-            steps(&[member_info(1, true, "z:1"), member_info(2, true, "y:1"), member_info(4, false, "c:1")]),
+            steps(&[
+                member_info(1, true, "z:1"),
+                member_info(2, true, "y:1"),
+                member_info(4, false, "c:1")
+            ]),
             [
                 Step::Remove { id: node3 },
                 Step::UpdateAddress { id: node1, address: "z:1".into() },

@@ -1,4 +1,5 @@
-//! The leader's proposal queue, and the copies of unapplied proposals that each node keeps for retries.
+//! The leader's proposal queue, and the copies of unapplied proposals that each node keeps for
+//! retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,9 +19,11 @@ const _: () = assert!(ENVELOPE_BYTES + PAYLOAD_MAX == BODY_MAX);
 const BURST_LINGER: Nanos = Nanos(400_000);
 /// A burst has ended if no proposal arrives for this long.
 const BURST_GAP: Nanos = Nanos(200_000);
-/// The leader expects bursts if this many of its last 32 batches combined proposals that arrived at different times.
+/// The leader expects bursts if this many of its last 32 batches combined proposals that arrived at
+/// different times.
 const BURST_BATCHES_MIN: u32 = 3;
-/// A batch of this size does not wait for the rest of a burst. Under full load, that would leave the disks idle.
+/// A batch of this size does not wait for the rest of a burst. Under full load, that would leave
+/// the disks idle.
 const BURST_BYTES_MAX: usize = 12 << 10;
 /// A batch of this size never waits.
 const LINGER_BYTES_MAX: usize = 128 << 10;
@@ -38,7 +41,8 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Whether the bytes decode to exactly `count` commands. The leader must check every proposal from another node.
+    /// Whether the bytes decode to exactly `count` commands. The leader must check every proposal
+    /// from another node.
     pub fn is_well_formed(&self) -> bool {
         let mut rest = &self.commands[..];
         (0..self.count).all(|_| Command::decode(&mut rest).is_some())
@@ -47,7 +51,8 @@ impl Proposal {
     }
 }
 
-/// The proposals of local clients that are not yet applied, in order per edge. They are resent to every new leader.
+/// The proposals of local clients that are not yet applied, in order per edge. They are resent to
+/// every new leader.
 #[derive(Debug, Default)]
 pub struct UnappliedProposals(BTreeMap<u8, VecDeque<Proposal>>);
 
@@ -56,20 +61,24 @@ impl UnappliedProposals {
         self.0.entry(proposal.origin.edge_id()).or_default().push_back(proposal);
     }
 
-    /// Drops the proposals of `edge_id` that are fully applied, given `up_to`, the sequence number of that edge's last applied
-    /// command.
+    /// Drops the proposals of `edge_id` that are fully applied, given `up_to`, the sequence number
+    /// of that edge's last applied command.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
-        let is_applied = |proposal: &Proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1;
+        let is_applied =
+            |proposal: &Proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1;
         while proposals.front().is_some_and(is_applied) {
             proposals.pop_front();
         }
     }
 
-    /// Replaces the writes that arrived before `cutoff` with entries that have no effect. If a write is in the log already, it keeps
-    /// its outcome, because its replacement is then a duplicate.
+    /// Replaces the writes that arrived before `cutoff` with entries that have no effect. If a
+    /// write is in the log already, it keeps its outcome, because its replacement is then a
+    /// duplicate.
     pub fn expire(&mut self, cutoff: Nanos) {
-        for proposal in self.0.values_mut().flatten().filter(|proposal| proposal.arrived_at < cutoff) {
+        for proposal in
+            self.0.values_mut().flatten().filter(|proposal| proposal.arrived_at < cutoff)
+        {
             proposal.commands = Arc::new(reject::expire_commands(&proposal.commands));
         }
     }
@@ -83,8 +92,8 @@ impl UnappliedProposals {
     }
 }
 
-/// The leader's commands for its next batches. Within an epoch, the commands of each origin pass through the queue in
-/// sequence, without gaps or duplicates.
+/// The leader's commands for its next batches. Within an epoch, the commands of each origin pass
+/// through the queue in sequence, without gaps or duplicates.
 #[derive(Debug, Default)]
 pub struct ProposalQueue {
     proposals: VecDeque<Proposal>,
@@ -112,19 +121,27 @@ impl ProposalQueue {
         self.next_sequence.clear();
     }
 
-    /// Queues commands that the leader issues itself, such as expirations. They have no origin and are not retried.
+    /// Queues commands that the leader issues itself, such as expirations. They have no origin and
+    /// are not retried.
     pub fn push_internal(&mut self, now: Nanos, count: u32, commands: Vec<u8>) {
         let commands = Arc::new(commands);
-        self.push(Proposal { origin: Origin(0), first_sequence: 0, count, commands, arrived_at: now });
+        self.push(Proposal {
+            origin: Origin(0),
+            first_sequence: 0,
+            count,
+            commands,
+            arrived_at: now,
+        });
     }
 
     /// Queues a proposal, skipping commands that were already queued in this epoch.
     pub fn admit(&mut self, mut proposal: Proposal) {
-        let next_sequence = self.next_sequence.entry(proposal.origin).or_insert(proposal.first_sequence);
+        let next_sequence =
+            self.next_sequence.entry(proposal.origin).or_insert(proposal.first_sequence);
         let end = proposal.first_sequence + u64::from(proposal.count);
         if proposal.first_sequence > *next_sequence || end <= *next_sequence {
-            // The proposal is a duplicate, or follows a gap in the sequence numbers. A gap means that the link broke, so the
-            // origin will resend everything.
+            // The proposal is a duplicate, or follows a gap in the sequence numbers. A gap means
+            // that the link broke, so the origin will resend everything.
             return;
         }
         if proposal.first_sequence < *next_sequence {
@@ -142,7 +159,8 @@ impl ProposalQueue {
         self.push(proposal);
     }
 
-    /// Queues a proposal. A proposal that exceeds the maximum batch size is split into single commands.
+    /// Queues a proposal. A proposal that exceeds the maximum batch size is split into single
+    /// commands.
     fn push(&mut self, proposal: Proposal) {
         if proposal.commands.len() <= BODY_MAX {
             self.bytes += proposal.commands.len();
@@ -152,12 +170,19 @@ impl ProposalQueue {
             (proposal.first_sequence..).zip(Command::decode_all(&proposal.commands))
         {
             let mut command = Vec::new();
-            // Reject a single command that is too large. A follower of release 0.3.0 forwards commands without checking their
-            // size.
-            if Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload)).is_err() {
+            // Reject a single command that is too large. A follower of release 0.3.0 forwards
+            // commands without checking their size.
+            if Command::encode(envelope, &mut command, |out| out.extend_from_slice(payload))
+                .is_err()
+            {
                 reject::write_too_large(envelope, &mut command);
             }
-            self.push(Proposal { first_sequence, count: 1, commands: Arc::new(command), ..proposal });
+            self.push(Proposal {
+                first_sequence,
+                count: 1,
+                commands: Arc::new(command),
+                ..proposal
+            });
         }
     }
 
@@ -166,9 +191,14 @@ impl ProposalQueue {
         self.proposals.front().map_or(Nanos(0), |proposal| now.since(proposal.arrived_at))
     }
 
-    /// The time until which the queued commands wait to fill a batch, or `None` if they do not wait. `in_flight_bytes` returns
-    /// the size of the uncommitted batches.
-    pub fn linger_deadline(&self, now: Nanos, linger: Nanos, in_flight_bytes: impl Fn() -> usize) -> Option<Nanos> {
+    /// The time until which the queued commands wait to fill a batch, or `None` if they do not
+    /// wait. `in_flight_bytes` returns the size of the uncommitted batches.
+    pub fn linger_deadline(
+        &self,
+        now: Nanos,
+        linger: Nanos,
+        in_flight_bytes: impl Fn() -> usize,
+    ) -> Option<Nanos> {
         let oldest_arrival = self.proposals.front()?.arrived_at;
         let bytes = BATCH_HEADER_BYTES + self.bytes;
         let deadline = if should_linger(bytes, in_flight_bytes()) {
@@ -181,8 +211,8 @@ impl ProposalQueue {
         (bytes < LINGER_BYTES_MAX && now < deadline).then_some(deadline)
     }
 
-    /// Replaces the commands that add data with small rejections, so that many writers cannot delay a deletion when the log is
-    /// full.
+    /// Replaces the commands that add data with small rejections, so that many writers cannot delay
+    /// a deletion when the log is full.
     pub fn replace_with_rejections(&mut self) {
         for proposal in &mut self.proposals {
             if let Some(rejections) = reject::reject_growing_commands(&proposal.commands) {
@@ -192,8 +222,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Dequeues the body of the next batch: as many proposals as fit into `max_bytes`, but at least one. If `rejects_writes` is
-    /// true, commands that add data are replaced with rejections.
+    /// Dequeues the body of the next batch: as many proposals as fit into `max_bytes`, but at least
+    /// one. If `rejects_writes` is true, commands that add data are replaced with rejections.
     pub fn take_body(&mut self, max_bytes: usize, rejects_writes: bool) -> BatchBuilder {
         let mut bytes = 0;
         let fits = |proposal: &&Proposal| {
@@ -201,32 +231,47 @@ impl ProposalQueue {
             bytes <= max_bytes
         };
         let count = self.proposals.iter().take_while(fits).count().max(1);
-        let body_bytes = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
+        let body_bytes = self
+            .proposals
+            .iter()
+            .take(count)
+            .map(|proposal| proposal.commands.len())
+            .sum::<usize>();
         self.bytes -= body_bytes;
         let arrival = |index: usize| self.proposals.get(index).map(|proposal| proposal.arrived_at);
-        self.shared_batches = self.shared_batches << 1 | u32::from(arrival(0) != arrival(count - 1));
+        self.shared_batches =
+            self.shared_batches << 1 | u32::from(arrival(0) != arrival(count - 1));
         let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
-            let rejections = rejects_writes.then(|| reject::reject_growing_commands(&proposal.commands)).flatten();
+            let rejections = rejects_writes
+                .then(|| reject::reject_growing_commands(&proposal.commands))
+                .flatten();
             body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
         }
         body
     }
 }
 
-/// Whether a batch should wait for more commands. A small batch costs every node as many synced writes,
-/// messages and wakeups as a large one. It is therefore sent immediately only if its size, `bytes`, is at least three quarters of
-/// the size of all batches in flight. Two sequential writers then never wait for each other, while many writers share batches.
+/// Whether a batch should wait for more commands. A small batch costs every node as many synced
+/// writes, messages and wakeups as a large one. It is therefore sent immediately only if its size,
+/// `bytes`, is at least three quarters of the size of all batches in flight. Two sequential writers
+/// then never wait for each other, while many writers share batches.
 fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
     in_flight_bytes / 4 * 3 > bytes
 }
 
-/// Splits one turn's commands into proposals that each fit in a batch. A proposal never spans batches, and a busy edge can
-/// receive more than a batch per turn.
+/// Splits one turn's commands into proposals that each fit in a batch. A proposal never spans
+/// batches, and a busy edge can receive more than a batch per turn.
 pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) -> Vec<Proposal> {
     let Proposals { origin, first_sequence, count, commands } = input;
     if commands.len() <= max_bytes {
-        return vec![Proposal { origin, first_sequence, count, commands: Arc::new(commands), arrived_at }];
+        return vec![Proposal {
+            origin,
+            first_sequence,
+            count,
+            commands: Arc::new(commands),
+            arrived_at,
+        }];
     }
     let mut proposals = Vec::new();
     let mut next_sequence = first_sequence;
@@ -245,7 +290,13 @@ pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) ->
             count += 1;
         }
         let commands = Arc::new(start[..start.len() - rest.len()].to_vec());
-        proposals.push(Proposal { origin, first_sequence: next_sequence, count, commands, arrived_at });
+        proposals.push(Proposal {
+            origin,
+            first_sequence: next_sequence,
+            count,
+            commands,
+            arrived_at,
+        });
         next_sequence += u64::from(count);
     }
     proposals
@@ -265,7 +316,8 @@ mod tests {
 
     const BATCH_LINGER: Nanos = Nanos(4_000_000);
 
-    /// With one outstanding write per client, two clients never wait for each other, but a third client waits.
+    /// With one outstanding write per client, two clients never wait for each other, but a third
+    /// client waits.
     #[test]
     fn many_small_writes_share_batches() {
         let batch = |writes: usize| BATCH_HEADER_BYTES + writes * 200;
@@ -311,31 +363,44 @@ mod tests {
     #[test]
     fn a_turn_too_large_for_one_batch_is_split() {
         let origin = Origin::new(NodeId(1), 2, BootCount(7));
-        let sizes: Vec<usize> = (0..4000).map(|index| if index == 1000 { 900 << 10 } else { index % 1500 }).collect();
+        let sizes: Vec<usize> =
+            (0..4000).map(|index| if index == 1000 { 900 << 10 } else { index % 1500 }).collect();
         let mut commands = Vec::new();
         for (index, size) in sizes.iter().enumerate() {
             let envelope = Envelope { origin, sequence: 5 + index as u64, ..Envelope::default() };
             envelope.write(&vec![index as u8; *size], &mut commands);
         }
         assert!(commands.len() > BATCH_MAX);
-        let input = Proposals { origin, first_sequence: 5, count: 4000, commands: commands.clone() };
+        let input =
+            Proposals { origin, first_sequence: 5, count: 4000, commands: commands.clone() };
         let proposals = split_proposals(input, 512 << 10, Nanos(0));
         let mut next_sequence = 5;
         for proposal in &proposals {
-            assert!(proposal.commands.len() <= 512 << 10 || proposal.count == 1, "{}", proposal.commands.len());
+            assert!(
+                proposal.commands.len() <= 512 << 10 || proposal.count == 1,
+                "{}",
+                proposal.commands.len()
+            );
             assert_eq!((proposal.first_sequence, proposal.origin), (next_sequence, origin));
             assert_eq!(Command::decode_all(&proposal.commands).count(), proposal.count as usize);
             next_sequence += u64::from(proposal.count);
         }
         assert_eq!(next_sequence, 4005);
-        assert_eq!(proposals.iter().flat_map(|proposal| proposal.commands.to_vec()).collect::<Vec<u8>>(), commands);
+        assert_eq!(
+            proposals.iter().flat_map(|proposal| proposal.commands.to_vec()).collect::<Vec<u8>>(),
+            commands
+        );
     }
 
     fn drain(queue: &mut ProposalQueue) -> u32 {
-        std::iter::from_fn(|| (!queue.is_empty()).then(|| queue.take_body(512 << 10, false).count())).sum()
+        std::iter::from_fn(|| {
+            (!queue.is_empty()).then(|| queue.take_body(512 << 10, false).count())
+        })
+        .sum()
     }
 
-    /// The leader expires up to 128 znodes at a time. Each command holds a path, so together they can exceed the size of a batch.
+    /// The leader expires up to 128 znodes at a time. Each command holds a path, so together they
+    /// can exceed the size of a batch.
     #[test]
     fn the_leaders_own_commands_are_split() {
         let mut queue = ProposalQueue::default();
@@ -345,15 +410,21 @@ mod tests {
         assert_eq!(drain(&mut queue), 128);
     }
 
-    /// Checks that the leader rejects an oversized command itself, because followers of release 0.3.0 forward commands without
-    /// checking their size.
+    /// Checks that the leader rejects an oversized command itself, because followers of release
+    /// 0.3.0 forward commands without checking their size.
     #[test]
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
         let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];
         commands[..4].copy_from_slice(&(BATCH_MAX as u32).to_le_bytes());
         let mut queue = ProposalQueue::default();
         let commands = Arc::new(commands);
-        queue.admit(Proposal { origin: Origin(1), first_sequence: 1, count: 1, commands, arrived_at: Nanos(0) });
+        queue.admit(Proposal {
+            origin: Origin(1),
+            first_sequence: 1,
+            count: 1,
+            commands,
+            arrived_at: Nanos(0),
+        });
         assert_eq!(drain(&mut queue), 1);
     }
 }

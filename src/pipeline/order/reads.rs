@@ -1,5 +1,5 @@
-//! Queues linearizable reads until the replica returns a read index for them. One read index request covers all reads that are
-//! waiting when it is sent.
+//! Queues linearizable reads until the replica returns a read index for them. One read index
+//! request covers all reads that are waiting when it is sent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,18 +20,23 @@ struct ReadGroup {
 
 #[derive(Debug)]
 pub struct ReadIndexQueue {
-    /// Reads without a request in flight, because there is no leader or their request failed. Oldest first.
+    /// Reads without a request in flight, because there is no leader or their request failed.
+    /// Oldest first.
     unsent_groups: VecDeque<ReadGroup>,
     requests_in_flight: BTreeMap<u64, ReadGroup>,
     next_id: u64,
 }
 
 impl ReadIndexQueue {
-    /// Creates an empty queue. The request ids are derived from `boot`, so that a late response to an earlier boot's request
-    /// cannot confirm newer reads.
+    /// Creates an empty queue. The request ids are derived from `boot`, so that a late response to
+    /// an earlier boot's request cannot confirm newer reads.
     pub fn new(boot: BootCount) -> ReadIndexQueue {
         let next_id = (boot.0 >> 8) << 40; // Each boot gets its own range of ids.
-        ReadIndexQueue { unsent_groups: VecDeque::new(), requests_in_flight: BTreeMap::new(), next_id }
+        ReadIndexQueue {
+            unsent_groups: VecDeque::new(),
+            requests_in_flight: BTreeMap::new(),
+            next_id,
+        }
     }
 
     /// Returns a fresh id for a forwarded membership change or lease request.
@@ -52,13 +57,17 @@ impl ReadIndexQueue {
 
     /// Removes and returns the unsent reads that have waited longer than `timeout`.
     pub fn take_expired(&mut self, now: Nanos, timeout: Nanos) -> Vec<Reads> {
-        let expired_count = self.unsent_groups.iter().take_while(|group| now.since(group.queued_at) > timeout).count();
+        let expired_count = self
+            .unsent_groups
+            .iter()
+            .take_while(|group| now.since(group.queued_at) > timeout)
+            .count();
         self.unsent_groups.drain(..expired_count).flat_map(|group| group.reads).collect()
     }
 
-    /// Starts one read index request for all unsent reads. The caller must send the returned keep-alives to the leader first, on
-    /// every attempt. A client that sends a keep-alive and then reads treats the response as proof that the leader received the
-    /// keep-alive.
+    /// Starts one read index request for all unsent reads. The caller must send the returned
+    /// keep-alives to the leader first, on every attempt. A client that sends a keep-alive and then
+    /// reads treats the response as proof that the leader received the keep-alive.
     pub fn start_request(&mut self) -> (u64, KeepAlives) {
         let queued_at = self.unsent_groups.front().map_or(Nanos(0), |group| group.queued_at);
         let mut reads = Vec::new();
@@ -69,12 +78,13 @@ impl ReadIndexQueue {
         }
         let request_id = self.next_id;
         self.next_id += 1;
-        self.requests_in_flight.insert(request_id, ReadGroup { reads, keep_alives: keep_alives.clone(), queued_at });
+        self.requests_in_flight
+            .insert(request_id, ReadGroup { reads, keep_alives: keep_alives.clone(), queued_at });
         (request_id, keep_alives)
     }
 
-    /// Returns the reads of a confirmed request and of all earlier requests. A later read index is valid for earlier reads too,
-    /// and this keeps the reads in arrival order.
+    /// Returns the reads of a confirmed request and of all earlier requests. A later read index is
+    /// valid for earlier reads too, and this keeps the reads in arrival order.
     pub fn on_confirmed(&mut self, request_id: u64) -> Option<Vec<Reads>> {
         if !self.requests_in_flight.contains_key(&request_id) {
             return None;
@@ -84,12 +94,16 @@ impl ReadIndexQueue {
         Some(confirmed_requests.into_values().flat_map(|group| group.reads).collect())
     }
 
-    /// Requeues the reads of a failed request and of all later requests, to preserve their order. Otherwise a later request could
-    /// be confirmed first after a link breaks, and a session would match a response to the wrong read.
+    /// Requeues the reads of a failed request and of all later requests, to preserve their order.
+    /// Otherwise a later request could be confirmed first after a link breaks, and a session would
+    /// match a response to the wrong read.
     pub fn on_failed(&mut self, request_id: u64) {
         if self.requests_in_flight.contains_key(&request_id) {
             let failed_requests = self.requests_in_flight.split_off(&request_id);
-            failed_requests.into_values().rev().for_each(|group| self.unsent_groups.push_front(group));
+            failed_requests
+                .into_values()
+                .rev()
+                .for_each(|group| self.unsent_groups.push_front(group));
         }
     }
 
@@ -104,7 +118,8 @@ mod tests {
     use super::*;
     use crate::message::ReadItem;
 
-    /// Checks that the first request ids of two consecutive boots are too far apart for one boot to use up the difference.
+    /// Checks that the first request ids of two consecutive boots are too far apart for one boot to
+    /// use up the difference.
     #[test]
     fn request_ids_of_two_boots_do_not_overlap() {
         let boot = BootCount(1_780_000_000_000); // The initial boot count is a timestamp.
@@ -123,8 +138,8 @@ mod tests {
         reads.iter().flat_map(|reads| reads.items.iter().map(|item| item.tag)).collect()
     }
 
-    /// A broken link may lose one read index request but not later ones. Checks that reads still complete in order, because doors
-    /// match responses to requests by their order.
+    /// A broken link may lose one read index request but not later ones. Checks that reads still
+    /// complete in order, because doors match responses to requests by their order.
     #[test]
     fn reads_complete_in_request_order() {
         let mut queue = ReadIndexQueue::new(BootCount(1));
@@ -139,10 +154,15 @@ mod tests {
         assert!(queue.has_unsent());
         queue.on_failed(request_ids[2]);
         let (retry_id, _) = queue.start_request();
-        assert_eq!(tags(&queue.on_confirmed(retry_id).unwrap()), [3, 4, 5], "all are retried in order");
+        assert_eq!(
+            tags(&queue.on_confirmed(retry_id).unwrap()),
+            [3, 4, 5],
+            "all are retried in order"
+        );
     }
 
-    /// Checks that the retry of a failed read index request also resends the keep-alives that were queued with its reads.
+    /// Checks that the retry of a failed read index request also resends the keep-alives that were
+    /// queued with its reads.
     #[test]
     fn keep_alives_are_resent_with_the_reads_behind_them() {
         let mut queue = ReadIndexQueue::new(BootCount(1));

@@ -1,7 +1,7 @@
 //! Decides when to return unused disk space to the file system.
 //!
-//! That takes several rounds. A checkpoint frees the log and the extents of older checkpoints. The log then moves to its first
-//! files, and another checkpoint frees the last ones.
+//! That takes several rounds. A checkpoint frees the log and the extents of older checkpoints. The
+//! log then moves to its first files, and another checkpoint frees the last ones.
 
 use quorate_base::Nanos;
 use quorate_journal::message::StoreIn;
@@ -11,12 +11,14 @@ use super::Order;
 
 /// The number of rounds after the last progress. The last two request no checkpoint.
 const ROUNDS: u8 = 5;
-/// The node is idle if its log has grown by less than `IDLE_LOG_BYTES` in each of this many intervals.
+/// The node is idle if its log has grown by less than `IDLE_LOG_BYTES` in each of this many
+/// intervals.
 const IDLE_INTERVALS: u64 = 3;
 const IDLE_LOG_BYTES: u64 = 1 << 20;
 /// Rounds that have freed too little are repeated after this many intervals.
 const RETRY_INTERVALS: u64 = 120;
-/// The rounds start again if the state and its checkpoint have shrunk by `idle_disk_bytes` divided by this number.
+/// The rounds start again if the state and its checkpoint have shrunk by `idle_disk_bytes` divided
+/// by this number.
 const PROGRESS_DIVISOR: u64 = 64;
 /// The rounds that a client has requested run this many times faster.
 const REQUESTED_SPEEDUP: u64 = 20;
@@ -28,7 +30,8 @@ pub(super) struct Reclaimer {
     idle_intervals: u64,
     remaining_rounds: u8,
     is_requested: bool,
-    /// Whether rounds are in progress. The log then keeps old batches only for members that need them.
+    /// Whether rounds are in progress. The log then keeps old batches only for members that need
+    /// them.
     pub is_active: bool,
     /// Whether the directory was larger than necessary at the last check.
     has_excess: bool,
@@ -60,10 +63,12 @@ impl Reclaimer {
         self.idle_intervals = if log_growth < IDLE_LOG_BYTES { self.idle_intervals + 1 } else { 0 };
         self.check_count += 1;
         let live_bytes = state_bytes + checkpoint_bytes;
-        let has_shrunk =
-            std::mem::replace(&mut self.live_bytes, live_bytes) >= live_bytes + idle_bytes / PROGRESS_DIVISOR;
+        let has_shrunk = std::mem::replace(&mut self.live_bytes, live_bytes)
+            >= live_bytes + idle_bytes / PROGRESS_DIVISOR;
         let has_become_idle = self.idle_intervals == IDLE_INTERVALS && !self.is_requested;
-        if has_shrunk && self.idle_intervals > 0 || has_become_idle || self.check_count.is_multiple_of(RETRY_INTERVALS)
+        if has_shrunk && self.idle_intervals > 0
+            || has_become_idle
+            || self.check_count.is_multiple_of(RETRY_INTERVALS)
         {
             self.remaining_rounds = ROUNDS;
         }
@@ -86,7 +91,10 @@ impl Order {
         let reclaimer = &mut self.reclaimer;
         let volume = &self.disk_space.volume;
         let is_catching_up = self.apply_feed.is_loading || self.apply_feed.is_at_limit;
-        if now < reclaimer.next_check_at || volume.checkpoints.running_bytes.read() > 0 || is_catching_up {
+        if now < reclaimer.next_check_at
+            || volume.checkpoints.running_bytes.read() > 0
+            || is_catching_up
+        {
             return;
         }
         let state_bytes = self.disk_space.state_size;
@@ -100,10 +108,11 @@ impl Order {
         );
         let speedup = if reclaimer.is_requested { REQUESTED_SPEEDUP } else { 1 };
         reclaimer.next_check_at = now.plus(Nanos(self.limits.reclaim_interval.0 / speedup));
-        // Only a checkpoint at a new index replaces a damaged extent, and an idle cluster adds no batches.
+        // Only a checkpoint at a new index replaces a damaged extent, and an idle cluster adds no
+        // batches.
         let counters = &volume.checkpoints;
-        let can_rewrite =
-            counters.damaged_extents.read() > 0 && counters.damaged_leaves.read() + counters.lost_ranges.read() == 0;
+        let can_rewrite = counters.damaged_extents.read() > 0
+            && counters.damaged_leaves.read() + counters.lost_ranges.read() == 0;
         if !is_due && can_rewrite && self.snapshots.newest() == self.replica.last_index() {
             self.replica.request_new_snapshot();
             self.execute_effects(now);
@@ -127,10 +136,13 @@ mod tests {
 
     #[test]
     fn rounds_need_an_idle_node_with_unused_space_and_end_without_progress() {
-        for (log_growth, directory_bytes, round_count) in [(0, 1 << 30, 5), (1 << 20, 1 << 30, 0), (0, 200 << 20, 0)] {
+        for (log_growth, directory_bytes, round_count) in
+            [(0, 1 << 30, 5), (1 << 20, 1 << 30, 0), (0, 200 << 20, 0)]
+        {
             let mut reclaimer = Reclaimer::default();
-            let rounds = (1..100)
-                .filter(|step| reclaimer.check(step * log_growth, 1 << 20, 1 << 20, directory_bytes, 256 << 20));
+            let rounds = (1..100).filter(|step| {
+                reclaimer.check(step * log_growth, 1 << 20, 1 << 20, directory_bytes, 256 << 20)
+            });
             assert_eq!(rounds.count(), round_count);
         }
     }

@@ -20,7 +20,8 @@ pub(super) struct Shutdown {
 impl Order {
     pub fn stop(&mut self, now: Nanos) {
         let is_large = self.disk_space.state_size > self.limits.shutdown_checkpoint_bytes;
-        let checkpoint_target = Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
+        let checkpoint_target =
+            Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {
             self.send_to_storage(StorageIn::Unthrottle);
@@ -33,19 +34,22 @@ impl Order {
         }
     }
 
-    /// Whether this node is writing its shutdown checkpoint with no peer connected. A leader then proposes no commands, because
-    /// the next startup would have to replay them.
+    /// Whether this node is writing its shutdown checkpoint with no peer connected. A leader then
+    /// proposes no commands, because the next startup would have to replay them.
     pub(super) fn is_writing_final_checkpoint(&self) -> bool {
-        self.shutdown.is_some_and(|shutdown| shutdown.checkpoint_target.is_some()) && self.replica.peers_up() == 0
+        self.shutdown.is_some_and(|shutdown| shutdown.checkpoint_target.is_some())
+            && self.replica.peers_up() == 0
     }
 
     pub fn is_stopped(&self, now: Nanos) -> bool {
         self.shutdown.is_some_and(|Shutdown { started_at, checkpoint_target }| {
-            let is_transfer_done =
-                now >= started_at.plus(TRANSFER_TIMEOUT) || !self.replica.is_leader() || self.replica.peers_up() == 0;
+            let is_transfer_done = now >= started_at.plus(TRANSFER_TIMEOUT)
+                || !self.replica.is_leader()
+                || self.replica.peers_up() == 0;
             is_transfer_done
-                && checkpoint_target
-                    .is_none_or(|index| self.snapshots.newest() >= index || now >= started_at.plus(CHECKPOINT_TIMEOUT))
+                && checkpoint_target.is_none_or(|index| {
+                    self.snapshots.newest() >= index || now >= started_at.plus(CHECKPOINT_TIMEOUT)
+                })
         })
     }
 }

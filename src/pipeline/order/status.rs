@@ -14,7 +14,8 @@ impl Order {
     pub fn status(&self, now: Nanos) -> Status {
         let log = self.replica.log();
         let members = || log.config().members().iter().map(|member| member.member_id());
-        let rolled_back_members = members().filter(|member| self.replica.rejects_messages_from(*member));
+        let rolled_back_members =
+            members().filter(|member| self.replica.rejects_messages_from(*member));
         Status {
             node: self.replica.node_id(),
             cluster: self.replica.cluster(),
@@ -40,7 +41,9 @@ impl Order {
             halt_reason: self.halt_reason.clone(),
             removed: self.replica.is_removed(),
             rolled_back_members: rolled_back_members.map(|member| member.id).collect(),
-            known_boots: members().map(|member| (member.id, self.replica.known_boot(member))).collect(),
+            known_boots: members()
+                .map(|member| (member.id, self.replica.known_boot(member)))
+                .collect(),
             disk: self.disk_status(),
             checkpoint_metrics: self.volume().checkpoints.all().collect(),
             damaged_leaves: self.volume().damage().locations.clone(),
@@ -59,30 +62,46 @@ impl Order {
         {
             let response = match request {
                 AdminRequest::Status => AdminResponse::Status(Box::new(self.status(now))),
-                AdminRequest::Traces(query) => AdminResponse::Traces(self.timings.traces.query(&query)),
-                AdminRequest::TransferLeadership(to) => match to.or_else(|| self.replica.best_transferee()) {
-                    Some(transferee) => {
-                        self.replica.transfer_leadership(now, transferee).map_or_else(reject, |()| AdminResponse::Done)
+                AdminRequest::Traces(query) => {
+                    AdminResponse::Traces(self.timings.traces.query(&query))
+                }
+                AdminRequest::TransferLeadership(to) => {
+                    match to.or_else(|| self.replica.best_transferee()) {
+                        Some(transferee) => self
+                            .replica
+                            .transfer_leadership(now, transferee)
+                            .map_or_else(reject, |()| AdminResponse::Done),
+                        None => AdminResponse::Rejected(
+                            "no follower is ready to become the leader".into(),
+                        ),
                     }
-                    None => AdminResponse::Rejected("no follower is ready to become the leader".into()),
-                },
-                AdminRequest::ChangeMembers(steps) => match self.replica.begin_plan(now, wall_ms, steps) {
-                    Ok(plan_index) => {
-                        self.plan_waiters.push((id, plan_index));
-                        continue;
+                }
+                AdminRequest::ChangeMembers(steps) => {
+                    match self.replica.begin_plan(now, wall_ms, steps) {
+                        Ok(plan_index) => {
+                            self.plan_waiters.push((id, plan_index));
+                            continue;
+                        }
+                        Err(error) => reject(error),
                     }
-                    Err(error) => reject(error),
-                },
+                }
                 AdminRequest::Freeze(result_slot) => {
                     self.send_to_apply(ApplyIn::Freeze(result_slot));
                     AdminResponse::Done
                 }
-                AdminRequest::Drop(ranges, before) => self.propose_drop(now, wall_ms, ranges, before),
-                AdminRequest::Snapshot if self.losses.report.losses.iter().any(|loss| loss.range.is_history()) => {
-                    AdminResponse::Rejected("old versions of keys are lost; see `quorate lost`".into())
+                AdminRequest::Drop(ranges, before) => {
+                    self.propose_drop(now, wall_ms, ranges, before)
+                }
+                AdminRequest::Snapshot
+                    if self.losses.report.losses.iter().any(|loss| loss.range.is_history()) =>
+                {
+                    AdminResponse::Rejected(
+                        "old versions of keys are lost; see `quorate lost`".into(),
+                    )
                 }
                 AdminRequest::Snapshot => {
-                    let result = self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT);
+                    let result =
+                        self.replica.propose(now, wall_ms, BatchBuilder::default(), flag::SNAPSHOT);
                     result.map_or_else(reject, AdminResponse::ProposedAt)
                 }
             };
@@ -102,7 +121,8 @@ impl Order {
                 PlanProgress::New | PlanProgress::Started => return true,
                 PlanProgress::Done => AdminResponse::Done,
                 PlanProgress::Replaced => AdminResponse::Rejected(
-                    "the plan was abandoned, or lost in a leader change; /status shows the current members".into(),
+                    "the plan was abandoned, or lost in a leader change; /status shows the current \
+                     members".into(),
                 ),
             };
             channels.admin_responses.send((id, response));
@@ -110,8 +130,8 @@ impl Order {
         });
     }
 
-    /// Logs a warning if the disk is slow. An operator might not notice a slow follower otherwise, because no client waits for
-    /// its disk.
+    /// Logs a warning if the disk is slow. An operator might not notice a slow follower otherwise,
+    /// because no client waits for its disk.
     pub(super) fn warn_of_slow_disk(&mut self, now: Nanos) {
         let (index, lag) = self.timings.disk_lag(now);
         if lag >= SLOW_DISK_THRESHOLD
@@ -120,8 +140,8 @@ impl Order {
             tracing::warn!(
                 node = %self.replica.node_id(),
                 suppressed,
-                "this disk is slow: batch {index} has waited for {} ms, {} KiB wait in all. Check the device under the data \
-                 directory",
+                "this disk is slow: batch {index} has waited for {} ms, {} KiB wait in all. Check \
+                 the device under the data directory",
                 lag.as_millis(),
                 self.replica.unwritten_bytes() >> 10
             );
@@ -132,7 +152,8 @@ impl Order {
     pub fn describe_progress(&self) -> String {
         let (in_flight, unsent) = self.reads.counts();
         format!(
-            "order: {:?}, {} messages queued, {in_flight} read index requests, {unsent} reads without one, log full {}",
+            "order: {:?}, {} messages queued, {in_flight} read index requests, {unsent} reads \
+             without one, log full {}",
             self.apply_feed,
             self.queue.len(),
             self.disk_space.is_log_full

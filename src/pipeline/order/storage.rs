@@ -14,7 +14,8 @@ use super::Order;
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    /// The id of the current attempt to receive a delta. The storage stage's messages about earlier attempts are dropped.
+    /// The id of the current attempt to receive a delta. The storage stage's messages about earlier
+    /// attempts are dropped.
     attempt_id: u32,
     /// The index of the checkpoint being received.
     receiving: Option<Index>,
@@ -67,20 +68,28 @@ impl Order {
                 }
                 self.on_load_failed(now, base, &error);
             }
-            StorageOut::ReceiveProgress(attempt_id, event) => self.on_receive_event(now, attempt_id, event),
+            StorageOut::ReceiveProgress(attempt_id, event) => {
+                self.on_receive_event(now, attempt_id, event)
+            }
             StorageOut::DeltaPart { to, index, part, bytes } => {
                 let epoch = self.replica.promised();
                 let offset = part * PART_BYTES as u64;
                 self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
             }
-            StorageOut::CheckpointUnreadable { index } => self.replica.on_unreadable_snapshot(now, index),
-            StorageOut::LeafRequest { id, request } => self.broadcast(&Msg::LeafRequest { id, request }),
-            StorageOut::LeafResponse { to, id, bytes } => self.outbox.push((to, Msg::LeafResponse { id, bytes })),
+            StorageOut::CheckpointUnreadable { index } => {
+                self.replica.on_unreadable_snapshot(now, index)
+            }
+            StorageOut::LeafRequest { id, request } => {
+                self.broadcast(&Msg::LeafRequest { id, request })
+            }
+            StorageOut::LeafResponse { to, id, bytes } => {
+                self.outbox.push((to, Msg::LeafResponse { id, bytes }))
+            }
         }
     }
 
-    /// Loads the newest snapshot that has not been tried yet. The committed batches after it are then replayed. Returns false if
-    /// no snapshot is left.
+    /// Loads the newest snapshot that has not been tried yet. The committed batches after it are
+    /// then replayed. Returns false if no snapshot is left.
     pub(super) fn load_next_snapshot(&mut self) -> bool {
         let Some((base, root, kind)) = self.snapshots.load_candidates.pop() else { return false };
         if kind == LoadKind::LastResort && self.replica.log().base().index.0 == 0 {
@@ -93,7 +102,8 @@ impl Order {
         true
     }
 
-    /// Falls back to an older local snapshot, to a replay of the whole log, or to a peer's snapshot.
+    /// Falls back to an older local snapshot, to a replay of the whole log, or to a peer's
+    /// snapshot.
     fn on_load_failed(&mut self, now: Nanos, base: Base, error: &LoadError) {
         let error = format!("the checkpoint at {} cannot be loaded: {error}", base.index);
         self.snapshots.remove(base.index);
@@ -110,21 +120,40 @@ impl Order {
     }
 
     /// Handles a peer's request for part of a checkpoint delta. Transfers survive leader changes.
-    pub(super) fn on_delta_request(&mut self, now: Nanos, from: NodeId, index: Index, since: Index, offset: u64) {
+    pub(super) fn on_delta_request(
+        &mut self,
+        now: Nanos,
+        from: NodeId,
+        index: Index,
+        since: Index,
+        offset: u64,
+    ) {
         self.replica.on_fetch_progress(now, from, index);
         if let Some(root) = self.snapshots.root(index) {
-            self.send_to_storage(StorageIn::SendDeltaPart { to: from, root, since, part: offset / PART_BYTES as u64 });
+            self.send_to_storage(StorageIn::SendDeltaPart {
+                to: from,
+                root,
+                since,
+                part: offset / PART_BYTES as u64,
+            });
         }
     }
 
     pub(super) fn begin_receiving(&mut self, base: Base) {
         self.transfers.attempt_id += 1;
         self.transfers.receiving = Some(base.index);
-        self.send_to_storage(StorageIn::ReceiveDelta { attempt_id: self.transfers.attempt_id, base });
+        self.send_to_storage(StorageIn::ReceiveDelta {
+            attempt_id: self.transfers.attempt_id,
+            base,
+        });
     }
 
     pub(super) fn load_received(&mut self, base: Base) {
-        let root = self.transfers.sealed_root.take().expect("the replica loads a checkpoint when its root is sealed");
+        let root = self
+            .transfers
+            .sealed_root
+            .take()
+            .expect("the replica loads a checkpoint when its root is sealed");
         self.transfers.receiving = None;
         self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
@@ -138,7 +167,9 @@ impl Order {
     }
 
     fn on_receive_event(&mut self, now: Nanos, attempt_id: u32, event: ReceiveEvent) {
-        let Some(index) = self.transfers.receiving.filter(|_| attempt_id == self.transfers.attempt_id) else {
+        let Some(index) =
+            self.transfers.receiving.filter(|_| attempt_id == self.transfers.attempt_id)
+        else {
             return;
         };
         match event {
@@ -153,11 +184,13 @@ impl Order {
         }
     }
 
-    /// Tells the storage stage about leaves that other threads have found damaged during blocking reads. Those threads cannot wake
-    /// that stage, so the order stage, which runs at least once per heartbeat, polls for their reports.
+    /// Tells the storage stage about leaves that other threads have found damaged during blocking
+    /// reads. Those threads cannot wake that stage, so the order stage, which runs at least once
+    /// per heartbeat, polls for their reports.
     pub(super) fn forward_damage_reports(&mut self) {
         let volume = &self.disk_space.volume;
-        if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)
+        if volume.has_damage_reports.load(Ordering::Relaxed)
+            && volume.has_damage_reports.swap(false, Ordering::Acquire)
         {
             let leaves = std::mem::take(&mut volume.damage().reported);
             self.send_to_storage(StorageIn::LeavesDamaged(leaves));
@@ -166,7 +199,12 @@ impl Order {
 
     /// Tells the storage stage what can help with a repair.
     pub(super) fn publish_peer_counts(&self) {
-        let peers = self.replica.config().members().iter().filter(|member| member.id != self.replica.node_id());
+        let peers = self
+            .replica
+            .config()
+            .members()
+            .iter()
+            .filter(|member| member.id != self.replica.node_id());
         self.disk_space.volume.log_base.set(self.replica.log().base().index.0);
         self.disk_space.volume.reachable_index.set(
             if self.replica.is_stateless() && !self.replica.is_loading_state() {
@@ -181,7 +219,13 @@ impl Order {
 
     pub(super) fn broadcast(&mut self, msg: &Msg) {
         let node_id = self.replica.node_id();
-        let peers = self.replica.config().members().iter().map(|member| member.id).filter(|&id| id != node_id);
+        let peers = self
+            .replica
+            .config()
+            .members()
+            .iter()
+            .map(|member| member.id)
+            .filter(|&id| id != node_id);
         self.outbox.extend(peers.map(|id| (id, msg.clone())));
     }
 }

@@ -6,7 +6,8 @@ use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, Traces};
 
 use super::window::Window;
 
-/// Times the progress of batches. Each event is recorded in both the histograms and the traces, so that the two agree.
+/// Times the progress of batches. Each event is recorded in both the histograms and the traces, so
+/// that the two agree.
 #[derive(Debug, Default)]
 pub struct BatchTimings {
     commit: LatencyTracker,
@@ -14,8 +15,8 @@ pub struct BatchTimings {
     apply: LatencyTracker,
     pub traces: Traces,
     pub window: Window,
-    /// The last log index at startup. Replayed batches are not timed, because replay queues many at once and would skew the
-    /// latencies.
+    /// The last log index at startup. Replayed batches are not timed, because replay queues many at
+    /// once and would skew the latencies.
     replay_end: Index,
 }
 
@@ -26,13 +27,21 @@ impl BatchTimings {
 
     pub fn on_appended(&mut self, now: Nanos, batch: &Batch, is_leader: bool) {
         let &BatchHeader { index, epoch, wall_ms, count, length, .. } = batch.header();
-        let trace = Trace { index, epoch, wall_ms, commands: count, bytes: length, is_leader, ..Trace::default() };
+        let trace = Trace {
+            index,
+            epoch,
+            wall_ms,
+            commands: count,
+            bytes: length,
+            is_leader,
+            ..Trace::default()
+        };
         self.disk.begin(index.0, now);
         self.traces.begin(now, trace);
     }
 
-    /// Starts timing the commit of a batch. The leader calls this after `on_appended`. `queue_time` is the time that the oldest
-    /// command spent in the queue.
+    /// Starts timing the commit of a batch. The leader calls this after `on_appended`. `queue_time`
+    /// is the time that the oldest command spent in the queue.
     pub fn on_proposed(&mut self, now: Nanos, index: Index, queue_time: Nanos) {
         self.commit.begin(index.0, now);
         self.traces.set_queue_time(index, queue_time);
@@ -75,11 +84,15 @@ impl BatchTimings {
 
     pub fn latencies(&self) -> [(&'static str, SharedHistogram); 3] {
         let BatchTimings { commit, disk, apply, .. } = self;
-        [("commit", commit), ("disk", disk), ("apply", apply)].map(|(name, tracker)| (name, tracker.published()))
+        [("commit", commit), ("disk", disk), ("apply", apply)]
+            .map(|(name, tracker)| (name, tracker.published()))
     }
 
-    /// The index of the first batch that is not on this node's disk yet, and how long it has waited.
+    /// The index of the first batch that is not on this node's disk yet, and how long it has
+    /// waited.
     pub fn disk_lag(&self, now: Nanos) -> (u64, Nanos) {
-        self.disk.oldest().map_or((0, Nanos(0)), |(index, started_at)| (index, now.since(started_at)))
+        self.disk
+            .oldest()
+            .map_or((0, Nanos(0)), |(index, started_at)| (index, now.since(started_at)))
     }
 }

@@ -13,8 +13,9 @@ const ROUND_TRIP_STEP: Nanos = Nanos(5_000_000);
 /// A wider window would exceed that of the replication to each follower.
 const SCALE_MAX: u64 = 8;
 
-/// Estimates the round trip to a majority as the time from the leader's own write until the commit. It uses the lowest of the last
-/// samples, so that neither a slow disk nor a short stall widens the window.
+/// Estimates the round trip to a majority as the time from the leader's own write until the commit.
+/// It uses the lowest of the last samples, so that neither a slow disk nor a short stall widens the
+/// window.
 #[derive(Debug, Default)]
 pub struct Window {
     samples: [Nanos; 8],
@@ -43,14 +44,16 @@ impl Window {
         (self.round_trip.0 / ROUND_TRIP_STEP.0).clamp(1, SCALE_MAX)
     }
 
-    /// Whether another batch may follow `count` uncommitted ones. A wide window holds at most twice the bytes of a narrow one,
-    /// because the log reserves no space for more.
+    /// Whether another batch may follow `count` uncommitted ones. A wide window holds at most twice
+    /// the bytes of a narrow one, because the log reserves no space for more.
     pub fn has_room(&self, limits: &OrderLimits, count: u64, bytes: impl Fn() -> usize) -> bool {
         let bytes_max = 2 * limits.in_flight_max as usize * limits.batch_bytes;
-        count < limits.in_flight_max || count < limits.in_flight_max * self.scale() && bytes() < bytes_max
+        count < limits.in_flight_max
+            || count < limits.in_flight_max * self.scale() && bytes() < bytes_max
     }
 
-    /// How long a small batch may wait for more commands. On a long link, this spreads most of the window over the round trip.
+    /// How long a small batch may wait for more commands. On a long link, this spreads most of the
+    /// window over the round trip.
     pub fn linger(&self, limits: &OrderLimits) -> Nanos {
         match self.scale() {
             1 => BATCH_LINGER,
@@ -69,7 +72,8 @@ mod tests {
         let mut window = Window::default();
         let limits = OrderLimits::default();
         let mut index = Index(0);
-        for (delay_ms, sample_count, size, linger_ms) in [(30, 7, 8, 4), (30, 1, 48, 1), (2, 1, 8, 4), (900, 8, 64, 4)]
+        for (delay_ms, sample_count, size, linger_ms) in
+            [(30, 7, 8, 4), (30, 1, 48, 1), (2, 1, 8, 4), (900, 8, 64, 4)]
         {
             for _ in 0..sample_count {
                 index = index.next();

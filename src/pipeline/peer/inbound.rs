@@ -45,12 +45,20 @@ impl Inbound {
     }
 }
 
-fn has_wrong_key(keys: &[(MemberId, Fingerprint)], from: MemberId, key: Option<Fingerprint>) -> bool {
+fn has_wrong_key(
+    keys: &[(MemberId, Fingerprint)],
+    from: MemberId,
+    key: Option<Fingerprint>,
+) -> bool {
     keys.iter().any(|(member, recorded_key)| *member == from && Some(*recorded_key) != key)
 }
 
 impl Peers {
-    pub(super) fn process_bytes(&mut self, inbound: &mut Inbound, bytes: &[u8]) -> Result<(), &'static str> {
+    pub(super) fn process_bytes(
+        &mut self,
+        inbound: &mut Inbound,
+        bytes: &[u8],
+    ) -> Result<(), &'static str> {
         if inbound.partial_frame.is_empty() {
             let mut input = bytes;
             self.process_frames(inbound, &mut input)?;
@@ -64,18 +72,30 @@ impl Peers {
             inbound.partial_frame = partial_frame;
             inbound.partial_frame.drain(..consumed);
         }
-        if inbound.partial_frame.len() > FRAME_MAX + HELLO_MAX { Err("a frame exceeds the size limit") } else { Ok(()) }
+        if inbound.partial_frame.len() > FRAME_MAX + HELLO_MAX {
+            Err("a frame exceeds the size limit")
+        } else {
+            Ok(())
+        }
     }
 
-    fn process_frames(&mut self, inbound: &mut Inbound, input: &mut &[u8]) -> Result<(), &'static str> {
+    fn process_frames(
+        &mut self,
+        inbound: &mut Inbound,
+        input: &mut &[u8],
+    ) -> Result<(), &'static str> {
         let from = match inbound.sender {
             Some(from) => from,
             None => {
                 if self.handle_query(inbound, input)? {
                     return Ok(());
                 }
-                let Some((mut hello, key)) = self.read_hello(inbound, input)? else { return Ok(()) };
-                hello.address = hello.address.map(|announced| members::effective_address(announced, inbound.address));
+                let Some((mut hello, key)) = self.read_hello(inbound, input)? else {
+                    return Ok(());
+                };
+                hello.address = hello
+                    .address
+                    .map(|announced| members::effective_address(announced, inbound.address));
                 self.admit(&hello, key)?;
                 inbound.sender = Some(hello.from);
                 inbound.boot = hello.peer_state.boot;
@@ -87,7 +107,10 @@ impl Peers {
         let mut remaining_bytes = input.len();
         while let Some(msg) = Msg::decode(input)? {
             if is_non_member {
-                self.charge_non_member(&msg, std::mem::replace(&mut remaining_bytes, input.len()) - input.len())?;
+                self.charge_non_member(
+                    &msg,
+                    std::mem::replace(&mut remaining_bytes, input.len()) - input.len(),
+                )?;
             }
             self.stats.on_received(from.id, &msg);
             self.notify_order(PeerOut::Message { from, key: inbound.key, msg });
@@ -95,32 +118,39 @@ impl Peers {
         Ok(())
     }
 
-    /// Admits a peer, unless its key is wrong or its connection is stale. `key` is the key that the peer authenticated with.
+    /// Admits a peer, unless its key is wrong or its connection is stale. `key` is the key that the
+    /// peer authenticated with.
     fn admit(&mut self, hello: &Hello, key: Option<Fingerprint>) -> Result<(), &'static str> {
         if has_wrong_key(&self.keys, hello.from, key) {
             return Err(
-                "it claims to be a member, but does not have the key that the configuration records for that member: if \
-                 the file `key` of that member's data directory was lost, format a new directory and replace the member",
+                "it claims to be a member, but does not have the key that the configuration \
+                 records for that member: if the file `key` of that member's data directory was \
+                 lost, format a new directory and replace the member",
             );
         }
         let connection_version = (hello.peer_state.boot, hello.connection_seq);
-        let existing_index = self.latest_connections.iter().position(|(sender, ..)| *sender == hello.from);
-        // Reject a stale connection only if the newer connection had the same key. Otherwise an impostor with another key could
-        // lock the member out.
+        let existing_index =
+            self.latest_connections.iter().position(|(sender, ..)| *sender == hello.from);
+        // Reject a stale connection only if the newer connection had the same key. Otherwise an
+        // impostor with another key could lock the member out.
         if existing_index.is_some_and(|index| {
-            connection_version < self.latest_connections[index].1 && key == self.latest_connections[index].2
+            connection_version < self.latest_connections[index].1
+                && key == self.latest_connections[index].2
         }) {
             return Err(
-                "it has a newer connection, or its data directory was restored from an old copy: if it stays unreachable, \
-                 format a new directory and replace the member",
+                "it has a newer connection, or its data directory was restored from an old copy: \
+                 if it stays unreachable, format a new directory and replace the member",
             );
         }
-        // When the list is full, evict the oldest entry, preferring peers that are no longer connected.
-        let is_disconnected =
-            |(sender, ..): &(MemberId, _, _)| !self.inbounds.values().any(|inbound| inbound.sender == Some(*sender));
+        // When the list is full, evict the oldest entry, preferring peers that are no longer
+        // connected.
+        let is_disconnected = |(sender, ..): &(MemberId, _, _)| {
+            !self.inbounds.values().any(|inbound| inbound.sender == Some(*sender))
+        };
         let is_full = self.latest_connections.len() >= INCARNATIONS_MAX;
-        let evict_index = existing_index
-            .or_else(|| is_full.then(|| self.latest_connections.iter().position(is_disconnected).unwrap_or(0)));
+        let evict_index = existing_index.or_else(|| {
+            is_full.then(|| self.latest_connections.iter().position(is_disconnected).unwrap_or(0))
+        });
         if let Some(index) = evict_index {
             self.latest_connections.remove(index);
         }
@@ -128,7 +158,8 @@ impl Peers {
         self.notify_order(PeerOut::Hello { from: hello.from, peer_state: hello.peer_state, key });
         // A peer that has just connected is probably reachable, so dial it now.
         if let Some(link) = self.links.get_mut(&hello.from.id)
-            && let LinkState::Down { dial_at } | LinkState::Dialling { redial_at: dial_at, .. } = &mut link.state
+            && let LinkState::Down { dial_at } | LinkState::Dialling { redial_at: dial_at, .. } =
+                &mut link.state
         {
             *dial_at = Nanos(0);
         }
@@ -138,15 +169,27 @@ impl Peers {
         Ok(())
     }
 
-    /// The boot count of this member's newest connection. A connection with a lower count is rejected.
+    /// The boot count of this member's newest connection. A connection with a lower count is
+    /// rejected.
     pub fn latest_boot(&self, member: MemberId) -> Option<BootCount> {
-        self.latest_connections.iter().find(|(sender, ..)| *sender == member).map(|(_, (boot, _), _)| *boot)
+        self.latest_connections
+            .iter()
+            .find(|(sender, ..)| *sender == member)
+            .map(|(_, (boot, _), _)| *boot)
     }
 
-    /// Replaces the link to a member that has restarted without closing its connections, for example after a power loss. Until it
-    /// timed out, the old link would lose all messages, including the keep-alives of sessions.
-    pub(super) fn redial_if_restarted(&mut self, now: Nanos, from: MemberId, boot: BootCount, net: &mut impl Net) {
-        let has_stale_inbound = self.inbounds.values().any(|old| old.sender == Some(from) && old.boot < boot);
+    /// Replaces the link to a member that has restarted without closing its connections, for
+    /// example after a power loss. Until it timed out, the old link would lose all messages,
+    /// including the keep-alives of sessions.
+    pub(super) fn redial_if_restarted(
+        &mut self,
+        now: Nanos,
+        from: MemberId,
+        boot: BootCount,
+        net: &mut impl Net,
+    ) {
+        let has_stale_inbound =
+            self.inbounds.values().any(|old| old.sender == Some(from) && old.boot < boot);
         if has_stale_inbound
             && !self.is_non_member(from)
             && let Some(conn) = self.links.get(&from.id).and_then(|link| link.state.conn())
@@ -156,14 +199,15 @@ impl Peers {
         }
     }
 
-    /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer
-    /// ones, and the promises of an election are valid only if messages arrive in the order in which they were sent.
+    /// Closes the earlier connections of a member that has connected again. Their remaining
+    /// messages would arrive after newer ones, and the promises of an election are valid only if
+    /// messages arrive in the order in which they were sent.
     pub(super) fn close_older_connections(&mut self, from: MemberId, net: &mut impl Net) {
         close_matching(&mut self.inbounds, net, |inbound| inbound.sender == Some(from));
     }
 
-    /// Closes the connections whose peers did not authenticate with the key that is now recorded for them. Such a connection was
-    /// admitted before this node knew the key.
+    /// Closes the connections whose peers did not authenticate with the key that is now recorded
+    /// for them. Such a connection was admitted before this node knew the key.
     pub(super) fn close_wrong_key_connections(&mut self, net: &mut impl Net) {
         close_matching(&mut self.inbounds, net, |inbound| {
             inbound.sender.is_some_and(|from| has_wrong_key(&self.keys, from, inbound.key))
@@ -171,12 +215,16 @@ impl Peers {
     }
 
     pub(super) fn disconnect(&mut self, id: NodeId, net: &mut impl Net) {
-        close_matching(&mut self.inbounds, net, |inbound| inbound.sender.is_some_and(|from| from.id == id));
+        close_matching(&mut self.inbounds, net, |inbound| {
+            inbound.sender.is_some_and(|from| from.id == id)
+        });
     }
 
     pub(super) fn on_inbound_closed(&mut self, inbound: &Inbound, net: &mut impl Net) {
         let Some(id) = inbound.sender.map(|from| from.id) else { return };
-        if has_inbound_from(&self.inbounds, id) || !self.links.get(&id).is_some_and(|link| link.is_non_member) {
+        if has_inbound_from(&self.inbounds, id)
+            || !self.links.get(&id).is_some_and(|link| link.is_non_member)
+        {
             return;
         }
         self.remove_link(id, net);
@@ -184,7 +232,11 @@ impl Peers {
 }
 
 /// Closes and removes the connections that `predicate` selects.
-fn close_matching(inbounds: &mut BTreeMap<ConnId, Inbound>, net: &mut impl Net, predicate: impl Fn(&Inbound) -> bool) {
+fn close_matching(
+    inbounds: &mut BTreeMap<ConnId, Inbound>,
+    net: &mut impl Net,
+    predicate: impl Fn(&Inbound) -> bool,
+) {
     inbounds.extract_if(.., |_, inbound| predicate(inbound)).for_each(|(conn, _)| net.close(conn));
 }
 

@@ -13,7 +13,8 @@ pub struct Link {
     /// The peer's host name or IP address, and its port.
     pub address: String,
     pub state: LinkState,
-    /// The ordinal of the `PeerOut::Up` event that announced the current connection, counted from 1 over all links.
+    /// The ordinal of the `PeerOut::Up` event that announced the current connection, counted from 1
+    /// over all links.
     pub up_event_number: u64,
     pub outbox: Vec<u8>,
     /// Whether a send is in flight.
@@ -23,9 +24,9 @@ pub struct Link {
     pub backoff: Nanos,
     /// The earliest time for the next dial after the loss of an established connection.
     pub next_quick_redial_at: Nanos,
-    /// Whether the peer has connected to this node without being in this node's configuration. The link exists while that peer is
-    /// connected. Without such a link, a node that missed a membership change could not respond to the new members and would
-    /// never learn of them.
+    /// Whether the peer has connected to this node without being in this node's configuration. The
+    /// link exists while that peer is connected. Without such a link, a node that missed a
+    /// membership change could not respond to the new members and would never learn of them.
     pub is_non_member: bool,
     /// If the peer is a non-member, the key that it presented. See `Authenticator::sign_hello_for`.
     pub recipient: Option<Fingerprint>,
@@ -33,7 +34,8 @@ pub struct Link {
     pub has_sent_address: bool,
     /// Whether the peer has ever sent a challenge, which shows that it has a secret.
     pub has_secret: bool,
-    /// During authentication, the hello that was sent and the part of the peer's challenge received so far.
+    /// During authentication, the hello that was sent and the part of the peer's challenge received
+    /// so far.
     pub handshake: Option<(Hello, Vec<u8>)>,
 }
 
@@ -56,12 +58,14 @@ impl Link {
         }
     }
 
-    /// Takes the link down after a failed dial or a lost connection, and sets the time of the next dial.
+    /// Takes the link down after a failed dial or a lost connection, and sets the time of the next
+    /// dial.
     pub fn schedule_redial(&mut self, now: Nanos) {
         let dial_at;
         if matches!(self.state, LinkState::Up(_)) {
-            // Redial at once, because a refused dial quickly shows that the peer's process is gone. Limit the rate of these
-            // redials, so that a peer that closes each connection after the handshake does not keep both nodes busy.
+            // Redial at once, because a refused dial quickly shows that the peer's process is gone.
+            // Limit the rate of these redials, so that a peer that closes each connection after the
+            // handshake does not keep both nodes busy.
             dial_at = now.max(self.next_quick_redial_at);
             self.next_quick_redial_at = dial_at.plus(REDIAL_DELAY);
             self.backoff = REDIAL_DELAY;
@@ -72,12 +76,13 @@ impl Link {
         self.state = LinkState::Down { dial_at };
     }
 
-    /// Whether this link may carry `msg`. `links_seen` is the number of `PeerOut::Up` events that the order stage had seen when
-    /// it created the message.
+    /// Whether this link may carry `msg`. `links_seen` is the number of `PeerOut::Up` events that
+    /// the order stage had seen when it created the message.
     ///
-    /// Once a leader has received a command from an origin, it ignores all earlier commands of that origin. Some earlier commands
-    /// may have been lost with the previous connection. A new connection therefore carries no commands until the order stage has
-    /// noticed the connection and resent all pending commands.
+    /// Once a leader has received a command from an origin, it ignores all earlier commands of that
+    /// origin. Some earlier commands may have been lost with the previous connection. A new
+    /// connection therefore carries no commands until the order stage has noticed the connection
+    /// and resent all pending commands.
     pub fn accepts(&self, msg: &Msg, links_seen: u64) -> bool {
         matches!(self.state, LinkState::Up(_))
             && (links_seen >= self.up_event_number || !matches!(msg, Msg::Forward { .. }))
@@ -98,7 +103,8 @@ pub enum LinkState {
     Down {
         dial_at: Nanos,
     },
-    /// The dials with tokens from `first_token` to `last_token` may be in progress. Another dial starts at `redial_at`.
+    /// The dials with tokens from `first_token` to `last_token` may be in progress. Another dial
+    /// starts at `redial_at`.
     Dialling {
         first_token: u64,
         last_token: u64,

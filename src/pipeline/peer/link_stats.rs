@@ -1,5 +1,6 @@
-//! Measures the round-trip time to each peer. A probe is an append that requires an immediate response, which does not wait for
-//! the disk. The round trip ends with the first response whose `read_round` field is at least that of the probe.
+//! Measures the round-trip time to each peer. A probe is an append that requires an immediate
+//! response, which does not wait for the disk. The round trip ends with the first response whose
+//! `read_round` field is at least that of the probe.
 
 use std::sync::Arc;
 
@@ -8,8 +9,8 @@ use quorate_doors::Traffic;
 use quorate_observe::Buckets;
 use quorate_replica::{Append, Msg};
 
-/// The bucket bounds of the round-trip histograms. They are the same as in etcd, and range from a tenth of a millisecond to three
-/// seconds.
+/// The bucket bounds of the round-trip histograms. They are the same as in etcd, and range from a
+/// tenth of a millisecond to three seconds.
 const BUCKET_BOUNDS: &[Nanos] = &{
     let mut bounds = [Nanos(100_000); 16];
     let mut index = 1;
@@ -49,7 +50,9 @@ impl LinkStats {
     }
 
     pub fn on_sent(&mut self, to: NodeId, msg: &Msg) {
-        let Msg::Append(Append { epoch, read_round, needs_response: true, .. }) = msg else { return };
+        let Msg::Append(Append { epoch, read_round, needs_response: true, .. }) = msg else {
+            return;
+        };
         let pending_probe = &mut self.pending_probes[usize::from(to.0)];
         // Read rounds restart in each epoch, so replace a probe from an older epoch.
         if pending_probe.is_none_or(|(sent_epoch, ..)| sent_epoch < *epoch) {
@@ -58,19 +61,21 @@ impl LinkStats {
     }
 
     pub fn on_received(&mut self, from: NodeId, msg: &Msg) {
-        let (Msg::AppendResponse { epoch, read_round, .. } | Msg::HeartbeatResponse { epoch, read_round, .. }) = msg
+        let (Msg::AppendResponse { epoch, read_round, .. }
+        | Msg::HeartbeatResponse { epoch, read_round, .. }) = msg
         else {
             return;
         };
         let pending_probe = &mut self.pending_probes[usize::from(from.0)];
-        if let Some((.., sent_at)) =
-            pending_probe.take_if(|(sent_epoch, sent_round, _)| sent_epoch == epoch && read_round >= sent_round)
+        if let Some((.., sent_at)) = pending_probe
+            .take_if(|(sent_epoch, sent_round, _)| sent_epoch == epoch && read_round >= sent_round)
         {
             self.round_trips[usize::from(from.0)].record(self.now.since(sent_at));
         }
     }
 
-    /// Forgets the outstanding probe, because a probe on an earlier connection may never get a response.
+    /// Forgets the outstanding probe, because a probe on an earlier connection may never get a
+    /// response.
     pub fn reset(&mut self, id: NodeId) {
         self.pending_probes[usize::from(id.0)] = None;
     }
@@ -86,12 +91,20 @@ mod tests {
         let mut stats = LinkStats::default();
         let send = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
             stats.now = Nanos(time);
-            let append = Append { epoch: Epoch(epoch), read_round, needs_response: true, ..Append::default() };
+            let append = Append {
+                epoch: Epoch(epoch),
+                read_round,
+                needs_response: true,
+                ..Append::default()
+            };
             stats.on_sent(PEER, &Msg::Append(append));
         };
         let receive = |stats: &mut LinkStats, time: u64, epoch: u64, read_round: u64| {
             stats.now = Nanos(time);
-            stats.on_received(PEER, &Msg::HeartbeatResponse { epoch: Epoch(epoch), read_round, lease_ms: 0 });
+            stats.on_received(
+                PEER,
+                &Msg::HeartbeatResponse { epoch: Epoch(epoch), read_round, lease_ms: 0 },
+            );
             let (_, count, seconds) = Buckets::aggregate(stats.round_trips[2..3].iter());
             (count, (seconds * 1e9).round() as u64)
         };

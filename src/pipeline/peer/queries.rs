@@ -1,5 +1,5 @@
-//! One-shot queries on the peer port. A joining node requests the member list. Another node's admin port requests a page or
-//! forwards a command.
+//! One-shot queries on the peer port. A joining node requests the member list. Another node's admin
+//! port requests a page or forwards a command.
 //!
 //! ```text
 //! query                          ─────────────▶
@@ -8,9 +8,10 @@
 //!                                ◀─────────────  response: magic u64 | length u32 | body
 //! ```
 //!
-//! If there is a secret, the proof shows that the requester has it, which suffices for the member list. A page query must also be
-//! signed with the directory key of a current member, because a removed member still has the secret. Until the configuration
-//! records keys, the secret suffices for pages too. If links use TLS, only node certificates are accepted.
+//! If there is a secret, the proof shows that the requester has it, which suffices for the member
+//! list. A page query must also be signed with the directory key of a current member, because a
+//! removed member still has the secret. Until the configuration records keys, the secret suffices
+//! for pages too. If links use TLS, only node certificates are accepted.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -29,13 +30,15 @@ use super::{Inbound, Peers};
 pub const MEMBERS_QUERY: &[u8] = b"quorate:who";
 /// Sent instead of a hello to request an admin page. The page's name and a line feed follow.
 const PAGE_QUERY: &[u8] = b"quorate:say";
-/// The maximum length of an admin page's name. A forwarded admin command is sent as a page name, and may contain a host name.
+/// The maximum length of an admin page's name. A forwarded admin command is sent as a page name,
+/// and may contain a host name.
 const PAGE_NAME_MAX: usize = 512;
 /// Precedes the nonce in a challenge.
 pub const CHALLENGE_PREFIX: &[u8] = b"quorate?";
 
 const MAGIC: &[u8; 8] = b"quorate:";
-/// The response to a page query that no member has signed, in the JSON format of the admin port's errors.
+/// The response to a page query that no member has signed, in the JSON format of the admin port's
+/// errors.
 const NOT_A_MEMBER_BODY: &[u8] = br#"{"error":"it responds only to members, and its configuration does not record the key of this node's data directory"}"#;
 pub(super) const NOT_A_QUORATE_NODE: &str = "the server at that address is not a quorate node";
 
@@ -79,8 +82,9 @@ impl PeerQuery {
         }
     }
 
-    /// Returns the response to `callee`'s nonce: `magic u64 | proof 32`, followed by `public key 32 | signature 64` if the query
-    /// is for an admin page. Fields for which the requester has no secret or key are zero.
+    /// Returns the response to `callee`'s nonce: `magic u64 | proof 32`, followed by
+    /// `public key 32 | signature 64` if the query is for an admin page. Fields for which the
+    /// requester has no secret or key are zero.
     pub fn challenge_response(
         &self,
         callee: NodeId,
@@ -97,8 +101,8 @@ impl PeerQuery {
         response
     }
 
-    /// Consumes a query from `input`. Returns `Ok(None)` if more input is needed, `Err(None)` if the input is not a query, and
-    /// `Err(Some(_))` if the query is invalid.
+    /// Consumes a query from `input`. Returns `Ok(None)` if more input is needed, `Err(None)` if
+    /// the input is not a query, and `Err(Some(_))` if the query is invalid.
     fn parse(input: &mut &[u8]) -> Result<Option<PeerQuery>, Option<&'static str>> {
         if let Some(rest) = input.strip_prefix(MEMBERS_QUERY) {
             *input = rest;
@@ -122,7 +126,8 @@ pub fn encode_response(body: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(body);
 }
 
-/// Returns the response's body, or `Ok(None)` if it is incomplete. Fails if the sender is not a quorate node.
+/// Returns the response's body, or `Ok(None)` if it is incomplete. Fails if the sender is not a
+/// quorate node.
 pub fn decode_response(input: &[u8]) -> Result<Option<&[u8]>, &'static str> {
     if !MAGIC.starts_with(&input[..input.len().min(MAGIC.len())]) {
         return Err(NOT_A_QUORATE_NODE);
@@ -138,11 +143,19 @@ impl Peers {
         self.mailbox = Some(mailbox);
     }
 
-    /// Handles a query that precedes the hello, at most once per connection. Returns true if more input is needed.
-    pub(super) fn handle_query(&mut self, inbound: &mut Inbound, input: &mut &[u8]) -> Result<bool, &'static str> {
-        // A query that needs authentication takes two calls: the first sends a challenge, and the second verifies the response.
+    /// Handles a query that precedes the hello, at most once per connection. Returns true if more
+    /// input is needed.
+    pub(super) fn handle_query(
+        &mut self,
+        inbound: &mut Inbound,
+        input: &mut &[u8],
+    ) -> Result<bool, &'static str> {
+        // A query that needs authentication takes two calls: the first sends a challenge, and the
+        // second verifies the response.
         let (query, signer) = if let QueryState::Challenged(nonce, query) = &inbound.query_state {
-            let Some(signer) = self.authenticate_query(nonce, query, input)? else { return Ok(true) };
+            let Some(signer) = self.authenticate_query(nonce, query, input)? else {
+                return Ok(true);
+            };
             (query.clone(), signer)
         } else {
             let query = match PeerQuery::parse(input) {
@@ -154,10 +167,13 @@ impl Peers {
             if inbound.query_state != QueryState::Idle {
                 return Err("it sends repeated requests without identifying itself");
             }
-            if !self.verifies_by_host && inbound.identity.as_ref().is_some_and(|identity| identity.nodes.is_empty()) {
+            if !self.verifies_by_host
+                && inbound.identity.as_ref().is_some_and(|identity| identity.nodes.is_empty())
+            {
                 return Err("its request is reserved for nodes, and its certificate names no node");
             }
-            // While the secret is optional, nodes without it may request the member list, but nothing else.
+            // While the secret is optional, nodes without it may request the member list, but
+            // nothing else.
             let is_members_query = query == PeerQuery::Members;
             let secrets = self.auth.secrets.as_ref();
             if secrets.is_some_and(|secrets| !(secrets.is_optional && is_members_query))
@@ -187,14 +203,14 @@ impl Peers {
         Ok(false)
     }
 
-    /// Whether a query for `page` must be signed by a member. A joining node knows no member's key, so it serves only its status
-    /// page, `node`.
+    /// Whether a query for `page` must be signed by a member. A joining node knows no member's key,
+    /// so it serves only its status page, `node`.
     fn requires_member_key(&self, page: &str) -> bool {
         self.member_list.0.has_keys() || self.member_list.is_joining() && page != "node"
     }
 
-    /// Consumes and verifies the challenge response. Returns `Ok(None)` if more input is needed. Otherwise the inner `Option`
-    /// holds the member that signed the query, if any.
+    /// Consumes and verifies the challenge response. Returns `Ok(None)` if more input is needed.
+    /// Otherwise the inner `Option` holds the member that signed the query, if any.
     fn authenticate_query(
         &self,
         nonce: &Nonce,
@@ -205,13 +221,17 @@ impl Peers {
         let Some((response, rest)) = input.split_at_checked(length) else { return Ok(None) };
         let (proof, signed) = response[8..].split_at(32);
         let secrets = self.auth.secrets.as_ref();
-        let has_secret = secrets.is_none_or(|secrets| secrets.verify(b"asker", &[nonce], proof).is_some());
+        let has_secret =
+            secrets.is_none_or(|secrets| secrets.verify(b"asker", &[nonce], proof).is_some());
         if !response.starts_with(RESPONSE_MAGIC) || !has_secret {
-            return Err("its request is reserved for members, and it does not have this cluster's secret");
+            return Err(
+                "its request is reserved for members, and it does not have this cluster's secret",
+            );
         }
         *input = rest;
         let parts: [&[u8]; 3] = [nonce, &[self.member_id.id.0], &query.encode()];
-        let key = KeySignature::from_bytes(signed).and_then(|signed| verify_signature(&signed, "page", &parts));
+        let key = KeySignature::from_bytes(signed)
+            .and_then(|signed| verify_signature(&signed, "page", &parts));
         Ok(Some(key.and_then(|key| self.member_list.0.member_by_key(key)).map(|member| member.id)))
     }
 
@@ -222,10 +242,12 @@ impl Peers {
         self.audit.log_denial(self.stats.now, ("page", b""), remote_addr, line);
     }
 
-    /// Forwards a query to the admin port. If the channel is full, the query is dropped, and the requester retries on a new
-    /// connection.
+    /// Forwards a query to the admin port. If the channel is full, the query is dropped, and the
+    /// requester retries on a new connection.
     pub(super) fn forward_to_admin(&mut self, conn: ConnId, query: AdminQuery) {
-        if let Some(mailbox) = self.mailbox.as_mut().filter(|mailbox| mailbox.requests.free_slots() > 0) {
+        if let Some(mailbox) =
+            self.mailbox.as_mut().filter(|mailbox| mailbox.requests.free_slots() > 0)
+        {
             mailbox.requests.send((conn, query));
         }
     }

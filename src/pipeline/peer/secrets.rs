@@ -1,5 +1,5 @@
-//! The cluster's shared secret. During a rotation there are two secrets. Members create proofs with the first secret, and accept
-//! either secret.
+//! The cluster's shared secret. During a rotation there are two secrets. Members create proofs with
+//! the first secret, and accept either secret.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,8 @@ const SECRET_LEN_MIN: usize = 16;
 pub struct Secrets {
     /// One HMAC key for each secret. The list is never empty.
     keys: Arc<Mutex<Arc<[hmac::Key]>>>,
-    /// Whether peers without a proof are accepted too, because their build or configuration may not have the secret yet.
+    /// Whether peers without a proof are accepted too, because their build or configuration may not
+    /// have the secret yet.
     pub is_optional: bool,
 }
 
@@ -56,7 +57,8 @@ impl Secrets {
     pub fn verify(&self, purpose: &[u8], parts: &[&[u8]], mac: &[u8]) -> Option<MatchedSecret> {
         let secrets = self.current_keys();
         let message = [&[purpose], parts].concat().concat();
-        let index = secrets.iter().position(|secret| hmac::verify(secret, &message, mac).is_ok())?;
+        let index =
+            secrets.iter().position(|secret| hmac::verify(secret, &message, mac).is_ok())?;
         Some(MatchedSecret { key: secrets[index].clone(), is_first: index == 0 })
     }
 }
@@ -82,7 +84,8 @@ fn compute_mac(secret: &hmac::Key, purpose: &[u8], parts: &[&[u8]]) -> Nonce {
 }
 
 fn parse(text: &[u8]) -> Result<Arc<[hmac::Key]>, SecretsError> {
-    let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
+    let lines =
+        text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let lines: Vec<&[u8]> = lines.collect();
     match lines.iter().find(|line| line.len() < SECRET_LEN_MIN) {
         _ if lines.is_empty() => Err(SecretsError::Empty),

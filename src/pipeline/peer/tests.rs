@@ -19,7 +19,10 @@ struct FakeNet {
 
 impl Net for FakeNet {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        assert!(self.sent.iter().all(|(other, _)| *other != conn), "a second send before the first came back");
+        assert!(
+            self.sent.iter().all(|(other, _)| *other != conn),
+            "a second send before the first came back"
+        );
         self.sent.push((conn, buffer));
     }
     fn pause(&mut self, conn: ConnId, paused: bool) {
@@ -39,7 +42,8 @@ impl Net for FakeNet {
 const ADDRESS: &str = "127.0.0.1:9";
 const SECRET: &str = "the secret of ours";
 const CLUSTER: ClusterId = ClusterId(7);
-const PEER_STATE: PeerState = PeerState { boot: BootCount(1), promised: Epoch(1), last_index: Index(1), max_level: 1 };
+const PEER_STATE: PeerState =
+    PeerState { boot: BootCount(1), promised: Epoch(1), last_index: Index(1), max_level: 1 };
 
 fn member_id(id: u8) -> MemberId {
     MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) }
@@ -61,7 +65,11 @@ impl Node {
     fn new(capacity: usize) -> Node {
         let (_, rx) = channel(8);
         let (tx, events) = channel(capacity);
-        Node { peers: Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, tx), events, net: FakeNet::default() }
+        Node {
+            peers: Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, tx),
+            events,
+            net: FakeNet::default(),
+        }
     }
 
     fn on_net(&mut self, event: NetEvent<'_>) {
@@ -75,7 +83,12 @@ impl Node {
     fn accept_with(&mut self, slot: u32, identity: Option<Identity>) {
         let from = ADDRESS.parse().unwrap();
         let identity = identity.map(Arc::new);
-        self.on_net(NetEvent::Accepted { conn: conn(slot), listener: Listener::PEERS, from, identity });
+        self.on_net(NetEvent::Accepted {
+            conn: conn(slot),
+            listener: Listener::PEERS,
+            from,
+            identity,
+        });
     }
 
     fn accept(&mut self, slot: u32) {
@@ -103,7 +116,9 @@ impl Node {
 
     /// Returns the messages that the stage has passed to the order stage, with their senders.
     fn take_messages(&mut self) -> Vec<(MemberId, Msg)> {
-        let as_message = |event| if let PeerOut::Message { from, msg, .. } = event { Some((from, msg)) } else { None };
+        let as_message = |event| {
+            if let PeerOut::Message { from, msg, .. } = event { Some((from, msg)) } else { None }
+        };
         std::iter::from_fn(|| self.events.try_recv()).filter_map(as_message).collect()
     }
 
@@ -114,12 +129,14 @@ impl Node {
 
     /// Records the keys of nodes 1 to `count` in the configuration.
     fn register_keys(&mut self, count: u8) {
-        let keys: Vec<_> = (1..=count).map(|id| (member_id(id), dir_key(id).fingerprint())).collect();
+        let keys: Vec<_> =
+            (1..=count).map(|id| (member_id(id), dir_key(id).fingerprint())).collect();
         let member = |&(sender, key): &(MemberId, Fingerprint)| Member {
             key: Some(key),
             ..Member::new(sender.id, sender.incarnation, Role::Voter, "")
         };
-        self.peers.set_members(MemberList(Membership::new(keys.iter().map(member).collect())), keys);
+        self.peers
+            .set_members(MemberList(Membership::new(keys.iter().map(member).collect())), keys);
     }
 }
 
@@ -128,7 +145,16 @@ pub(super) fn hello(id: u8, connection_seq: u64) -> Hello {
     let cluster = CLUSTER;
     let from = member_id(id);
     let peer_state = PEER_STATE;
-    Hello { cluster, from, to: NodeId(1), peer_state, connection_seq, address: None, nonce: None, signature: None }
+    Hello {
+        cluster,
+        from,
+        to: NodeId(1),
+        peer_state,
+        connection_seq,
+        address: None,
+        nonce: None,
+        signature: None,
+    }
 }
 
 fn encode_hello(hello: Hello) -> Vec<u8> {
@@ -161,8 +187,8 @@ fn encode(msg: Msg) -> Vec<u8> {
     bytes
 }
 
-/// Checks that many short-lived peers do not make the stage forget a connected peer's latest connection. It would then accept a
-/// stale connection of that peer as new.
+/// Checks that many short-lived peers do not make the stage forget a connected peer's latest
+/// connection. It would then accept a stale connection of that peer as new.
 #[test]
 fn short_lived_connections_do_not_evict_a_connected_peer() {
     let mut node = Node::new(1_000);
@@ -179,8 +205,8 @@ fn short_lived_connections_do_not_evict_a_connected_peer() {
     assert_eq!(node.net.closed, [conn(2)], "the stale connection is rejected");
 }
 
-/// Checks that a peer's new connection closes its older one. Otherwise older messages could arrive after newer ones, and a leader
-/// could count a batch that a voter has already replaced.
+/// Checks that a peer's new connection closes its older one. Otherwise older messages could arrive
+/// after newer ones, and a leader could count a batch that a voter has already replaced.
 #[test]
 fn a_new_connection_replaces_earlier_ones() {
     let mut node = Node::new(64);
@@ -191,15 +217,18 @@ fn a_new_connection_replaces_earlier_ones() {
     for slot in 1..=3 {
         node.receive(slot, &encode(Msg::TimeoutNow { epoch: Epoch(slot.into()) }));
     }
-    let [(first, Msg::TimeoutNow { epoch: Epoch(2) }), (second, Msg::TimeoutNow { epoch: Epoch(3) })] =
-        node.take_messages()[..]
+    let [
+        (first, Msg::TimeoutNow { epoch: Epoch(2) }),
+        (second, Msg::TimeoutNow { epoch: Epoch(3) }),
+    ] = node.take_messages()[..]
     else {
         panic!("expected only the messages of the two open connections");
     };
     assert_eq!([first, second], [member_id(3), member_id(2)]);
 }
 
-/// Checks that a full channel to the order stage also pauses the connections that are accepted later.
+/// Checks that a full channel to the order stage also pauses the connections that are accepted
+/// later.
 #[test]
 fn new_connection_is_paused_under_backpressure() {
     let mut node = Node::new(1);
@@ -213,7 +242,8 @@ fn new_connection_is_paused_under_backpressure() {
     assert_eq!(node.net.paused[2..], [(conn(1), false), (conn(2), false)]);
 }
 
-/// Checks that a node accepts no messages from a peer with its own node id, such as its previous incarnation.
+/// Checks that a node accepts no messages from a peer with its own node id, such as its previous
+/// incarnation.
 #[test]
 fn a_peer_cannot_use_this_nodes_id() {
     let mut node = Node::new(64);
@@ -227,7 +257,9 @@ fn a_shutdown_notice_is_forwarded() {
     let mut node = Node::new(64);
     node.connect(1, &hello_bytes(2, 1));
     node.receive(1, &encode(Msg::ShuttingDown));
-    assert!(matches!(node.take_messages()[..], [(from, Msg::ShuttingDown)] if from == member_id(2)));
+    assert!(
+        matches!(node.take_messages()[..], [(from, Msg::ShuttingDown)] if from == member_id(2))
+    );
 }
 
 #[test]
@@ -248,10 +280,15 @@ fn new_connections_evict_only_unauthenticated_ones() {
     (1..=1_000).for_each(|slot| node.accept(slot));
     assert!(node.peers.inbounds.len() < 100 && !node.net.closed.contains(&conn(0)));
     node.receive(1_000, &hello_bytes(3, 1));
-    assert_eq!(node.peers.inbounds[&conn(1_000)].sender, Some(member_id(3)), "a member is always accepted");
+    assert_eq!(
+        node.peers.inbounds[&conn(1_000)].sender,
+        Some(member_id(3)),
+        "a member is always accepted"
+    );
 }
 
-/// Checks that a second query on the same connection closes it, and that only a node with the secret gets the member list.
+/// Checks that a second query on the same connection closes it, and that only a node with the
+/// secret gets the member list.
 #[test]
 fn the_member_list_is_sent_once_and_requires_the_secret() {
     let mut node = Node::new(64);
@@ -261,10 +298,17 @@ fn the_member_list_is_sent_once_and_requires_the_secret() {
     assert_eq!((&node.net.closed[..], node.net.sent.len()), (&[conn(1)][..], 0));
 
     node.peers.set_secrets(secrets(SECRET, false));
-    for (slot, key, expects_response) in [(2, SECRET, true), (3, "another secret, of theirs", false)] {
+    for (slot, key, expects_response) in
+        [(2, SECRET, true), (3, "another secret, of theirs", false)]
+    {
         node.connect(slot, MEMBERS_QUERY);
         let nonce = node.take_nonce();
-        let proof = PeerQuery::Members.challenge_response(NodeId(1), &nonce, Some(&secrets(key, false)), None);
+        let proof = PeerQuery::Members.challenge_response(
+            NodeId(1),
+            &nonce,
+            Some(&secrets(key, false)),
+            None,
+        );
         node.receive(slot, &proof[..9]);
         node.receive(slot, &proof[9..]);
         // The runtime has not yet reported the nonce as sent, so the response stays queued.
@@ -301,13 +345,21 @@ fn a_lookup_reports_the_keys_at_the_dialled_address() {
             callee.complete_send(slot);
         }
     }
-    let Some(PeerOut::Keys(KeyReport::Member { key: Some(key), .. })) = caller.events.try_recv() else { panic!() };
-    let Some(PeerOut::Keys(KeyReport::Trusted { members, .. })) = caller.events.try_recv() else { panic!() };
+    let Some(PeerOut::Keys(KeyReport::Member { key: Some(key), .. })) = caller.events.try_recv()
+    else {
+        panic!()
+    };
+    let Some(PeerOut::Keys(KeyReport::Trusted { members, .. })) = caller.events.try_recv() else {
+        panic!()
+    };
     assert_eq!((members.member_by_key(key).unwrap().id, caller.net.closed.len()), (NodeId(2), 2));
 
     caller.register_keys(3);
     caller.peers.look_up_keys(Nanos(1), Vec::new(), &mut caller.net);
-    assert!(caller.net.dialled.is_empty(), "after joining, an address in `members` may belong to a removed member");
+    assert!(
+        caller.net.dialled.is_empty(),
+        "after joining, an address in `members` may belong to a removed member"
+    );
 }
 
 #[test]
@@ -328,18 +380,26 @@ fn admin_responses_are_relayed_to_other_nodes() {
     assert!(node.peers.has_pending_messages(), "the stage must keep polling for the response");
     node.turn(Nanos(1));
     let (to, sent) = node.net.sent.remove(0);
-    assert_eq!((to, decode_response(&sent), node.net.sent.len()), (conn(1), Ok(Some(&b"all well"[..])), 0));
+    assert_eq!(
+        (to, decode_response(&sent), node.net.sent.len()),
+        (conn(1), Ok(Some(&b"all well"[..])), 0)
+    );
     node.connect(2, &[&query[..11], &[b'x'; 600]].concat());
     assert_eq!(node.net.closed, [conn(2)]);
-    // Even while the secret is optional, a page query needs a proof. Otherwise any client could send admin commands.
+    // Even while the secret is optional, a page query needs a proof. Otherwise any client could
+    // send admin commands.
     node.peers.set_secrets(secrets(SECRET, true));
     node.connect(3, &query);
     assert!(node.net.sent.remove(0).1.starts_with(CHALLENGE_PREFIX) && queries.is_empty());
     node.connect(4, MEMBERS_QUERY);
-    assert!(decode_response(&node.net.sent.remove(0).1).unwrap().is_some(), "a joining node may have no secret yet");
+    assert!(
+        decode_response(&node.net.sent.remove(0).1).unwrap().is_some(),
+        "a joining node may have no secret yet"
+    );
 }
 
-/// Checks that the stage does not wait for a single pending dial, which may hang long after the network has recovered.
+/// Checks that the stage does not wait for a single pending dial, which may hang long after the
+/// network has recovered.
 #[test]
 fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
     let mut node = Node::new(64);
@@ -349,10 +409,15 @@ fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
         now = node.turn(now).deadline;
     }
     assert_eq!(node.net.dialled.len(), 4);
-    let dial_failure = NetEvent::DialFailed { token: node.net.dialled[0], reason: CloseReason::Broken };
+    let dial_failure =
+        NetEvent::DialFailed { token: node.net.dialled[0], reason: CloseReason::Broken };
     node.peers.on_net(now, &dial_failure, &mut node.net);
     for (slot, token) in [(1, node.net.dialled[1]), (2, node.net.dialled[2])] {
-        node.peers.on_net(now, &NetEvent::Dialled { token, conn: conn(slot), identity: None }, &mut node.net);
+        node.peers.on_net(
+            now,
+            &NetEvent::Dialled { token, conn: conn(slot), identity: None },
+            &mut node.net,
+        );
     }
     assert!(node.peers.is_link_up(NodeId(2)));
     assert_eq!(node.net.closed, [conn(2)], "a second response is invalid");
@@ -369,7 +434,8 @@ fn a_distant_peer_gets_more_time_to_prove_an_optional_secret() {
         node.on_net(NetEvent::Dialled { token, conn: conn(slot), identity: None });
         node.turn(Nanos::from_millis(300));
         assert_eq!(node.peers.is_link_up(NodeId(2)), is_used_without_proof);
-        // The challenge begins to arrive. The peer then closes the connection, because it gets messages instead of a response.
+        // The challenge begins to arrive. The peer then closes the connection, because it gets
+        // messages instead of a response.
         node.receive(slot, b"quorate?");
         node.on_net(NetEvent::Closed { conn: conn(slot), reason: CloseReason::Closed });
     }
@@ -389,8 +455,8 @@ fn a_new_link_forwards_no_commands_until_the_order_stage_has_seen_it() {
     }
 }
 
-/// After a power loss, a member's old connections are dead but not closed. Checks that its hello with a higher boot count
-/// replaces the link, and that an impostor's hello does not.
+/// After a power loss, a member's old connections are dead but not closed. Checks that its hello
+/// with a higher boot count replaces the link, and that an impostor's hello does not.
 #[test]
 fn the_link_to_a_member_is_replaced_when_the_member_restarts() {
     let mut node = Node::new(64);
@@ -399,7 +465,12 @@ fn the_link_to_a_member_is_replaced_when_the_member_restarts() {
     node.add_link(ADDRESS);
     node.peers.activate_link(NodeId(2), conn(0), Vec::new());
     let impostor = MemberId { incarnation: Incarnation(9), ..member_id(2) };
-    let cases = [(impostor, 1, true), (impostor, 2, true), (member_id(2), 1, true), (member_id(2), 2, false)];
+    let cases = [
+        (impostor, 1, true),
+        (impostor, 2, true),
+        (member_id(2), 1, true),
+        (member_id(2), 2, false),
+    ];
     for (slot, (from, boot, is_link_up)) in (1..).zip(cases) {
         let peer_state = PeerState { boot: BootCount(boot), ..PEER_STATE };
         node.connect(slot, &encode_hello(Hello { from, peer_state, ..hello(2, slot.into()) }));
@@ -414,16 +485,20 @@ fn a_certificate_authenticates_the_member_whose_host_it_names() {
     node.peers.enable_host_verification();
     node.add_link("b.example:2380");
     // Node 3 is not in the configuration yet, so it must connect from the host in its certificate.
-    for (slot, id, host, is_accepted) in
-        [(1, 2, "c.example", false), (2, 2, "b.example", true), (3, 3, "b.example", false), (4, 3, "127.0.0.1", true)]
-    {
+    for (slot, id, host, is_accepted) in [
+        (1, 2, "c.example", false),
+        (2, 2, "b.example", true),
+        (3, 3, "b.example", false),
+        (4, 3, "127.0.0.1", true),
+    ] {
         node.accept_with(slot, Some(Identity { hosts: vec![host.into()], ..Identity::default() }));
         node.receive(slot, &hello_bytes(id, slot.into()));
         assert_eq!(!node.net.closed.contains(&conn(slot)), is_accepted, "{host} as node {id}");
     }
 }
 
-/// A removed member still has the secret. Checks that an admin command also needs the signature of a current member.
+/// A removed member still has the secret. Checks that an admin command also needs the signature of
+/// a current member.
 #[test]
 fn only_admin_commands_from_members_are_executed() {
     const COMMAND: &str = "order DELETE /member/2";
@@ -440,13 +515,24 @@ fn only_admin_commands_from_members_are_executed() {
             let nonce = node.take_nonce();
             let key = key.map(dir_key);
             node.complete_send(slot);
-            node.receive(slot, &signed.challenge_response(callee, &nonce, secret.as_ref(), key.as_deref()));
-            let rejection = node.net.sent.pop().map(|(_, sent)| decode_response(&sent).unwrap().unwrap().to_vec());
+            node.receive(
+                slot,
+                &signed.challenge_response(callee, &nonce, secret.as_ref(), key.as_deref()),
+            );
+            let rejection = node
+                .net
+                .sent
+                .pop()
+                .map(|(_, sent)| decode_response(&sent).unwrap().unwrap().to_vec());
             (commands.try_recv().map(|(_, request)| request.signer), rejection.is_some())
         };
         let local_id = NodeId(1);
         let other_query = PeerQuery::Page("node".into());
-        assert_eq!(send_query(1, Some(2), &command, local_id), (Some(Some(NodeId(2))), false), "a member");
+        assert_eq!(
+            send_query(1, Some(2), &command, local_id),
+            (Some(Some(NodeId(2))), false),
+            "a member"
+        );
         assert_eq!(send_query(2, Some(3), &command, local_id), (None, true), "a removed member");
         assert_eq!(send_query(3, None, &command, local_id), (None, true), "no key");
         assert_eq!(send_query(4, Some(2), &other_query, local_id), (None, true), "another query");
@@ -462,12 +548,16 @@ fn a_removed_member_cannot_impersonate_another_member() {
         [(1, 2, Some(2), true), (2, 2, Some(3), false), (3, 2, None, false), (4, 3, Some(3), true)]
     {
         node.connect(slot, &signed_hello_bytes(id, key));
-        assert_eq!(!node.net.closed.contains(&conn(slot)), is_accepted, "node {id} with the key of {key:?}");
+        assert_eq!(
+            !node.net.closed.contains(&conn(slot)),
+            is_accepted,
+            "node {id} with the key of {key:?}"
+        );
     }
 }
 
-/// A node that has just joined cannot check keys yet. Checks that it disconnects an impostor as soon as it learns the members'
-/// keys.
+/// A node that has just joined cannot check keys yet. Checks that it disconnects an impostor as
+/// soon as it learns the members' keys.
 #[test]
 fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
     let mut node = Node::new(10);
@@ -479,8 +569,8 @@ fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
     assert_eq!(Vec::from_iter(node.peers.inbounds.keys().copied()), [conn(4)]);
 }
 
-/// An attacker may listen at the port of a stopped member, and pass the caller's nonce on to a running member. Checks that the
-/// caller rejects the proof obtained in this way.
+/// An attacker may listen at the port of a stopped member, and pass the caller's nonce on to a
+/// running member. Checks that the caller rejects the proof obtained in this way.
 #[test]
 fn the_proof_of_a_callee_is_not_valid_for_another_node() {
     let mut node = Node::new(64);
@@ -504,8 +594,8 @@ fn impostor_connection_does_not_lock_a_member_out() {
 #[test]
 fn non_members_have_limited_connections_and_memory() {
     let large_frame = encode(Msg::LeafResponse { id: 0, bytes: vec![0; 7 << 20] });
-    // The four cases are: idle non-members, incomplete frames, messages that wait for the order stage, and messages that the
-    // order stage consumes at once.
+    // The four cases are: idle non-members, incomplete frames, messages that wait for the order
+    // stage, and messages that the order stage consumes at once.
     for (count, bytes, is_drained, expected_open) in [
         (40, &[][..], false, non_members::INBOUNDS_MAX),
         (5, &large_frame[..7 << 20], false, 3),
@@ -519,11 +609,15 @@ fn non_members_have_limited_connections_and_memory() {
             node.receive(id.into(), bytes);
             while is_drained && node.events.try_recv().is_some() {}
         }
-        assert_eq!((node.peers.inbounds.len(), node.net.closed.contains(&conn(2))), (1 + expected_open, false));
+        assert_eq!(
+            (node.peers.inbounds.len(), node.net.closed.contains(&conn(2))),
+            (1 + expected_open, false)
+        );
     }
 }
 
-/// Node 3 poses as node 1, so that node 2 dials it. It then relays node 2's hello to the real node 1.
+/// Node 3 poses as node 1, so that node 2 dials it. It then relays node 2's hello to the real
+/// node 1.
 #[test]
 fn a_hello_for_a_non_member_cannot_be_relayed_to_another_node() {
     for (caller_key, is_accepted) in [(Some(3), false), (None, false), (Some(1), true)] {

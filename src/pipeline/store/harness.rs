@@ -1,10 +1,14 @@
 //! Runs the store stage on an in-memory disk, for the tests of this crate and of the tools.
 
 use quorate_base::channel::{Rx, Tx, channel};
-use quorate_base::{BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
+use quorate_base::{
+    BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId,
+};
 use quorate_journal::message::{HardState, StoreIn, StoreOut};
 use quorate_journal::test_disk::TestDisk;
-use quorate_journal::{Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, RecoveryReport, flag, format, open};
+use quorate_journal::{
+    Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, RecoveryReport, flag, format, open,
+};
 
 use super::Store;
 
@@ -27,7 +31,8 @@ pub struct Harness {
 pub fn new_disk(voters: u8, params: &Params) -> TestDisk {
     let mut disk = TestDisk::default();
     let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-    format(&mut disk, CLUSTER, member, Membership::with_voters(voters), BootCount(0), params).unwrap();
+    format(&mut disk, CLUSTER, member, Membership::with_voters(voters), BootCount(0), params)
+        .unwrap();
     disk
 }
 
@@ -63,7 +68,21 @@ impl Harness {
         let (store_tx, rx) = channel(64);
         let store = Store::new(log, store_rx, store_tx);
         let now = Nanos(1);
-        (Harness { store, disk, tx, rx, hard_state, now, outputs: Vec::new(), durable, chain, next_index }, report)
+        (
+            Harness {
+                store,
+                disk,
+                tx,
+                rx,
+                hard_state,
+                now,
+                outputs: Vec::new(),
+                durable,
+                chain,
+                next_index,
+            },
+            report,
+        )
     }
 
     pub fn turn(&mut self) {
@@ -133,15 +152,17 @@ impl Harness {
         self.turn();
     }
 
-    /// Reads all batches and returns the indexes of the damaged ones. Recovery can miss these, because it does not check the
-    /// bodies of batches that are recorded as durable.
+    /// Reads all batches and returns the indexes of the damaged ones. Recovery can miss these,
+    /// because it does not check the bodies of batches that are recorded as durable.
     pub fn find_damage(&mut self) -> Vec<Index> {
         self.settle();
         self.outputs.clear();
         for index in (self.store.log.first_index().0..self.next_index.0).map(Index) {
             self.execute(StoreIn::Fetch { request_id: 1, from: index, bytes: 1 });
         }
-        let damaged = |out: &StoreOut| if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None };
+        let damaged = |out: &StoreOut| {
+            if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None }
+        };
         self.outputs.iter().filter_map(damaged).collect()
     }
 }

@@ -1,5 +1,5 @@
-//! Tracks the batches whose writes have begun. The writes complete in any order, but a batch counts as written only after all
-//! earlier batches.
+//! Tracks the batches whose writes have begun. The writes complete in any order, but a batch counts
+//! as written only after all earlier batches.
 
 use std::collections::VecDeque;
 
@@ -12,8 +12,8 @@ pub struct InFlight {
     /// Consecutive batches, the oldest first.
     batches: VecDeque<InFlightBatch>,
     bytes: usize,
-    /// The number of truncations and log resets so far. Each write carries the value from when it began, so a write with an older
-    /// value belongs to a batch that was removed.
+    /// The number of truncations and log resets so far. Each write carries the value from when it
+    /// began, so a write with an older value belongs to a batch that was removed.
     fence: u32,
     written_index: Index,
 }
@@ -49,12 +49,14 @@ impl InFlight {
         self.batches.front().map(|batch| batch.index)
     }
 
-    /// All appends up to this index have reached stable media. Unlike the durable index, it does not stop at damaged slots.
+    /// All appends up to this index have reached stable media. Unlike the durable index, it does
+    /// not stop at damaged slots.
     pub fn written_index(&self) -> Index {
         self.written_index
     }
 
-    /// Adds a batch of `bytes` bytes that needs `pending_writes` disk writes. Returns the operation that identifies these writes.
+    /// Adds a batch of `bytes` bytes that needs `pending_writes` disk writes. Returns the operation
+    /// that identifies these writes.
     pub fn push(&mut self, index: Index, epoch: Epoch, bytes: usize, pending_writes: usize) -> Op {
         let previous_index = self.batches.back().map_or(self.written_index, |batch| batch.index);
         assert_eq!(index, previous_index.next(), "the durable index would skip a batch");
@@ -63,14 +65,18 @@ impl InFlight {
         Op::Append { fence: self.fence, index }
     }
 
-    /// Records a completed write of the batch at `index`. Returns false if that batch still has writes in flight.
+    /// Records a completed write of the batch at `index`. Returns false if that batch still has
+    /// writes in flight.
     pub fn on_write(&mut self, fence: u32, index: Index) -> bool {
         // The log has since been truncated or reset, so this completion is stale.
         if fence != self.fence {
             return true;
         }
         let position = self.first_index().and_then(|first| index.0.checked_sub(first.0));
-        let Some(batch) = position.and_then(|position| self.batches.get_mut(position as usize)) else { return true };
+        let Some(batch) = position.and_then(|position| self.batches.get_mut(position as usize))
+        else {
+            return true;
+        };
         batch.pending_writes = batch.pending_writes.saturating_sub(1);
         batch.pending_writes == 0
     }
@@ -84,7 +90,8 @@ impl InFlight {
         Some(batch.epoch)
     }
 
-    /// Forgets all batches in flight, because the log was truncated or reset and now ends at `last_index`.
+    /// Forgets all batches in flight, because the log was truncated or reset and now ends at
+    /// `last_index`.
     pub fn reset(&mut self, last_index: Index) {
         *self = InFlight { fence: self.fence + 1, ..InFlight::new(last_index) };
     }
@@ -102,7 +109,10 @@ mod tests {
         assert!(in_flight.on_write(0, Index(6)) && !in_flight.on_write(0, Index(5)));
         assert_eq!((in_flight.pop_written(), in_flight.written_index()), (None, Index(4)));
         assert!(in_flight.on_write(0, Index(5)));
-        assert_eq!([(); 3].map(|()| in_flight.pop_written()), [Some(Epoch(1)), Some(Epoch(2)), None]);
+        assert_eq!(
+            [(); 3].map(|()| in_flight.pop_written()),
+            [Some(Epoch(1)), Some(Epoch(2)), None]
+        );
         assert_eq!((in_flight.written_index(), in_flight.size_bytes()), (Index(6), 0));
     }
 

@@ -1,6 +1,6 @@
-//! Tracks the store's in-flight disk operations. Each operation is identified by a token, which consists of its position in
-//! `DiskOps::slots` (low 32 bits) and the number of times that position was used before (high 32 bits). Therefore a stale
-//! completion matches no operation.
+//! Tracks the store's in-flight disk operations. Each operation is identified by a token, which
+//! consists of its position in `DiskOps::slots` (low 32 bits) and the number of times that position
+//! was used before (high 32 bits). Therefore a stale completion matches no operation.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
@@ -8,13 +8,14 @@ use quorate_journal::Write;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A write of a batch's body or frame, or of the state frame that opens a segment. `fence` distinguishes batches with the
-    /// same index before and after a truncation.
+    /// A write of a batch's body or frame, or of the state frame that opens a segment. `fence`
+    /// distinguishes batches with the same index before and after a truncation.
     Append {
         fence: u32,
         index: Index,
     },
-    /// The write of a state frame (a frame without a batch) that records the log as durable up to this index.
+    /// The write of a state frame (a frame without a batch) that records the log as durable up to
+    /// this index.
     Watermark(Index),
     Superblock,
     Repair(Index),
@@ -36,7 +37,10 @@ impl DiskOps {
 
     /// Lists the first few operations in flight, for diagnostics.
     pub fn describe(&self) -> String {
-        format!("in flight {:?}", self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>())
+        format!(
+            "in flight {:?}",
+            self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>()
+        )
     }
 
     /// Removes a completed operation. Returns `None` for a stale token.
@@ -64,7 +68,14 @@ impl DiskOps {
         disk.write(self.allocate_token(op), write.file, write.offset, write.block);
     }
 
-    pub fn write_at(&mut self, op: Op, file: File, offset: u64, block: Block, disk: &mut impl Disk) {
+    pub fn write_at(
+        &mut self,
+        op: Op,
+        file: File,
+        offset: u64,
+        block: Block,
+        disk: &mut impl Disk,
+    ) {
         disk.write(self.allocate_token(op), file, offset, block);
     }
 

@@ -1,8 +1,10 @@
-//! Keeps the writes of a checkpoint and the appends to the log in step, so that the checkpoint finishes before the log is full.
+//! Keeps the writes of a checkpoint and the appends to the log in step, so that the checkpoint
+//! finishes before the log is full.
 //!
-//! While a checkpoint is written, the log may grow only by a *budget* of bytes: its free space or, if the checkpoint has one, a
-//! smaller allowance. The checkpoint is written just fast enough to finish within three fifths of that budget, which spreads its
-//! writes nearly as evenly as the clients' writes. If the disk cannot keep up, the log is throttled gradually instead of stalling
+//! While a checkpoint is written, the log may grow only by a *budget* of bytes: its free space or,
+//! if the checkpoint has one, a smaller allowance. The checkpoint is written just fast enough to
+//! finish within three fifths of that budget, which spreads its writes nearly as evenly as the
+//! clients' writes. If the disk cannot keep up, the log is throttled gradually instead of stalling
 //! when the budget runs out.
 
 #[derive(Debug, Default)]
@@ -13,8 +15,8 @@ pub(super) struct Pacer {
     /// The expected size of the checkpoint.
     total_bytes: u64,
     pub written_bytes: u64,
-    /// The checkpoint's log allowance, which limits `appended_bytes`. The padding of batches does not count, because it takes no
-    /// time to replay.
+    /// The checkpoint's log allowance, which limits `appended_bytes`. The padding of batches does
+    /// not count, because it takes no time to replay.
     log_allowance_bytes: Option<u64>,
     pub appended_bytes: u64,
     /// The log's size when the checkpoint began. The log may grow by `log_free_bytes` from there.
@@ -31,10 +33,18 @@ impl Pacer {
         log_free_bytes: u64,
     ) -> Pacer {
         let total_bytes = total_bytes.max(1);
-        Pacer { attempt_id, total_bytes, log_allowance_bytes, log_used_at_start, log_free_bytes, ..Pacer::default() }
+        Pacer {
+            attempt_id,
+            total_bytes,
+            log_allowance_bytes,
+            log_used_at_start,
+            log_free_bytes,
+            ..Pacer::default()
+        }
     }
 
-    /// Returns (limit, used bytes) for each limit on the growth of the log: its free space, and the allowance if there is one.
+    /// Returns (limit, used bytes) for each limit on the growth of the log: its free space, and the
+    /// allowance if there is one.
     fn budgets(&self, log_used_bytes: u64) -> impl Iterator<Item = (u128, u128)> {
         let budgets = [
             Some((self.log_free_bytes, log_used_bytes.saturating_sub(self.log_used_at_start))),
@@ -43,15 +53,17 @@ impl Pacer {
         budgets.into_iter().flatten().map(|(budget, used)| (budget.into(), used.into()))
     }
 
-    /// How many more bytes the log may append now. As the checkpoint progresses, the log may use from 1/8 up to 7/8 of each limit
-    /// that `budgets` returns. The last eighth is kept for the time until a majority has a checkpoint.
+    /// How many more bytes the log may append now. As the checkpoint progresses, the log may use
+    /// from 1/8 up to 7/8 of each limit that `budgets` returns. The last eighth is kept for the
+    /// time until a majority has a checkpoint.
     pub fn log_allowance(&self, log_used_bytes: u64) -> u64 {
         let written_bytes = u128::from(self.written_bytes);
         let total_bytes = u128::from(self.total_bytes);
-        // Ignore a limit of zero, which would block all appends. A full log still has reserved segments, and
-        // `ensure_spare_segment` governs their use.
-        let active_budgets =
-            self.budgets(log_used_bytes).filter(|(budget, _)| *budget > 0 && written_bytes < total_bytes);
+        // Ignore a limit of zero, which would block all appends. A full log still has reserved
+        // segments, and `ensure_spare_segment` governs their use.
+        let active_budgets = self
+            .budgets(log_used_bytes)
+            .filter(|(budget, _)| *budget > 0 && written_bytes < total_bytes);
         let remaining = active_budgets.map(|(budget, used)| {
             (budget * (total_bytes + 6 * written_bytes) / (8 * total_bytes)).saturating_sub(used)
         });
@@ -64,7 +76,8 @@ impl Pacer {
             let bytes = (5 * used * u128::from(self.total_bytes)).checked_div(3 * budget);
             bytes.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(u64::MAX)
         };
-        // Whatever the budget, a checkpoint outruns the log. A slower one would lengthen the replay, and enlarge the directory.
+        // Whatever the budget, a checkpoint outruns the log. A slower one would lengthen the
+        // replay, and enlarge the directory.
         self.budgets(log_used_bytes).map(due_bytes).fold(2 * self.appended_bytes, u64::max)
     }
 }
@@ -75,8 +88,9 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Writes a 128 MiB checkpoint with a 64 MiB allowance. Each millisecond, clients try to append `bytes_per_ms` to the log,
-    /// and the disk can write one extent. Returns (duration in ms, MiB of log, longest gap between appends in ms).
+    /// Writes a 128 MiB checkpoint with a 64 MiB allowance. Each millisecond, clients try to append
+    /// `bytes_per_ms` to the log, and the disk can write one extent. Returns (duration in ms, MiB
+    /// of log, longest gap between appends in ms).
     fn simulate_checkpoint(bytes_per_ms: u64) -> (u64, u64, u64) {
         let mut pacer = Pacer::new(1, 128 * MIB, Some(64 * MIB), 0, 4096 * MIB);
         let mut ms = 0;
@@ -86,7 +100,8 @@ mod tests {
             ms += 1;
             if pacer.log_allowance(pacer.appended_bytes) > 0 {
                 pacer.appended_bytes += bytes_per_ms;
-                longest_stall_ms = longest_stall_ms.max(ms - std::mem::replace(&mut last_append_ms, ms));
+                longest_stall_ms =
+                    longest_stall_ms.max(ms - std::mem::replace(&mut last_append_ms, ms));
             }
             if pacer.written_bytes <= pacer.due_bytes(pacer.appended_bytes) {
                 pacer.written_bytes += MIB / 4;
@@ -101,6 +116,9 @@ mod tests {
         assert!((1600..1700).contains(&ms), "{ms} ms");
         assert_eq!((log_mib, longest_stall_ms), (38, 1));
         let (ms, log_mib, longest_stall_ms) = simulate_checkpoint(MIB / 2);
-        assert!(ms == 512 && log_mib == 56 && longest_stall_ms <= 6, "{ms} {log_mib} {longest_stall_ms}");
+        assert!(
+            ms == 512 && log_mib == 56 && longest_stall_ms <= 6,
+            "{ms} {log_mib} {longest_stall_ms}"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Reads batches from the log for lagging members and for the apply stage. Every batch is verified against its header in memory.
-//! A batch that fails this check twice becomes an unknown slot, which is not served until an intact copy is found.
+//! Reads batches from the log for lagging members and for the apply stage. Every batch is verified
+//! against its header in memory. A batch that fails this check twice becomes an unknown slot, which
+//! is not served until an intact copy is found.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index, PAGE};
@@ -12,8 +13,8 @@ use super::ops::Op;
 /// Adjacent batches are read together, up to this size.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number of fetches in flight. Further fetches wait in the channel. Each fetch may hold a megabyte. The apply stage
-/// uses up to eight fetches, which leaves the rest for peers.
+/// The maximum number of fetches in flight. Further fetches wait in the channel. Each fetch may
+/// hold a megabyte. The apply stage uses up to eight fetches, which leaves the rest for peers.
 const FETCHES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -44,7 +45,13 @@ struct Fetch {
 }
 
 impl Store {
-    pub(super) fn fetch(&mut self, request_id: u64, from: Index, max_bytes: usize, disk: &mut impl Disk) {
+    pub(super) fn fetch(
+        &mut self,
+        request_id: u64,
+        from: Index,
+        max_bytes: usize,
+        disk: &mut impl Disk,
+    ) {
         self.fetches.last_id += 1;
         let id = self.fetches.last_id;
         self.fetches.active.push(Fetch {
@@ -57,8 +64,8 @@ impl Store {
         self.read_run(self.fetches.active.len() - 1, READ_BYTES_MAX, disk);
     }
 
-    /// Starts one disk read of up to `max_bytes` for the next adjacent batches of the fetch at `position` in `Fetches::active`.
-    /// Completes the fetch if no further batch can be read.
+    /// Starts one disk read of up to `max_bytes` for the next adjacent batches of the fetch at
+    /// `position` in `Fetches::active`. Completes the fetch if no further batch can be read.
     fn read_run(&mut self, position: usize, max_bytes: usize, disk: &mut impl Disk) {
         let fetch = &mut self.fetches.active[position];
         fetch.run_headers.clear();
@@ -66,17 +73,25 @@ impl Store {
         let mut run_bytes = 0;
         while run_bytes < fetch.remaining_bytes.min(max_bytes) {
             let index = Index(fetch.next_index.0 + fetch.run_headers.len() as u64);
-            // Batches in flight cannot be read back yet. A damaged batch is tried again if a fetch begins with it.
+            // Batches in flight cannot be read back yet. A damaged batch is tried again if a fetch
+            // begins with it.
             let location = self.log.locate_present(index).or_else(|| {
-                let is_retry = index == fetch.next_index && fetch.batches.is_empty() && fetch.run_headers.is_empty();
-                self.log.locate(index).filter(|_| is_retry && !self.damage.repairs.contains_key(&index))
+                let is_retry = index == fetch.next_index
+                    && fetch.batches.is_empty()
+                    && fetch.run_headers.is_empty();
+                self.log
+                    .locate(index)
+                    .filter(|_| is_retry && !self.damage.repairs.contains_key(&index))
             });
-            let Some((header, file, page)) = location.filter(|_| index <= self.in_flight.written_index()) else {
+            let Some((header, file, page)) =
+                location.filter(|_| index <= self.in_flight.written_index())
+            else {
                 break;
             };
             let (run_file, run_page) = *start.get_or_insert((file, page));
             let padded_len = (header.length as usize).next_multiple_of(PAGE);
-            let is_adjacent = file == run_file && page as usize == run_page as usize + run_bytes / PAGE;
+            let is_adjacent =
+                file == run_file && page as usize == run_page as usize + run_bytes / PAGE;
             if !is_adjacent || (run_bytes > 0 && run_bytes + padded_len > max_bytes) {
                 break;
             }
@@ -90,22 +105,29 @@ impl Store {
                 self.ops.read(op, File::Segment(file), offset, run_bytes, disk);
             }
             None => {
-                let damaged = Some(fetch.next_index).filter(|index| self.damage.unknown_slots.contains(index));
+                let damaged = Some(fetch.next_index)
+                    .filter(|index| self.damage.unknown_slots.contains(index));
                 self.finish_fetch(position, damaged);
             }
         }
     }
 
     pub(super) fn on_fetched(&mut self, id: u64, block: Option<Block>, disk: &mut impl Disk) {
-        let Some(position) = self.fetches.active.iter().position(|fetch| fetch.id == id) else { return };
+        let Some(position) = self.fetches.active.iter().position(|fetch| fetch.id == id) else {
+            return;
+        };
         let mut offset = 0;
         let run_headers = std::mem::take(&mut self.fetches.active[position].run_headers);
         for header in &run_headers {
             let length = header.length as usize;
             let bytes = block.as_ref().and_then(|block| block.get(offset..offset + length));
             let batch = bytes.and_then(|bytes| Batch::from_block(Block::from_slice(bytes)).ok());
-            // The batch may have been truncated or recycled during the read. The fetch then ends without reporting damage.
-            let is_in_log = self.log.slot(header.index).is_some_and(|slot| slot.header.as_ref() == Some(header));
+            // The batch may have been truncated or recycled during the read. The fetch then ends
+            // without reporting damage.
+            let is_in_log = self
+                .log
+                .slot(header.index)
+                .is_some_and(|slot| slot.header.as_ref() == Some(header));
             let is_retry = &mut self.fetches.active[position].is_retry;
             match batch.filter(|batch| batch.header() == header) {
                 _ if !is_in_log => return self.finish_fetch(position, None),
@@ -119,10 +141,12 @@ impl Store {
                     let fetch = &mut self.fetches.active[position];
                     fetch.batches.push(batch);
                     fetch.next_index = header.index.next();
-                    fetch.remaining_bytes = fetch.remaining_bytes.saturating_sub(length.next_multiple_of(PAGE));
+                    fetch.remaining_bytes =
+                        fetch.remaining_bytes.saturating_sub(length.next_multiple_of(PAGE));
                     fetch.is_retry = false;
                 }
-                // Retry this batch alone, because the error may be transient or belong to a neighbouring batch.
+                // Retry this batch alone, because the error may be transient or belong to a
+                // neighbouring batch.
                 None if !*is_retry => {
                     *is_retry = true;
                     return self.read_run(position, 1, disk);

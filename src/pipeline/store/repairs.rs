@@ -26,7 +26,10 @@ impl Damage {
     pub fn new(log: &Log) -> Damage {
         let base = log.superblock().hard_state.base.index;
         let lost_slots = log.slots().filter(|slot| !slot.is_present() && slot.index > base);
-        Damage { unknown_slots: lost_slots.map(|slot| slot.index).collect(), repairs: BTreeMap::new() }
+        Damage {
+            unknown_slots: lost_slots.map(|slot| slot.index).collect(),
+            repairs: BTreeMap::new(),
+        }
     }
 
     /// Forgets the slots that a checkpoint at `base` covers, because they need no repair.
@@ -52,8 +55,10 @@ impl Store {
     pub(super) fn repair(&mut self, batch: Batch, disk: &mut impl Disk) {
         let index = batch.index();
         if !self.damage.unknown_slots.contains(&index) {
-            // The slot is already intact or has left the log. Report it as repaired only if the log holds this very batch.
-            if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header())) {
+            // The slot is already intact or has left the log. Report it as repaired only if the log
+            // holds this very batch.
+            if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header()))
+            {
                 self.outbox.push_back(StoreOut::Repaired { index });
             }
             return;
@@ -64,15 +69,17 @@ impl Store {
         }
     }
 
-    /// Starts the repairs whose disk location is known. If a batch's location depends on a neighbouring slot that is also lost,
-    /// its repair is retried later.
+    /// Starts the repairs whose disk location is known. If a batch's location depends on a
+    /// neighbouring slot that is also lost, its repair is retried later.
     pub(super) fn start_repairs(&mut self, disk: &mut impl Disk) {
         for index in self.damage.repairs.keys().copied().collect::<Vec<_>>() {
             if self.ops.is_repairing(index) {
                 continue;
             }
             match self.log.repair(&self.damage.repairs[&index]) {
-                Ok(writes) => writes.into_iter().for_each(|write| self.ops.write(Op::Repair(index), write, disk)),
+                Ok(writes) => writes
+                    .into_iter()
+                    .for_each(|write| self.ops.write(Op::Repair(index), write, disk)),
                 Err(PlacementError::Full | PlacementError::NeighbourUnknown) => {}
             }
         }
@@ -82,11 +89,13 @@ impl Store {
         if self.ops.is_repairing(index) {
             return; // The batch's body or frame is still in flight.
         }
-        if self.damage.repairs.remove(&index).is_some() && self.damage.unknown_slots.remove(&index) {
+        if self.damage.repairs.remove(&index).is_some() && self.damage.unknown_slots.remove(&index)
+        {
             self.log.set_present(index);
             self.advance_durable();
             self.outbox.push_back(StoreOut::Repaired { index });
-            // Report the durable index again, because the order stage lowered its own copy when it learned of the damage.
+            // Report the durable index again, because the order stage lowered its own copy when it
+            // learned of the damage.
             let epoch = self.writer_epoch;
             let up_to = self.log.durable;
             let used_bytes = self.log.used_bytes();

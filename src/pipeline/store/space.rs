@@ -1,4 +1,5 @@
-//! Manages the log's disk space. Preallocates segments, and reserves the last free segments when no more can be created.
+//! Manages the log's disk space. Preallocates segments, and reserves the last free segments when no
+//! more can be created.
 
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskFault, File};
@@ -19,7 +20,8 @@ pub(super) struct SpaceState {
 }
 
 impl Store {
-    /// Creates the next segment before it is needed, and reports whether the log can take more writes.
+    /// Creates the next segment before it is needed, and reports whether the log can take more
+    /// writes.
     pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
         let (_, free_segments) = self.log.segment_counts();
         let file_count = self.log.next_file();
@@ -30,18 +32,30 @@ impl Store {
             self.space.retry_at = None; // No more segments are needed.
         }
         let can_retry = self.space.retry_at.is_none_or(|retry_at| now >= retry_at);
-        // Create a segment as soon as only the reserved segments are free. After a failure, keep retrying to detect when the disk
-        // has space again.
+        // Create a segment as soon as only the reserved segments are free. After a failure, keep
+        // retrying to detect when the disk has space again.
         let needs_segment = free_segments <= reserved_segments || self.space.retry_at.is_some();
-        // Accepted batches must be written, so the file limit does not apply when no segment is free. That can happen when
-        // several short epochs each append a batch before any of them completes a snapshot.
-        if needs_segment && !self.space.is_resizing && can_retry && (!is_at_limit || free_segments == 0) {
+        // Accepted batches must be written, so the file limit does not apply when no segment is
+        // free. That can happen when several short epochs each append a batch before any of them
+        // completes a snapshot.
+        if needs_segment
+            && !self.space.is_resizing
+            && can_retry
+            && (!is_at_limit || free_segments == 0)
+        {
             self.space.is_resizing = true;
-            self.ops.create(Op::CreateSegment, File::Segment(file_count), params.segment_bytes, disk);
+            self.ops.create(
+                Op::CreateSegment,
+                File::Segment(file_count),
+                params.segment_bytes,
+                disk,
+            );
         }
-        // If no further segment can be created, reserve the last free segments for the batches that are needed to free space: the
-        // first batch of an epoch, and batches that request a snapshot. The log stays full while a retry is in progress.
-        let is_full = free_segments <= reserved_segments && (is_at_limit || self.space.retry_at.is_some());
+        // If no further segment can be created, reserve the last free segments for the batches that
+        // are needed to free space: the first batch of an epoch, and batches that request a
+        // snapshot. The log stays full while a retry is in progress.
+        let is_full =
+            free_segments <= reserved_segments && (is_at_limit || self.space.retry_at.is_some());
         // Report each change, but keep the log marked as full until at least one segment is free.
         if is_full != self.space.has_reported_log_full && (is_full || free_segments > 0) {
             self.space.has_reported_log_full = is_full;
@@ -59,19 +73,33 @@ impl Store {
         self.space.retry_at.is_some()
     }
 
-    /// When to retry creating a segment. Returns `Nanos::MAX` if the last attempt succeeded or an attempt is in flight.
+    /// When to retry creating a segment. Returns `Nanos::MAX` if the last attempt succeeded or an
+    /// attempt is in flight.
     pub(super) fn retry_at(&self) -> Nanos {
         self.space.retry_at.filter(|_| !self.space.is_resizing).unwrap_or(Nanos::MAX)
     }
 
-    pub(super) fn on_created(&mut self, now: Nanos, result: Result<(), DiskFault>, disk: &mut impl Disk) {
+    pub(super) fn on_created(
+        &mut self,
+        now: Nanos,
+        result: Result<(), DiskFault>,
+        disk: &mut impl Disk,
+    ) {
         match result {
-            // Record the file in the superblock before its first use, so that recovery would notice its loss.
-            Ok(()) => self.superblock.set_file_count(self.log.next_file() + 1, &self.log, &mut self.ops, disk),
+            // Record the file in the superblock before its first use, so that recovery would notice
+            // its loss.
+            Ok(()) => self.superblock.set_file_count(
+                self.log.next_file() + 1,
+                &self.log,
+                &mut self.ops,
+                disk,
+            ),
             // The log continues in its existing segments; only the spare segment is missing.
             Err(fault) => {
                 if self.space.retry_at.is_none() {
-                    tracing::warn!("{fault}; the log continues in its existing segments; free some disk space");
+                    tracing::warn!(
+                        "{fault}; the log continues in its existing segments; free some disk space"
+                    );
                 }
                 self.space.is_resizing = false;
                 self.space.retry_at = Some(now.plus(CREATE_RETRY_INTERVAL));
@@ -90,7 +118,12 @@ impl Store {
             self.space.is_reclaiming &= has_shrunk;
             if has_shrunk {
                 self.space.is_resizing = true;
-                self.superblock.set_file_count(self.log.next_file(), &self.log, &mut self.ops, disk);
+                self.superblock.set_file_count(
+                    self.log.next_file(),
+                    &self.log,
+                    &mut self.ops,
+                    disk,
+                );
             }
         }
     }
@@ -99,7 +132,8 @@ impl Store {
         self.space.is_resizing = false;
         if let Some(fault) = fault {
             tracing::error!(
-                "{fault}; the log cannot grow while this unused file exists; remove it, or restart the node"
+                "{fault}; the log cannot grow while this unused file exists; remove it, or restart \
+                 the node"
             );
             self.space.is_reclaiming = false;
         }

@@ -1,6 +1,7 @@
-//! Writes the superblock, one generation (version of the superblock) at a time. The two copies of a generation are written
-//! sequentially, so a crash can tear at most one copy. Changes that arrive during a write are merged into the next generation,
-//! and a later change to a field replaces an earlier one.
+//! Writes the superblock, one generation (version of the superblock) at a time. The two copies of a
+//! generation are written sequentially, so a crash can tear at most one copy. Changes that arrive
+//! during a write are merged into the next generation, and a later change to a field replaces an
+//! earlier one.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Epoch, Index, Membership};
@@ -52,42 +53,80 @@ impl SuperblockWriter {
     /// Whether a truncation or log reset is pending or in flight.
     pub fn is_truncating(&self) -> bool {
         let truncates = |change: &Change| change.truncation.is_some() || change.reset.is_some();
-        truncates(&self.pending_change) || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
+        truncates(&self.pending_change)
+            || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
     }
 
     /// The base index of the newest hard state that is not durable yet.
     pub fn pending_base(&self) -> Option<Index> {
-        let in_flight = self.in_flight.as_ref().map(|in_flight| in_flight.superblock.hard_state.base.index);
-        self.pending_change.hard_state.as_ref().map(|hard_state| hard_state.base.index).or(in_flight)
+        let in_flight =
+            self.in_flight.as_ref().map(|in_flight| in_flight.superblock.hard_state.base.index);
+        self.pending_change
+            .hard_state
+            .as_ref()
+            .map(|hard_state| hard_state.base.index)
+            .or(in_flight)
     }
 
-    pub fn set_hard_state(&mut self, hard_state: HardState, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+    pub fn set_hard_state(
+        &mut self,
+        hard_state: HardState,
+        log: &Log,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) {
         self.pending_change.hard_state = Some(hard_state);
         self.start(log, ops, disk);
     }
 
-    pub fn set_file_count(&mut self, file_count: u32, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
+    pub fn set_file_count(
+        &mut self,
+        file_count: u32,
+        log: &Log,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) {
         self.pending_change.file_count = Some(file_count);
         self.start(log, ops, disk);
     }
 
-    pub fn truncate(&mut self, epoch: Epoch, after: Index, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        assert!(after >= log.superblock().hard_state.commit, "truncating after {after} would remove committed batches");
-        assert!(after <= log.last_index(), "truncating after {after}, the log ends at {}", log.last_index());
+    pub fn truncate(
+        &mut self,
+        epoch: Epoch,
+        after: Index,
+        log: &Log,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) {
+        assert!(
+            after >= log.superblock().hard_state.commit,
+            "truncating after {after} would remove committed batches"
+        );
+        assert!(
+            after <= log.last_index(),
+            "truncating after {after}, the log ends at {}",
+            log.last_index()
+        );
         self.pending_change.truncation = Some((epoch, after));
         self.start(log, ops, disk);
     }
 
     pub fn reset(&mut self, reset: LogReset, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        assert!(reset.base.index >= log.superblock().hard_state.base.index, "a reset must not lower the base");
+        assert!(
+            reset.base.index >= log.superblock().hard_state.base.index,
+            "a reset must not lower the base"
+        );
         self.pending_change.reset = Some(reset);
         self.start(log, ops, disk);
     }
 
-    /// Starts to write the next version of the superblock, if changes are pending and no write is in flight.
+    /// Starts to write the next version of the superblock, if changes are pending and no write is
+    /// in flight.
     pub fn start(&mut self, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        let is_unchanged =
-            matches!(self.pending_change, Change { hard_state: None, truncation: None, reset: None, file_count: None });
+        let is_unchanged = matches!(
+            self.pending_change,
+            Change { hard_state: None, truncation: None, reset: None, file_count: None }
+        );
         if is_unchanged || self.in_flight.is_some() {
             return;
         }
@@ -97,10 +136,15 @@ impl SuperblockWriter {
         self.in_flight = Some(InFlightWrite { superblock, change, copies_written: 0 });
     }
 
-    /// Handles the completed write of one copy. After the first copy, starts to write the second copy. After the second copy,
-    /// returns the new superblock and its changes.
-    pub fn on_written(&mut self, ops: &mut DiskOps, disk: &mut impl Disk) -> Option<(Superblock, Change)> {
-        let in_flight = self.in_flight.as_mut().expect("a superblock write completed, but none was pending");
+    /// Handles the completed write of one copy. After the first copy, starts to write the second
+    /// copy. After the second copy, returns the new superblock and its changes.
+    pub fn on_written(
+        &mut self,
+        ops: &mut DiskOps,
+        disk: &mut impl Disk,
+    ) -> Option<(Superblock, Change)> {
+        let in_flight =
+            self.in_flight.as_mut().expect("a superblock write completed, but none was pending");
         in_flight.copies_written += 1;
         if in_flight.copies_written == 1 {
             write_copy(&in_flight.superblock, 1, ops, disk);
@@ -119,11 +163,15 @@ fn next_superblock(log: &Log, change: &Change) -> Superblock {
         let previous = &log.superblock().hard_state;
         assert!(hard_state.promised >= previous.promised, "the promised epoch must not decrease");
         assert!(hard_state.base.index >= previous.base.index, "the base must not decrease");
-        assert_eq!(hard_state.boot, previous.boot, "the boot count must not change while the store runs");
+        assert_eq!(
+            hard_state.boot, previous.boot,
+            "the boot count must not change while the store runs"
+        );
         assert_eq!(hard_state.incarnation, previous.incarnation, "the incarnation must not change");
         let commit_limit = match hard_state.base.index > previous.base.index {
-            // When the base advances, the commit index may reach the end of the log. The durable index may be too low, because
-            // damage below the new base holds it back until this write completes.
+            // When the base advances, the commit index may reach the end of the log. The durable
+            // index may be too low, because damage below the new base holds it back until this
+            // write completes.
             true => log.last_index().max(hard_state.base.index),
             false => log.durable().max(hard_state.base.index).max(previous.commit),
         };
@@ -156,5 +204,11 @@ fn next_superblock(log: &Log, change: &Change) -> Superblock {
 
 fn write_copy(superblock: &Superblock, position: usize, ops: &mut DiskOps, disk: &mut impl Disk) {
     let copy = superblock.target_copies()[position];
-    ops.write_at(Op::Superblock, File::Superblock, Superblock::offset(copy), superblock.encode(copy), disk);
+    ops.write_at(
+        Op::Superblock,
+        File::Superblock,
+        Superblock::offset(copy),
+        superblock.encode(copy),
+        disk,
+    );
 }

@@ -32,7 +32,8 @@ fn is_log_full(harness: &Harness) -> Option<bool> {
 /// Flips a bit in the body of the batch at `index`.
 fn corrupt_body(harness: &mut Harness, index: Index, offset: usize) {
     let location = harness.store.log.location(index).unwrap();
-    harness.disk.files.get_mut(&File::Segment(location.file)).unwrap()[location.body_offset() as usize + offset] ^= 1;
+    harness.disk.files.get_mut(&File::Segment(location.file)).unwrap()
+        [location.body_offset() as usize + offset] ^= 1;
 }
 
 #[test]
@@ -43,7 +44,10 @@ fn appended_batches_survive_a_restart() {
     assert_eq!(harness.durable, Index(30));
     let boot = harness.hard_state.boot;
     let (mut reopened, report) = harness.reopen();
-    assert_eq!((report.present_slots, report.unknown_slots.len(), report.truncation), (30, 0, None));
+    assert_eq!(
+        (report.present_slots, report.unknown_slots.len(), report.truncation),
+        (30, 0, None)
+    );
     assert!(reopened.hard_state.boot > boot);
     let read_batches = reopened.store.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
     assert_eq!(read_batches.len(), 30);
@@ -61,9 +65,11 @@ fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
     let mut harness = Harness::format(params);
     harness.append_many(3, 100);
     harness.turn();
-    // Each batch writes a body and a frame. The first batch also writes the state frame that opens the segment.
+    // Each batch writes a body and a frame. The first batch also writes the state frame that opens
+    // the segment.
     assert_eq!(harness.disk.in_flight.len(), 7);
-    (0..4).for_each(|_| harness.complete(3)); // Complete all writes of the second and third batches.
+    // Complete all writes of the second and third batches.
+    (0..4).for_each(|_| harness.complete(3));
     assert_eq!(harness.durable, Index(0));
     harness.complete(1); // Complete the write of the first batch's body.
     harness.complete(0);
@@ -95,10 +101,13 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     let batches = harness.append_many(20, 3000);
     harness.settle();
     let base = Base::from_header(batches[14].header());
-    harness.hard_state = HardState { promised: Epoch(7), commit: Index(18), base, ..harness.hard_state };
+    harness.hard_state =
+        HardState { promised: Epoch(7), commit: Index(18), base, ..harness.hard_state };
     harness.tx.send(StoreIn::SaveHardState(harness.hard_state.clone()));
     harness.execute(StoreIn::Recycle { below: Index(16) });
-    assert!(harness.has_output(|out| matches!(out, StoreOut::HardStateSaved(saved) if *saved == harness.hard_state)));
+    assert!(harness.has_output(
+        |out| matches!(out, StoreOut::HardStateSaved(saved) if *saved == harness.hard_state)
+    ));
     assert!(harness.store.log.first_index() > Index(10), "{:?}", harness.store.log.first_index());
     let (mut harness, report) = harness.reopen();
     assert_eq!((harness.hard_state.promised, harness.hard_state.base), (Epoch(7), base));
@@ -112,11 +121,14 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     harness.settle();
     assert_eq!(harness.durable, Index(91));
     let (harness, report) = harness.reopen();
-    assert_eq!((harness.hard_state.base, report.present_slots, harness.store.log.last_index()), (base, 1, Index(91)));
+    assert_eq!(
+        (harness.hard_state.base, report.present_slots, harness.store.log.last_index()),
+        (base, 1, Index(91))
+    );
 }
 
-/// Two followers can commit without the leader's disk, so a snapshot may cover batches that the leader is still writing. Checks
-/// that their segment is not recycled during the write.
+/// Two followers can commit without the leader's disk, so a snapshot may cover batches that the
+/// leader is still writing. Checks that their segment is not recycled during the write.
 #[test]
 fn a_segment_that_is_still_written_to_is_not_recycled() {
     let params = Params { window_batches: 16, window_bytes: 1 << 20, ..Params::tiny() };
@@ -129,7 +141,9 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
         matches!(harness.disk.in_flight[index].1, DiskRequest::Write { file, offset, .. } if (file, offset) == body)
     };
     let complete_others = |harness: &mut Harness| {
-        while let Some(index) = (0..harness.disk.in_flight.len()).find(|&index| !is_stuck(harness, index)) {
+        while let Some(index) =
+            (0..harness.disk.in_flight.len()).find(|&index| !is_stuck(harness, index))
+        {
             harness.complete(index);
         }
     };
@@ -144,8 +158,9 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     assert_eq!((harness.durable, harness.store.log.first_index()), (Index(16), Index(5)));
 }
 
-/// Queues a hard state whose base covers a damaged slot, and then replaces it with one that has a higher commit index. Checks
-/// that the store accepts this commit index, although the damage still holds back its durable index.
+/// Queues a hard state whose base covers a damaged slot, and then replaces it with one that has a
+/// higher commit index. Checks that the store accepts this commit index, although the damage still
+/// holds back its durable index.
 #[test]
 fn base_past_damage_allows_a_later_commit_index() {
     let mut harness = Harness::format(Params::tiny());
@@ -159,7 +174,12 @@ fn base_past_damage_allows_a_later_commit_index() {
     harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(7), ..hard_state.clone() }));
     let rebased = HardState { promised: Epoch(7), commit: base.index, base, ..hard_state.clone() };
     harness.tx.send(StoreIn::SaveHardState(rebased));
-    harness.execute(StoreIn::SaveHardState(HardState { promised: Epoch(8), commit: Index(18), base, ..hard_state }));
+    harness.execute(StoreIn::SaveHardState(HardState {
+        promised: Epoch(8),
+        commit: Index(18),
+        base,
+        ..hard_state
+    }));
     assert_eq!(harness.durable, Index(20));
     let (harness, report) = harness.reopen();
     assert_eq!((harness.hard_state.commit, report.unknown_slots.len()), (Index(18), 0));
@@ -171,11 +191,15 @@ fn has_failed(harness: &Harness) -> bool {
 
 #[test]
 fn a_failed_write_is_final() {
-    // Fail each write in turn: the body, the frame, the frame that opens the segment, and the superblock.
+    // Fail each write in turn: the body, the frame, the frame that opens the segment, and the
+    // superblock.
     for index in 0..4 {
         let mut harness = Harness::format(Params::tiny());
         harness.append(1, 100);
-        harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(3), ..harness.hard_state.clone() }));
+        harness.tx.send(StoreIn::SaveHardState(HardState {
+            promised: Epoch(3),
+            ..harness.hard_state.clone()
+        }));
         harness.turn();
         let event = harness.disk.fail(index, "input/output error");
         harness.store.on_disk(harness.now, event, &mut harness.disk);
@@ -200,25 +224,38 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
     let mut harness = Harness::new(disk, &params);
     harness.append_many(4, 100);
     harness.settle();
-    assert_eq!((is_log_full(&harness), harness.durable), (Some(true), Index(4)), "with a whole segment left");
+    assert_eq!(
+        (is_log_full(&harness), harness.durable),
+        (Some(true), Index(4)),
+        "with a whole segment left"
+    );
     harness.append_durably(1, 100); // This batch goes into the spare segment.
     assert_eq!(harness.durable, Index(5));
-    // The store retries every second. Until a retry succeeds, it must not report free space, not even during an attempt.
+    // The store retries every second. Until a retry succeeds, it must not report free space, not
+    // even during an attempt.
     harness.outputs.clear();
     for _ in 0..3 {
         harness.now = harness.now.plus(Nanos::from_millis(1_001));
         harness.settle();
     }
-    assert!(!harness.has_output(|out| matches!(out, StoreOut::LogFull(false) | StoreOut::DiskFull(false))));
+    assert!(
+        !harness
+            .has_output(|out| matches!(out, StoreOut::LogFull(false) | StoreOut::DiskFull(false)))
+    );
     harness.disk.capacity = None;
     harness.now = harness.now.plus(Nanos::from_millis(1_001));
     harness.settle();
     harness.settle();
     assert_eq!(is_log_full(&harness), Some(false));
-    // Fill the disk again until no segment is left. Batches then wait, but requests that may free space still proceed.
+    // Fill the disk again until no segment is left. Batches then wait, but requests that may free
+    // space still proceed.
     harness.disk.capacity = Some(0);
     harness.append_durably(15, 100);
-    assert_eq!((harness.durable, has_failed(&harness)), (Index(16), false), "four segments of four");
+    assert_eq!(
+        (harness.durable, has_failed(&harness)),
+        (Index(16), false),
+        "four segments of four"
+    );
     let hard_state = HardState { promised: Epoch(2), ..harness.hard_state.clone() };
     harness.execute(StoreIn::SaveHardState(hard_state));
     assert!(matches!(harness.outputs.last(), Some(StoreOut::HardStateSaved(_))));
@@ -241,7 +278,10 @@ fn fetch_reports_damage_until_it_is_repaired() {
     let fetch = |harness: &mut Harness, from: u64, bytes: usize| {
         harness.outputs.clear();
         harness.execute(StoreIn::Fetch { request_id: 9, from: Index(from), bytes });
-        let Some(StoreOut::Fetched { request_id: 9, batches, damaged }) = harness.outputs.pop() else { panic!() };
+        let Some(StoreOut::Fetched { request_id: 9, batches, damaged }) = harness.outputs.pop()
+        else {
+            panic!()
+        };
         (batches.iter().map(|batch| batch.index().0).collect::<Vec<_>>(), damaged)
     };
     assert_eq!(fetch(&mut harness, 3, usize::MAX), ((3..=12).collect(), None));
@@ -263,12 +303,13 @@ fn watermark_is_written_when_idle() {
     let mut harness = Harness::format(params);
     harness.append_many(3, 100);
     harness.settle();
-    let recovered = quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
+    let recovered =
+        quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.watermark, Index(3));
 }
 
-/// Checks that a clean shutdown records the last batches as durable. If they are damaged later, recovery must report the damage
-/// instead of truncating them as a torn tail.
+/// Checks that a clean shutdown records the last batches as durable. If they are damaged later,
+/// recovery must report the damage instead of truncating them as a torn tail.
 #[test]
 fn closing_the_store_writes_the_watermark() {
     let params = Params::tiny();
@@ -283,21 +324,23 @@ fn closing_the_store_writes_the_watermark() {
         harness.store.on_disk(harness.now, event, &mut harness.disk);
         harness.store.turn(harness.now, &mut harness.disk);
     }
-    let recovered = quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
+    let recovered =
+        quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.watermark, Index(3));
     corrupt_body(&mut harness, Index(3), 100);
     let (mut harness, report) = harness.reopen();
     assert_eq!((harness.find_damage(), report.truncation), (vec![Index(3)], None));
 }
 
-/// Several short epochs may each append a batch before any of them completes a snapshot. Checks that the store writes these
-/// batches even if that takes more segments than the limit allows.
+/// Several short epochs may each append a batch before any of them completes a snapshot. Checks
+/// that the store writes these batches even if that takes more segments than the limit allows.
 #[test]
 fn accepted_appends_may_exceed_the_segment_limit() {
     let params = Params { segments_max: 3, ..Params::tiny() };
     let mut harness = Harness::format(params);
     harness.append_durably(30, 100);
     assert_eq!((has_failed(&harness), harness.durable), (false, Index(30)));
-    let full_reports = harness.outputs.iter().filter(|out| matches!(out, StoreOut::LogFull(true))).count();
+    let full_reports =
+        harness.outputs.iter().filter(|out| matches!(out, StoreOut::LogFull(true))).count();
     assert_eq!(full_reports, 1, "the full log is reported once");
 }

@@ -1,7 +1,8 @@
-//! Decides when an idle log writes a state frame, which records the durable index (the watermark) and the commit index.
+//! Decides when an idle log writes a state frame, which records the durable index (the watermark)
+//! and the commit index.
 //!
-//! The frame of the next batch would record the same indexes, so the store first waits briefly for another batch. Otherwise a
-//! sequential writer would cause three writes per batch instead of two.
+//! The frame of the next batch would record the same indexes, so the store first waits briefly for
+//! another batch. Otherwise a sequential writer would cause three writes per batch instead of two.
 
 use quorate_base::{Index, Nanos};
 
@@ -20,7 +21,8 @@ pub struct Watermark {
 }
 
 impl Watermark {
-    /// Creates the tracker with the durable index and the commit index that the disk already records.
+    /// Creates the tracker with the durable index and the commit index that the disk already
+    /// records.
     pub fn new(durable: Index, commit: Index) -> Watermark {
         Watermark { durable, commit, pending_indexes: (Index(0), Index(0)), due_at: Nanos(0) }
     }
@@ -36,7 +38,8 @@ impl Watermark {
         index <= self.durable
     }
 
-    /// When a state frame with these indexes is due, or `None` if the disk records them already. Each change restarts the delay.
+    /// When a state frame with these indexes is due, or `None` if the disk records them already.
+    /// Each change restarts the delay.
     pub fn due_at(&mut self, now: Nanos, durable: Index, commit: Index) -> Option<Nanos> {
         if self.covers(durable) && commit <= self.commit {
             return None;

@@ -1,4 +1,5 @@
-//! ACL policies, roles, tokens, auth methods and binding rules. This realm calls any such object a *grant*.
+//! ACL policies, roles, tokens, auth methods and binding rules. This realm calls any such object a
+//! *grant*.
 
 use std::ops::Bound;
 
@@ -54,7 +55,9 @@ impl State {
     pub fn grants(&self, kind: AclKind) -> impl Iterator<Item = (Id, Grant<'_>)> {
         let entries = self.table(TableId::Grants).ascend(Bound::Included(&[kind as u8]));
         let entries = entries.take_while(move |(key, _)| key.starts_with(&[kind as u8]));
-        entries.filter_map(|(key, record)| Some((key.to_vec()[1..].try_into().ok()?, Grant::open(record)?)))
+        entries.filter_map(|(key, record)| {
+            Some((key.to_vec()[1..].try_into().ok()?, Grant::open(record)?))
+        })
     }
 
     /// Encodes the names of the policies and roles that `grant` links to. See `OpResult::Grant`.
@@ -75,8 +78,8 @@ impl State {
         Some((id, Grant::open(record)?))
     }
 
-    /// Whether the id of any session or token starts with the same eight bytes as `id`. These bytes must be unique, because they
-    /// identify the timer of the session or token.
+    /// Whether the id of any session or token starts with the same eight bytes as `id`. These bytes
+    /// must be unique, because they identify the timer of the session or token.
     pub(super) fn has_id_prefix(&self, id: &Id) -> bool {
         let id_prefix = id.first_chunk().expect("an id has 16 bytes");
         let session = self.table(TableId::Sessions).first_from(id_prefix);
@@ -86,7 +89,13 @@ impl State {
 }
 
 impl Catalog {
-    pub(super) fn apply_acl_op(&mut self, verb: Verb, kind: AclKind, id: Id, requested_grant: Grant<'_>) -> OpOutcome {
+    pub(super) fn apply_acl_op(
+        &mut self,
+        verb: Verb,
+        kind: AclKind,
+        id: Id,
+        requested_grant: Grant<'_>,
+    ) -> OpOutcome {
         let record = self.state.copy_record(TableId::Grants, &acl_key(kind, &id));
         let old_grant = record.as_deref().and_then(Grant::open);
         let name_owner = self.state.grant_id_by_name(kind, requested_grant.name);
@@ -98,8 +107,8 @@ impl Catalog {
                 self.delete_grant(kind, &id);
                 return Ok(true);
             }
-            // Check that the grant has not changed since the door prepared the request. With an id of all zeros, check that no
-            // grant has changed.
+            // Check that the grant has not changed since the door prepared the request. With an id
+            // of all zeros, check that no grant has changed.
             (Verb::CheckIndex, _) => {
                 let current_index = if id == [0; 16] {
                     Some(self.state.topic_index(Topic::Grants))
@@ -112,26 +121,42 @@ impl Catalog {
                 };
             }
             (Verb::Cas, None) if name_owner.is_none() && requested_grant.name.len() <= KEY_MAX => {
-                let (expires_ms, ttl_ms) = match (requested_grant.expires_ms, requested_grant.ttl / 1_000_000) {
-                    (0, 0) => (0, 0),
-                    (0, ttl_ms) => (wall_ms + ttl_ms, ttl_ms),
-                    (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
-                };
+                let (expires_ms, ttl_ms) =
+                    match (requested_grant.expires_ms, requested_grant.ttl / 1_000_000) {
+                        (0, 0) => (0, 0),
+                        (0, ttl_ms) => (wall_ms + ttl_ms, ttl_ms),
+                        (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
+                    };
                 if expires_ms > 0 && !TOKEN_TTL_RANGE_MS.contains(&ttl_ms) {
-                    let limit_text =
-                        if ttl_ms < *TOKEN_TTL_RANGE_MS.start() { "less than 1m0s" } else { "more than 24h0m0s" };
+                    let limit_text = if ttl_ms < *TOKEN_TTL_RANGE_MS.start() {
+                        "less than 1m0s"
+                    } else {
+                        "more than 24h0m0s"
+                    };
                     let ttl_s = ttl_ms as f64 / 1000.0;
-                    return Err(format!("ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"));
+                    return Err(format!(
+                        "ExpirationTime cannot be {limit_text} in the future (was {ttl_s}s)"
+                    ));
                 }
                 if expires_ms > 0 && self.state.has_id_prefix(&id) {
                     return Ok(false);
                 }
                 let ttl = ttl_ms * 1_000_000;
-                Grant { create: index, created_ms: wall_ms, expires_ms, ttl, issued_at: now, ..requested_grant }
+                Grant {
+                    create: index,
+                    created_ms: wall_ms,
+                    expires_ms,
+                    ttl,
+                    issued_at: now,
+                    ..requested_grant
+                }
             }
-            (Verb::Set, Some(old_grant)) if kind == AclKind::Token || name_owner.is_none_or(|owner| owner == id) => {
+            (Verb::Set, Some(old_grant))
+                if kind == AclKind::Token || name_owner.is_none_or(|owner| owner == id) =>
+            {
                 let Grant { create, created_ms, expires_ms, ttl, issued_at, .. } = old_grant;
-                let name = if kind == AclKind::Token { old_grant.name } else { requested_grant.name };
+                let name =
+                    if kind == AclKind::Token { old_grant.name } else { requested_grant.name };
                 Grant { name, create, created_ms, expires_ms, ttl, issued_at, ..requested_grant }
             }
             _ => return Ok(false),

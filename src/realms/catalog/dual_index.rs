@@ -1,6 +1,7 @@
-//! A table that assigns a number, such as a deadline, to each key, and can be searched by key or by number. Each entry has two
-//! records: `k KEY` holds the number, and `n NUMBER KEY` has an empty value. The order by number lets writes remove the oldest
-//! entries a few at a time, without a timer.
+//! A table that assigns a number, such as a deadline, to each key, and can be searched by key or by
+//! number. Each entry has two records: `k KEY` holds the number, and `n NUMBER KEY` has an empty
+//! value. The order by number lets writes remove the oldest entries a few at a time, without a
+//! timer.
 
 use std::ops::Bound;
 
@@ -64,12 +65,18 @@ pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
 /// The entries whose number is greater than `threshold`, as (number, key), ordered by number.
 pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
     let start = reverse_key(threshold.saturating_add(1), b"");
-    table.ascend(Bound::Included(&start)).map_while(|(table_key, _)| decode_reverse_key(&table_key.to_vec()))
+    table
+        .ascend(Bound::Included(&start))
+        .map_while(|(table_key, _)| decode_reverse_key(&table_key.to_vec()))
 }
 
 /// The largest number among the keys with this prefix.
 pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
-    table.scan_prefix(&forward_key(prefix)).map(|(_, value)| decode_number(value)).max().unwrap_or(0)
+    table
+        .scan_prefix(&forward_key(prefix))
+        .map(|(_, value)| decode_number(value))
+        .max()
+        .unwrap_or(0)
 }
 
 /// The largest number among the keys that are prefixes of `key`.

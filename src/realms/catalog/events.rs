@@ -21,7 +21,8 @@ impl Catalog {
             node: node.name,
             ..coordinate
         };
-        if old_coordinate.is_some_and(|old_coordinate| old_coordinate.same_content(&new_coordinate)) {
+        if old_coordinate.is_some_and(|old_coordinate| old_coordinate.same_content(&new_coordinate))
+        {
             return;
         }
         self.state.put(TableId::Coordinates, &key(&[coordinate.node]), &new_coordinate.encode());
@@ -31,7 +32,9 @@ impl Catalog {
     pub(super) fn set_autopilot_config(&mut self, verb: Verb, config: AutopilotConfig<'_>) -> bool {
         let index = self.execution.index;
         let old_config = self.state.autopilot_config();
-        if verb == Verb::Cas && old_config.map_or(1, |old_config| old_config.modify) != config.modify {
+        if verb == Verb::Cas
+            && old_config.map_or(1, |old_config| old_config.modify) != config.modify
+        {
             return false;
         }
         let record = AutopilotConfig {
@@ -51,7 +54,8 @@ impl Catalog {
         let events = self.state.table_mut(TableId::Events);
         events.put(&index.to_be_bytes(), &record);
         if events.len() > EVENTS_MAX
-            && let Some(oldest_key) = events.first_from(&[]).map(|(table_key, _)| table_key.to_vec())
+            && let Some(oldest_key) =
+                events.first_from(&[]).map(|(table_key, _)| table_key.to_vec())
         {
             events.remove(&oldest_key);
         }

@@ -1,6 +1,6 @@
-//! Executes a command over one or more turns. Cascading work, such as deleting a node's services or releasing a session's locks,
-//! is split into steps of one record each. Readers see the previous state until the command ends, and a failed command rolls back
-//! to that state.
+//! Executes a command over one or more turns. Cascading work, such as deleting a node's services or
+//! releasing a session's locks, is split into steps of one record each. Readers see the previous
+//! state until the command ends, and a failed command rolls back to that state.
 
 use std::sync::Arc;
 
@@ -24,8 +24,8 @@ use crate::{ApplyContext, Effects, Progress};
 /// The number of steps in one turn. Each step changes a few records.
 pub(super) const STEPS_PER_TURN: usize = 200;
 
-/// Converts a number of steps to the unit of `Effects::work`. The first step is not counted, because it is part of the fixed cost
-/// of every command.
+/// Converts a number of steps to the unit of `Effects::work`. The first step is not counted,
+/// because it is part of the fixed cost of every command.
 pub(super) fn steps_to_work(steps: usize) -> usize {
     steps.saturating_sub(1) * (quorate_base::work::TURN_BUDGET / STEPS_PER_TURN)
 }
@@ -36,7 +36,8 @@ pub(super) type OpError = String;
 /// An operation's result: whether its condition held.
 pub(super) type OpOutcome = Result<bool, OpError>;
 
-/// Work that an operation causes for other records. A step handles one record at a time, and repeats until none is left.
+/// Work that an operation causes for other records. A step handles one record at a time, and
+/// repeats until none is left.
 pub(super) enum Step {
     /// Deletes the keys with this prefix.
     DeleteTree(Vec<u8>),
@@ -52,7 +53,8 @@ pub(super) enum Step {
     DeleteQueries(Id),
     /// Applies the encoded operations of a restore, starting at `offset`.
     Replay { ops: Vec<u8>, offset: usize },
-    /// Queues a `Replay` for each slice of operations that `STAGE_RESTORE` commands have stored in this table.
+    /// Queues a `Replay` for each slice of operations that `STAGE_RESTORE` commands have stored in
+    /// this table.
     ReplayStaged(Box<Table>),
     /// Deletes expired keys.
     ExpireKeys,
@@ -80,8 +82,8 @@ pub(super) struct Execution {
     changed_topics: u32,
     /// The encoded notifications for keys, nodes and services.
     notifications: Vec<u8>,
-    /// Whether notifications were skipped because no reader had subscribed. If a reader subscribes before the command ends, it
-    /// gets `Notification::All` instead.
+    /// Whether notifications were skipped because no reader had subscribed. If a reader subscribes
+    /// before the command ends, it gets `Notification::All` instead.
     has_skipped_notifications: bool,
     /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
     pub timers: Vec<(Id, Nanos)>,
@@ -94,8 +96,8 @@ pub(super) struct Execution {
     /// The encoded errors. If there are any, they replace `results` as the reply's body.
     errors: Vec<u8>,
     pub results: Vec<u8>,
-    /// The state from before the running command, for readers and for a rollback. A command with a single operation on one key
-    /// does not save it.
+    /// The state from before the running command, for readers and for a rollback. A command with a
+    /// single operation on one key does not save it.
     pub saved_state: Option<Arc<State>>,
     pub is_running: bool,
     usage: Usage,
@@ -104,13 +106,15 @@ pub(super) struct Execution {
 }
 
 impl Execution {
-    /// Returns the create index for a record that is being written. `old_index` is the create index of the existing record.
+    /// Returns the create index for a record that is being written. `old_index` is the create index
+    /// of the existing record.
     pub fn create_index_for(&self, old_index: Option<u64>) -> u64 {
         old_index.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
     }
 
-    /// Queues a step that wakes the blocking queries on each service of a node. A consecutive call for the same node is skipped,
-    /// except in a restore, where the modify index can change between calls.
+    /// Queues a step that wakes the blocking queries on each service of a node. A consecutive call
+    /// for the same node is skipped, except in a restore, where the modify index can change between
+    /// calls.
     pub fn notify_services(&mut self, node: &str) {
         if self.last_notified_node != node || self.restored_index > 0 {
             self.last_notified_node = node.into();
@@ -139,8 +143,8 @@ impl Catalog {
         }
     }
 
-    /// Advances the index of the named node or service, and wakes the blocking queries on it. `tag` is `b'n'` for a node and
-    /// `b's'` for a service.
+    /// Advances the index of the named node or service, and wakes the blocking queries on it. `tag`
+    /// is `b'n'` for a node and `b's'` for a service.
     pub(super) fn mark_named_changed(&mut self, tag: u8, name: &str) {
         let topic = topic_key(tag, name);
         self.state.put(TableId::Topics, &topic, &self.execution.index.to_le_bytes());
@@ -186,12 +190,15 @@ impl Catalog {
         let (flags, caller) = ops::take_header(&mut header).unwrap_or_default();
         let is_txn = flags & FLAG_TXN != 0;
         self.execution.caller = caller;
-        self.execution.next_op_offset = self.execution.next_op_offset.max(payload.len() - header.0.len());
-        // Each iteration finishes the cascading steps of the previous operation, and then applies the next operation. The
-        // function may return `Pending` between the two, because `self.execution` holds all progress.
+        self.execution.next_op_offset =
+            self.execution.next_op_offset.max(payload.len() - header.0.len());
+        // Each iteration finishes the cascading steps of the previous operation, and then applies
+        // the next operation. The function may return `Pending` between the two, because
+        // `self.execution` holds all progress.
         let mut remaining_steps = STEPS_PER_TURN;
         loop {
-            let mut fields = FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
+            let mut fields =
+                FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
             if !self.execution.errors.is_empty() {
                 self.execution.steps.clear(); // The rollback would undo these steps anyway.
             }
@@ -199,7 +206,8 @@ impl Catalog {
             let has_finished = self.run_steps(&mut remaining_steps);
             if is_txn
                 && !fields.0.is_empty()
-                && let Err(error) = self.execution.usage.add_cascade(initial_steps - remaining_steps)
+                && let Err(error) =
+                    self.execution.usage.add_cascade(initial_steps - remaining_steps)
             {
                 ops::put_error(&mut self.execution.errors, self.execution.op_index - 1, &error);
                 break;
@@ -222,8 +230,9 @@ impl Catalog {
             if self.op_awaits_repair(&op) {
                 return Progress::Pending;
             }
-            // Saving the state makes later writes copy their pages, so skip it for a last operation that affects only one key. If
-            // that operation is also the first, there is nothing to roll back. Otherwise the state is already saved.
+            // Saving the state makes later writes copy their pages, so skip it for a last operation
+            // that affects only one key. If that operation is also the first, there is nothing to
+            // roll back. Otherwise the state is already saved.
             let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
             if !(is_single_key && fields.0.is_empty()) {
                 self.save_state();
@@ -231,23 +240,33 @@ impl Catalog {
             self.execution.next_op_offset = payload.len() - fields.0.len();
             let prior_steps = self.execution.usage.steps(&self.execution.results);
             let outcome = self.apply_op(&op, is_txn);
-            remaining_steps =
-                remaining_steps.saturating_sub(1 + self.execution.usage.steps(&self.execution.results) - prior_steps);
+            remaining_steps = remaining_steps.saturating_sub(
+                1 + self.execution.usage.steps(&self.execution.results) - prior_steps,
+            );
             let returns_result = matches!(
                 op,
-                Op::CreateSession(..) | Op::Query(..) | Op::FireEvent(_) | Op::Grant(..) | Op::Bootstrap(..)
+                Op::CreateSession(..)
+                    | Op::Query(..)
+                    | Op::FireEvent(_)
+                    | Op::Grant(..)
+                    | Op::Bootstrap(..)
             );
             if !is_txn && !returns_result {
                 self.execution.results.clear();
             }
             match outcome {
                 Ok(true) => {}
-                // In a transaction, an unmet condition is an error, which rolls back all operations.
-                Ok(false) if is_txn => {
-                    ops::put_error(&mut self.execution.errors, self.execution.op_index, &condition_failed(&op))
-                }
+                // In a transaction, an unmet condition is an error, which rolls back all
+                // operations.
+                Ok(false) if is_txn => ops::put_error(
+                    &mut self.execution.errors,
+                    self.execution.op_index,
+                    &condition_failed(&op),
+                ),
                 Ok(false) => self.execution.reply_flags |= CONDITION_FAILED,
-                Err(error) => ops::put_error(&mut self.execution.errors, self.execution.op_index, &error),
+                Err(error) => {
+                    ops::put_error(&mut self.execution.errors, self.execution.op_index, &error)
+                }
             }
             self.execution.op_index += 1;
         }
@@ -261,9 +280,19 @@ impl Catalog {
         }
         self.end_command(effects);
         let start = reply::begin(&mut effects.reply);
-        let body = if self.execution.errors.is_empty() { &self.execution.results } else { &self.execution.errors };
+        let body = if self.execution.errors.is_empty() {
+            &self.execution.results
+        } else {
+            &self.execution.errors
+        };
         effects.reply.extend_from_slice(body);
-        reply::finish(&mut effects.reply, start, Status::Ok, self.execution.reply_flags, self.state.index);
+        reply::finish(
+            &mut effects.reply,
+            start,
+            Status::Ok,
+            self.execution.reply_flags,
+            self.state.index,
+        );
         Progress::Done
     }
 
@@ -279,7 +308,8 @@ impl Catalog {
         self.execution.heartbeats.clear();
     }
 
-    /// Completes the command by advancing the index, updating the timers and publishing the notifications.
+    /// Completes the command by advancing the index, updating the timers and publishing the
+    /// notifications.
     pub(super) fn end_command(&mut self, effects: &mut Effects) {
         self.execution.saved_state = None;
         self.execution.is_running = false;
@@ -300,7 +330,8 @@ impl Catalog {
             }
         }
         if self.is_watched.get() {
-            let topics = (0..u32::BITS as u8).filter(|topic| self.execution.changed_topics & 1 << topic != 0);
+            let topics = (0..u32::BITS as u8)
+                .filter(|topic| self.execution.changed_topics & 1 << topic != 0);
             topics.for_each(|topic| Notification::Topic(topic).write(&mut effects.changes));
             effects.changes.extend_from_slice(&self.execution.notifications);
             if self.execution.has_skipped_notifications {
@@ -332,10 +363,12 @@ impl Catalog {
         if op.is_read_only() {
             let Execution { usage, results, errors, .. } = &mut self.execution;
             match *op {
-                // An earlier operation has failed, so the reply will hold only errors. Run the read only to see whether it fails
-                // too, and discard its results.
+                // An earlier operation has failed, so the reply will hold only errors. Run the read
+                // only to see whether it fails too, and discard its results.
                 _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
-                Op::Key(Verb::GetTree, prefix, _) => usage.read_tree(&self.state, &authorizer, prefix, results)?,
+                Op::Key(Verb::GetTree, prefix, _) => {
+                    usage.read_tree(&self.state, &authorizer, prefix, results)?
+                }
                 _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,
             }
             return Ok(true);
@@ -352,7 +385,9 @@ impl Catalog {
             Op::Grant(verb, kind, id, grant) => return self.apply_acl_op(verb, kind, id, grant),
             Op::Bootstrap(reset_index, id, grant) => return self.bootstrap(reset_index, id, grant),
             Op::ServerAlive(node) => return self.start_server_timer(node),
-            Op::ProbeResult(server, node, check) => return self.apply_probe_result(server, node, check),
+            Op::ProbeResult(server, node, check) => {
+                return self.apply_probe_result(server, node, check);
+            }
             // The remaining operations have no condition that could fail.
             Op::DestroySession(id) => self.destroy_session(&id),
             Op::SetCoordinate(coordinate) => self.set_coordinate(coordinate),
@@ -364,7 +399,9 @@ impl Catalog {
             Op::SetKeyTtl(..) if self.execution.reply_flags & CONDITION_FAILED != 0 => {}
             Op::SetKeyTtl(key, ttl) => self.set_key_ttl(key, ttl),
             Op::RegisterHost(node, check) => {
-                if self.state.node_by_address(node.address).is_none() && self.state.node(node.name).is_none() {
+                if self.state.node_by_address(node.address).is_none()
+                    && self.state.node(node.name).is_none()
+                {
                     self.put_node(node)?;
                     self.put_check(node.name, check)?;
                 }
@@ -381,7 +418,8 @@ impl Catalog {
                 return false;
             }
             *remaining_steps -= 1;
-            // Reinsert an unfinished step below the steps that it has just added, so that those run first.
+            // Reinsert an unfinished step below the steps that it has just added, so that those run
+            // first.
             let queue_index = self.execution.steps.len();
             if self.run_step(&mut step).is_some() {
                 self.execution.steps.insert(queue_index, step);
@@ -397,7 +435,9 @@ impl Catalog {
             String::from_utf8_lossy(name).into_owned()
         };
         match step {
-            Step::DeleteTree(prefix) => self.remove_key(&self.first_key_with_prefix(TableId::Keys, prefix)?, false),
+            Step::DeleteTree(prefix) => {
+                self.remove_key(&self.first_key_with_prefix(TableId::Keys, prefix)?, false)
+            }
             Step::ReleaseLocks { id, lock_delay, delete_keys } => {
                 let lock_key = self.first_key_with_prefix(TableId::SessionLocks, id)?;
                 self.release_lock(id, &lock_key[id.len()..], *lock_delay, *delete_keys);
@@ -411,7 +451,8 @@ impl Catalog {
                 self.delete_check(node, &extract_last_name(&check_key));
             }
             Step::DeleteServices(node) => {
-                let service_key = self.first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
+                let service_key =
+                    self.first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
                 self.delete_service(node, &extract_last_name(&service_key));
             }
             Step::Replay { ops, offset } => self.replay(ops, offset)?,
@@ -420,8 +461,10 @@ impl Catalog {
             Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
             Step::NotifyServices { node, next_key } => {
                 let prefix = key(&[node, ""]);
-                let next_service = self.state.table(TableId::Services).first_from((&*next_key).max(&prefix));
-                let (service_key, record) = next_service.filter(|(service_key, _)| service_key.starts_with(&prefix))?;
+                let next_service =
+                    self.state.table(TableId::Services).first_from((&*next_key).max(&prefix));
+                let (service_key, record) =
+                    next_service.filter(|(service_key, _)| service_key.starts_with(&prefix))?;
                 *next_key = [&service_key.to_vec()[..], &[0]].concat();
                 let name = Service::open(record).map_or("", |service| service.name).to_string();
                 self.mark_named_changed(b's', &name);
@@ -430,14 +473,18 @@ impl Catalog {
         Some(())
     }
 
-    pub(super) fn first_key_with_prefix(&self, table_id: TableId, prefix: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn first_key_with_prefix(
+        &self,
+        table_id: TableId,
+        prefix: &[u8],
+    ) -> Option<Vec<u8>> {
         let (found_key, _) = self.state.table(table_id).first_from(prefix)?;
         found_key.starts_with(prefix).then(|| found_key.to_vec())
     }
 }
 
-/// The id of the timer of a session or token: the first eight bytes of its UUID. `State::has_id_prefix` is used to keep these
-/// bytes unique.
+/// The id of the timer of a session or token: the first eight bytes of its UUID.
+/// `State::has_id_prefix` is used to keep these bytes unique.
 pub(super) fn session_timer_id(id: &Id) -> u64 {
     u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"))
 }

@@ -1,5 +1,5 @@
-//! The encoding of records, commands and replies: a sequence of untagged fields. Numbers take eight bytes, and strings have a
-//! length prefix. Later releases may append fields.
+//! The encoding of records, commands and replies: a sequence of untagged fields. Numbers take eight
+//! bytes, and strings have a length prefix. Later releases may append fields.
 
 /// Decodes fields in order. Holds the bytes that have not been read yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! Timers for TTL checks, for server heartbeats, and for deregistering services that stay critical.
 //!
-//! A heartbeat only resets the leader's timer (`Realm::keep_alive`) and is not logged. A timer gets a new id whenever a command
-//! restarts it. The command that reports a timeout names the timer's id, so it has no effect if a restart was applied first.
+//! A heartbeat only resets the leader's timer (`Realm::keep_alive`) and is not logged. A timer gets
+//! a new id whenever a command restarts it. The command that reports a timeout names the timer's
+//! id, so it has no effect if a restart was applied first.
 
 use quorate_base::Nanos;
 
@@ -34,7 +35,10 @@ fn timer_key(kind: TimerKind, node: &str, check: &str) -> Vec<u8> {
 impl State {
     /// The id of a TTL check's timer, unless the TTL has expired.
     pub fn check_ttl_timer(&self, node: &str, check: &str) -> Option<u64> {
-        dual_index::get(self.table(TableId::Heartbeats), &timer_key(TimerKind::CheckTtl, node, check))
+        dual_index::get(
+            self.table(TableId::Heartbeats),
+            &timer_key(TimerKind::CheckTtl, node, check),
+        )
     }
 
     /// The id of a server's heartbeat timer, unless the server counts as dead.
@@ -47,7 +51,8 @@ impl Catalog {
     fn start_timer(&mut self, table_key: &[u8], timeout_ns: u64) {
         self.stop_timer(table_key);
         self.execution.has_changed = true;
-        // The id combines the command's index with a 16-bit count of its timer changes, so every replica derives the same id.
+        // The id combines the command's index with a 16-bit count of its timer changes, so every
+        // replica derives the same id.
         let timer_id = self.execution.index << 16 | self.execution.heartbeats.len() as u64 & 0xffff;
         dual_index::set(&mut self.state, TableId::Heartbeats, table_key, timer_id);
         self.execution.heartbeats.push((timer_id, Nanos(timeout_ns)));
@@ -71,7 +76,8 @@ impl Catalog {
         }
     }
 
-    /// Starts the deregistration timer when a check turns critical, and stops it when the check recovers.
+    /// Starts the deregistration timer when a check turns critical, and stops it when the check
+    /// recovers.
     pub(super) fn update_deregister_timer(&mut self, node: &str, check: &Check<'_>) {
         let table_key = timer_key(TimerKind::Deregister, node, check.id);
         if check.status != CRITICAL || check.deregister_after == 0 || check.service.is_empty() {
@@ -103,20 +109,27 @@ impl Catalog {
     }
 
     /// Applies `ops::HEARTBEAT_MISSED`. The payload is the expired timer's id.
-    pub(super) fn on_heartbeat_missed(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
+    pub(super) fn on_heartbeat_missed(
+        &mut self,
+        payload: &[u8],
+        effects: &mut Effects,
+    ) -> Progress {
         let timer_id = FieldReader(payload).number();
-        let expired_key =
-            timer_id.and_then(|timer_id| dual_index::find_key(self.state.table(TableId::Heartbeats), timer_id));
+        let expired_key = timer_id.and_then(|timer_id| {
+            dual_index::find_key(self.state.table(TableId::Heartbeats), timer_id)
+        });
         if let Some(table_key) = expired_key
             && let Some((kind, names)) = table_key.split_first()
-            && let Some((node, check)) = std::str::from_utf8(names).ok().and_then(|names| names.split_once('\0'))
+            && let Some((node, check)) =
+                std::str::from_utf8(names).ok().and_then(|names| names.split_once('\0'))
         {
             self.save_state();
             self.stop_timer(&table_key);
             match *kind {
                 kind if kind == TimerKind::CheckTtl as u8 => self.expire_check(node, check),
                 kind if kind == TimerKind::Deregister as u8 => {
-                    let service = self.state.check(node, check).map_or("", |check| check.service).to_owned();
+                    let service =
+                        self.state.check(node, check).map_or("", |check| check.service).to_owned();
                     self.delete_service(node, &service);
                 }
                 _ => self.delete_service(node, SERVER_SERVICE),
@@ -130,13 +143,16 @@ impl Catalog {
         let Some(old_check) = record.as_deref().and_then(Check::open) else { return };
         let output = match old_check.output {
             "" => "TTL expired".into(),
-            last_output => format!("TTL expired (last output before timeout follows): {last_output}"),
+            last_output => {
+                format!("TTL expired (last output before timeout follows): {last_output}")
+            }
         };
         // `put_check` cannot fail here, because the check, its node and its service exist.
         let _ = self.put_check(node, Check { status: CRITICAL, output: &output, ..old_check });
     }
 
-    /// Recreates the in-memory heartbeat timers from the `Heartbeats` table, after a snapshot has been loaded.
+    /// Recreates the in-memory heartbeat timers from the `Heartbeats` table, after a snapshot has
+    /// been loaded.
     pub(super) fn rebuild_heartbeats(&mut self) {
         for (timer_id, table_key) in dual_index::entries(self.state.table(TableId::Heartbeats)) {
             let Some((kind, names)) = table_key.split_first() else { continue };

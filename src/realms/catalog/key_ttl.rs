@@ -1,5 +1,5 @@
-//! Keys with a TTL. A key is deleted when its TTL expires, never earlier. Writing the key again clears its TTL. TTLs use the
-//! cluster's time, which continues across leader changes.
+//! Keys with a TTL. A key is deleted when its TTL expires, never earlier. Writing the key again
+//! clears its TTL. TTLs use the cluster's time, which continues across leader changes.
 
 use quorate_base::Nanos;
 
@@ -16,18 +16,22 @@ impl Catalog {
     pub(super) fn expire_next_key(&mut self) -> Option<()> {
         self.is_key_expiry_pending = false;
         let expiries = self.state.table_mut(TableId::KeyTtls);
-        let (_, key) = dual_index::first(expiries).filter(|(expires_at, _)| *expires_at <= self.execution.now.0)?;
+        let (_, key) = dual_index::first(expiries)
+            .filter(|(expires_at, _)| *expires_at <= self.execution.now.0)?;
         dual_index::remove(expiries, &key);
         self.remove_key(&key, true);
         Some(())
     }
 
-    /// The time at which the leader must propose the next `EXPIRE_KEYS` command, or `Nanos::MAX` if none is needed.
+    /// The time at which the leader must propose the next `EXPIRE_KEYS` command, or `Nanos::MAX` if
+    /// none is needed.
     pub(super) fn next_key_expiry(&self) -> Nanos {
         let expiries = self.state.table(TableId::KeyTtls);
         match self.is_key_expiry_pending || expiries.is_empty() {
             true => Nanos::MAX,
-            false => dual_index::first(expiries).map_or(Nanos::MAX, |(expires_at, _)| Nanos(expires_at)),
+            false => {
+                dual_index::first(expiries).map_or(Nanos::MAX, |(expires_at, _)| Nanos(expires_at))
+            }
         }
     }
 }

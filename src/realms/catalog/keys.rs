@@ -1,7 +1,7 @@
 //! The key-value store, with flags and session locks.
 //!
-//! A key's `LockIndex` never decreases while the key exists, so key, index and session form a fencing token. In Consul, by
-//! contrast, every plain write resets the `LockIndex`.
+//! A key's `LockIndex` never decreases while the key exists, so key, index and session form a
+//! fencing token. In Consul, by contrast, every plain write resets the `LockIndex`.
 
 use super::execution::{OpOutcome, Step};
 use super::ops::{OpResult, Verb};
@@ -10,17 +10,25 @@ use super::tables::{KEY_MAX, TableId};
 use super::topics::{Notification, Topic};
 use super::{Catalog, dual_index, errors};
 
-/// The maximum number of records in the tombstone table, in which each tombstone takes two records. A tombstone records the index
-/// at which a key was deleted, so that the index reported for a prefix also grows when a key under it is deleted.
+/// The maximum number of records in the tombstone table, in which each tombstone takes two records.
+/// A tombstone records the index at which a key was deleted, so that the index reported for a
+/// prefix also grows when a key under it is deleted.
 const TOMBSTONE_RECORDS_MAX: u64 = 2 * 4096;
 
-/// Returns the key under which the tombstone table records the deletion of `key`. With `is_tree`, `key` is a deleted prefix.
+/// Returns the key under which the tombstone table records the deletion of `key`. With `is_tree`,
+/// `key` is a deleted prefix.
 pub(super) fn tombstone_key(key: &[u8], is_tree: bool) -> Vec<u8> {
     [if is_tree { b"t" } else { b"k" }, key].concat()
 }
 
 impl Catalog {
-    pub(super) fn apply_key_op(&mut self, verb: Verb, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
+    pub(super) fn apply_key_op(
+        &mut self,
+        verb: Verb,
+        key: &[u8],
+        entry: Entry<'_>,
+        is_txn: bool,
+    ) -> OpOutcome {
         if key.len() > KEY_MAX {
             return Err(format!("a key has at most {KEY_MAX} bytes"));
         }
@@ -45,7 +53,9 @@ impl Catalog {
                 self.put_key(key, entry, None);
                 self.on_key_written(key, is_txn);
             }
-            Verb::DeleteCas if modify_index.is_some_and(|index| index != entry.modify) => return Ok(false),
+            Verb::DeleteCas if modify_index.is_some_and(|index| index != entry.modify) => {
+                return Ok(false);
+            }
             Verb::Delete | Verb::DeleteCas => self.remove_key(key, true),
             Verb::DeleteTree if self.state.entries(key, b"").next().is_none() => {}
             Verb::DeleteTree => {
@@ -61,9 +71,14 @@ impl Catalog {
 
     fn lock(&mut self, key: &[u8], entry: Entry<'_>, is_txn: bool) -> OpOutcome {
         let now = self.execution.now;
-        if dual_index::get(self.state.table(TableId::LockDelays), key).is_some_and(|deadline| deadline > now.0) {
+        if dual_index::get(self.state.table(TableId::LockDelays), key)
+            .is_some_and(|deadline| deadline > now.0)
+        {
             if is_txn {
-                return Err(format!("failed to lock key {} due to lock delay", errors::quoted(key)));
+                return Err(format!(
+                    "failed to lock key {} due to lock delay",
+                    errors::quoted(key)
+                ));
             }
             return Ok(false);
         }
@@ -80,8 +95,8 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Writes a key with the value and flags of `entry`, and with `session` as its lock holder. Does nothing if the key would not
-    /// change.
+    /// Writes a key with the value and flags of `entry`, and with `session` as its lock holder.
+    /// Does nothing if the key would not change.
     fn put_key(&mut self, key: &[u8], entry: Entry<'_>, session: Option<Id>) {
         let index = self.execution.index;
         let old_entry = self.state.entry(key);
@@ -90,7 +105,9 @@ impl Catalog {
             + u64::from(session.is_some() && old_holder.is_none());
         let create = self.execution.create_index_for(old_entry.map(|old_entry| old_entry.create));
         let new_entry = Entry { create, modify: index, lock_index, session, ..entry };
-        if old_entry.is_some_and(|old_entry| Entry { modify: old_entry.modify, ..new_entry } == old_entry) {
+        if old_entry
+            .is_some_and(|old_entry| Entry { modify: old_entry.modify, ..new_entry } == old_entry)
+        {
             return;
         }
         let mut record = std::mem::take(&mut self.record_buf);
@@ -116,7 +133,8 @@ impl Catalog {
         }
     }
 
-    /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes the blocking queries on the key.
+    /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes the blocking
+    /// queries on the key.
     pub(super) fn remove_key(&mut self, key: &[u8], with_tombstone: bool) {
         let Some(old_entry) = self.state.entry(key) else { return };
         let holder = old_entry.session;
@@ -142,8 +160,15 @@ impl Catalog {
         }
     }
 
-    /// Releases or deletes a key whose session `id` has ended. The key cannot be locked again for `lock_delay_ns` nanoseconds.
-    pub(super) fn release_lock(&mut self, id: &Id, key: &[u8], lock_delay_ns: u64, delete_keys: bool) {
+    /// Releases or deletes a key whose session `id` has ended. The key cannot be locked again for
+    /// `lock_delay_ns` nanoseconds.
+    pub(super) fn release_lock(
+        &mut self,
+        id: &Id,
+        key: &[u8],
+        lock_delay_ns: u64,
+        delete_keys: bool,
+    ) {
         if delete_keys {
             self.remove_key(key, true);
         } else if let Some(record) = self.state.copy_record(TableId::Keys, key)
@@ -154,9 +179,15 @@ impl Catalog {
         self.state.table_mut(TableId::SessionLocks).remove(&[&id[..], key].concat());
         if lock_delay_ns > 0 {
             let now = self.execution.now.0;
-            dual_index::set(&mut self.state, TableId::LockDelays, key, now.saturating_add(lock_delay_ns));
+            dual_index::set(
+                &mut self.state,
+                TableId::LockDelays,
+                key,
+                now.saturating_add(lock_delay_ns),
+            );
             let delays = self.state.table_mut(TableId::LockDelays);
-            // Remove up to two expired delays whenever a delay is added, so that expired delays do not accumulate.
+            // Remove up to two expired delays whenever a delay is added, so that expired delays do
+            // not accumulate.
             for _ in 0..2 {
                 match dual_index::first(delays) {
                     Some((deadline, key)) if deadline <= now => dual_index::remove(delays, &key),
@@ -166,7 +197,8 @@ impl Catalog {
         }
     }
 
-    /// Completes a successful write of a key: clears the key's TTL and, in a transaction, adds the entry to the results.
+    /// Completes a successful write of a key: clears the key's TTL and, in a transaction, adds the
+    /// entry to the results.
     fn on_key_written(&mut self, key: &[u8], is_txn: bool) {
         if !self.state.table(TableId::KeyTtls).is_empty() {
             dual_index::remove(self.state.table_mut(TableId::KeyTtls), key);

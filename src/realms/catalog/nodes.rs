@@ -39,14 +39,19 @@ impl Catalog {
 
     pub(super) fn put_node(&mut self, requested_node: Node<'_>) -> Result<(), OpError> {
         if requested_node.name.is_empty()
-            || ![requested_node.name, requested_node.id, requested_node.address].into_iter().all(is_valid_name)
+            || ![requested_node.name, requested_node.id, requested_node.address]
+                .into_iter()
+                .all(is_valid_name)
         {
             return Err("Must provide node".into());
         }
         if !requested_node.id.is_empty() {
-            let existing_name = self.state.node_by_id(requested_node.id).map(|node| node.name.to_string());
+            let existing_name =
+                self.state.node_by_id(requested_node.id).map(|node| node.name.to_string());
             self.check_name(&requested_node, existing_name.is_none())?;
-            if let Some(old_name) = existing_name.filter(|name| !name.eq_ignore_ascii_case(requested_node.name)) {
+            if let Some(old_name) =
+                existing_name.filter(|name| !name.eq_ignore_ascii_case(requested_node.name))
+            {
                 self.delete_node(&old_name); // The node was renamed.
             }
         }
@@ -62,7 +67,11 @@ impl Catalog {
         }
         let name = key(&[node.name]);
         self.state.put(TableId::Nodes, &name, &node.encode());
-        self.state.put(TableId::NodeIndex, &node_address_key(node.address, Some(node.create)), &name);
+        self.state.put(
+            TableId::NodeIndex,
+            &node_address_key(node.address, Some(node.create)),
+            &name,
+        );
         if !node.id.is_empty() {
             self.state.put(TableId::NodeIndex, &node_id_key(node.id), &name);
         }
@@ -72,21 +81,27 @@ impl Catalog {
         Ok(())
     }
 
-    /// Fails if the requested name belongs to a node with another id, and that node's `serfHealth` check is not critical. With
-    /// `can_adopt`, a node without an id gives up its name.
+    /// Fails if the requested name belongs to a node with another id, and that node's `serfHealth`
+    /// check is not critical. With `can_adopt`, a node without an id gives up its name.
     fn check_name(&self, requested_node: &Node<'_>, can_adopt: bool) -> Result<(), OpError> {
-        let Some(holder) =
-            self.state.node(requested_node.name).filter(|holder| !holder.id.eq_ignore_ascii_case(requested_node.id))
+        let Some(holder) = self
+            .state
+            .node(requested_node.name)
+            .filter(|holder| !holder.id.eq_ignore_ascii_case(requested_node.id))
         else {
             return Ok(());
         };
-        let is_healthy = self.state.check(holder.name, SERF_CHECK_ID).is_some_and(|check| check.status != CRITICAL);
+        let is_healthy = self
+            .state
+            .check(holder.name, SERF_CHECK_ID)
+            .is_some_and(|check| check.status != CRITICAL);
         if !is_healthy || holder.id.is_empty() && can_adopt {
             return Ok(());
         }
         let Node { name, id, address, .. } = holder;
         Err(format!(
-            "Error while renaming Node ID: {:?}: Node name {} is reserved by node {id} with name {name} ({address})",
+            "Error while renaming Node ID: {:?}: Node name {} is reserved by node {id} with name \
+             {name} ({address})",
             requested_node.id, requested_node.name
         ))
     }
@@ -114,7 +129,8 @@ impl Catalog {
         self.mark_changed(Topic::Nodes);
         self.mark_changed(Topic::NodeDeleted);
         self.execution.push_step(Step::InvalidateSessions(key(&[name, ""])));
-        self.execution.push_step(Step::DeleteChecks { node: name.into(), prefix: key(&[name, ""]) });
+        self.execution
+            .push_step(Step::DeleteChecks { node: name.into(), prefix: key(&[name, ""]) });
         self.execution.push_step(Step::DeleteServices(name.into()));
     }
 }

@@ -1,33 +1,40 @@
 //! The catalog's operations, and their encoding in commands and replies.
 //!
-//! A `WRITE` holds a sequence of operations. If any operation fails, the whole command is rolled back. The reply then has the
-//! flag `REJECTED`, and its body holds the position and error text of each failed operation. An unmet condition only sets
-//! `CONDITION_FAILED`. With the flag `FLAG_TXN`, unmet conditions are failures too, and a successful reply holds the results (see
+//! A `WRITE` holds a sequence of operations. If any operation fails, the whole command is rolled
+//! back. The reply then has the flag `REJECTED`, and its body holds the position and error text of
+//! each failed operation. An unmet condition only sets `CONDITION_FAILED`. With the flag
+//! `FLAG_TXN`, unmet conditions are failures too, and a successful reply holds the results (see
 //! `OpResult`).
 //!
-//! A command identifies its caller by the token's id. Only the command that creates a token contains the token's secret.
+//! A command identifies its caller by the token's id. Only the command that creates a token
+//! contains the token's secret.
 
 use super::acl::AclKind;
 use super::fields::{FieldReader, FieldWriter};
 use super::permissions::Caller;
-use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Grant, Id, Node, Query, Service, Session};
+use super::records::{
+    AutopilotConfig, Check, Coordinate, Entry, Event, Grant, Id, Node, Query, Service, Session,
+};
 
-/// Applies a sequence of operations. Payload: `flags u8`, the caller (see `Caller::write`), then the operations.
+/// Applies a sequence of operations. Payload: `flags u8`, the caller (see `Caller::write`), then
+/// the operations.
 pub const WRITE: u8 = 1;
-/// Renews sessions. The payload holds a caller and an id per session. The reply holds one tag per session: 0 if the session does
-/// not exist, 1 followed by its record, or 2 followed by a permission error.
+/// Renews sessions. The payload holds a caller and an id per session. The reply holds one tag per
+/// session: 0 if the session does not exist, 1 followed by its record, or 2 followed by a
+/// permission error.
 pub const RENEW: u8 = 2;
-/// Expires a session or token. Payload: its id, and the time of its last renewal or of its issue. The command has no effect if
-/// the session has been renewed since.
+/// Expires a session or token. Payload: its id, and the time of its last renewal or of its issue.
+/// The command has no effect if the session has been renewed since.
 pub const EXPIRE: u8 = 3;
 
-/// Stores one slice (a numbered group of operations) for a later `RESTORE`. Payload: the restore's id, the slice's number,
-/// operations. Slice 0 starts a new restore. The reply has `CONDITION_FAILED` if another restore has taken over.
+/// Stores one slice (a numbered group of operations) for a later `RESTORE`. Payload: the restore's
+/// id, the slice's number, operations. Slice 0 starts a new restore. The reply has
+/// `CONDITION_FAILED` if another restore has taken over.
 pub const STAGE_RESTORE: u8 = 12;
 /// The slice number that aborts a restore and discards its slices.
 pub const ABORT_RESTORE: u64 = u64::MAX;
-/// Replaces the catalog with the result of the operations that `STAGE_RESTORE` has stored. Payload: the restore's id and the
-/// snapshot's highest index.
+/// Replaces the catalog with the result of the operations that `STAGE_RESTORE` has stored. Payload:
+/// the restore's id and the snapshot's highest index.
 pub const RESTORE: u8 = 13;
 /// Deletes the keys whose TTL has expired. Only the leader proposes this command.
 pub const EXPIRE_KEYS: u8 = 14;
@@ -40,12 +47,12 @@ pub const FLAG_TXN: u8 = 1;
 /// A reply flag: the condition of an operation, such as the index of a `Cas`, did not hold.
 pub const CONDITION_FAILED: u16 = 1;
 pub const REJECTED: u16 = 2;
-/// A reply flag: the transaction took effect, but its results were too large to return. From the feature level `LIMITS_LEVEL` on,
-/// such a transaction fails instead.
+/// A reply flag: the transaction took effect, but its results were too large to return. From the
+/// feature level `LIMITS_LEVEL` on, such a transaction fails instead.
 pub const RESULTS_DROPPED: u16 = 4;
 
-/// What an operation does with its record. `Cas` and `DeleteCas` take the expected index from the record's `modify` field. For
-/// `Cas`, 0 means that the record must not exist.
+/// What an operation does with its record. `Cas` and `DeleteCas` take the expected index from the
+/// record's `modify` field. For `Cas`, 0 means that the record must not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Verb {
@@ -99,8 +106,8 @@ pub enum Op<'a> {
     CheckStatus(&'a str, Check<'a>),
     /// Starts the heartbeat timer of the server on the given node. See the module `heartbeats`.
     ServerAlive(&'a str),
-    /// The result of probing a check, as (probing server, node, check). The realm ignores the result unless that server owns the
-    /// check (see `owners`).
+    /// The result of probing a check, as (probing server, node, check). The realm ignores the
+    /// result unless that server owns the check (see `owners`).
     ProbeResult(&'a str, &'a str, Check<'a>),
     CreateSession(Id, Session<'a>),
     DestroySession(Id),
@@ -112,17 +119,18 @@ pub enum Op<'a> {
     Autopilot(Verb, AutopilotConfig<'a>),
     /// Sets the create and modify indexes for the following operations of a restore.
     SetIndexes(u64, u64),
-    /// Gives a key a TTL in nanoseconds, if the conditions of all earlier operations in the command held. The next write of the
-    /// key clears the TTL.
+    /// Gives a key a TTL in nanoseconds, if the conditions of all earlier operations in the command
+    /// held. The next write of the key clears the TTL.
     SetKeyTtl(&'a [u8], u64),
-    /// Registers a client's host with its `serfHealth` check, unless the host already has a node. The operation needs no separate
-    /// permission.
+    /// Registers a client's host with its `serfHealth` check, unless the host already has a node.
+    /// The operation needs no separate permission.
     RegisterHost(Node<'a>, Check<'a>),
-    /// Acts on an ACL record, such as a policy, role or token. `Cas` creates it, `Set` updates it, `Delete` removes it, and
-    /// `CheckIndex` verifies that it is unchanged. An updated token keeps its secret.
+    /// Acts on an ACL record, such as a policy, role or token. `Cas` creates it, `Set` updates it,
+    /// `Delete` removes it, and `CheckIndex` verifies that it is unchanged. An updated token keeps
+    /// its secret.
     Grant(Verb, AclKind, Id, Grant<'a>),
-    /// Creates a management token. The first field must equal the index of the previous ACL bootstrap, or 0 if there has been
-    /// none.
+    /// Creates a management token. The first field must equal the index of the previous ACL
+    /// bootstrap, or 0 if there has been none.
     Bootstrap(u64, Id, Grant<'a>),
 }
 
@@ -148,7 +156,8 @@ const PROBE_RESULT: u8 = 17;
 impl<'a> Op<'a> {
     pub fn take(fields: &mut FieldReader<'a>) -> Option<Op<'a>> {
         let kind = fields.byte()?;
-        let take_verb = |fields: &mut FieldReader<'a>| VERBS.get(usize::from(fields.byte()?)).copied();
+        let take_verb =
+            |fields: &mut FieldReader<'a>| VERBS.get(usize::from(fields.byte()?)).copied();
         Some(match kind {
             KEY => Op::Key(take_verb(fields)?, fields.bytes()?, Entry::open(fields.bytes()?)?),
             NODE => Op::Node(take_verb(fields)?, Node::take(fields)?),
@@ -164,7 +173,12 @@ impl<'a> Op<'a> {
             SET_INDEXES => Op::SetIndexes(fields.number()?, fields.number()?),
             SET_KEY_TTL => Op::SetKeyTtl(fields.bytes()?, fields.number()?),
             REGISTER_HOST => Op::RegisterHost(Node::take(fields)?, Check::take(fields)?),
-            GRANT => Op::Grant(take_verb(fields)?, AclKind::take(fields)?, fields.array()?, Grant::take(fields)?),
+            GRANT => Op::Grant(
+                take_verb(fields)?,
+                AclKind::take(fields)?,
+                fields.array()?,
+                Grant::take(fields)?,
+            ),
             BOOTSTRAP => Op::Bootstrap(fields.number()?, fields.array()?, Grant::take(fields)?),
             SERVER_ALIVE => Op::ServerAlive(fields.text()?),
             PROBE_RESULT => Op::ProbeResult(fields.text()?, fields.text()?, Check::take(fields)?),
@@ -265,7 +279,9 @@ impl<'a> Op<'a> {
 
     pub fn is_read_only(&self) -> bool {
         match self {
-            Op::Key(verb, ..) | Op::Node(verb, _) | Op::Service(verb, ..) | Op::Check(verb, ..) => verb.is_read_only(),
+            Op::Key(verb, ..) | Op::Node(verb, _) | Op::Service(verb, ..) | Op::Check(verb, ..) => {
+                verb.is_read_only()
+            }
             _ => false,
         }
     }
@@ -277,9 +293,14 @@ impl<'a> Op<'a> {
             | Op::Node(verb, _)
             | Op::Service(verb, ..)
             | Op::Check(verb, ..)
-            | Op::Grant(verb, ..) => matches!(verb, Verb::Set | Verb::Cas | Verb::Lock | Verb::Unlock),
+            | Op::Grant(verb, ..) => {
+                matches!(verb, Verb::Set | Verb::Cas | Verb::Lock | Verb::Unlock)
+            }
             Op::Query(verb, ..) => *verb != Verb::Delete,
-            Op::CheckStatus(..) | Op::CreateSession(..) | Op::RegisterHost(..) | Op::Bootstrap(..) => true,
+            Op::CheckStatus(..)
+            | Op::CreateSession(..)
+            | Op::RegisterHost(..)
+            | Op::Bootstrap(..) => true,
             Op::SetCoordinate(_) | Op::FireEvent(_) | Op::Autopilot(..) => true,
             Op::ServerAlive(_) | Op::ProbeResult(..) => true,
             Op::DestroySession(_) | Op::SetIndexes(..) | Op::SetKeyTtl(..) => false,
@@ -298,7 +319,8 @@ pub fn put_error(out: &mut Vec<u8>, op_index: u32, error: &str) {
     out.put_text(error);
 }
 
-/// Returns 1 if this command can grow the state and therefore gets an error reply when the disks are full. Returns 0 otherwise.
+/// Returns 1 if this command can grow the state and therefore gets an error reply when the disks
+/// are full. Returns 0 otherwise.
 pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     let mut fields = FieldReader(payload);
     if kind == STAGE_RESTORE {
@@ -323,9 +345,11 @@ pub enum OpResult<'a> {
     Key(&'a [u8], Entry<'a>),
     Node(Node<'a>),
     Service(Service<'a>),
-    /// The name of a check's node, the check, and its service. The service is empty for a node check.
+    /// The name of a check's node, the check, and its service. The service is empty for a node
+    /// check.
     Check(&'a str, Check<'a>, Service<'a>),
-    /// An ACL record. The last field holds the names of its linked policies and roles, with an empty name for each deleted one.
+    /// An ACL record. The last field holds the names of its linked policies and roles, with an
+    /// empty name for each deleted one.
     Grant(AclKind, Id, Grant<'a>, &'a [u8]),
 }
 
@@ -336,7 +360,12 @@ impl<'a> OpResult<'a> {
             NODE => OpResult::Node(Node::take(fields)?),
             SERVICE => OpResult::Service(Service::take(fields)?),
             CHECK => OpResult::Check(fields.text()?, Check::take(fields)?, Service::take(fields)?),
-            GRANT => OpResult::Grant(AclKind::take(fields)?, fields.array()?, Grant::take(fields)?, fields.bytes()?),
+            GRANT => OpResult::Grant(
+                AclKind::take(fields)?,
+                fields.array()?,
+                Grant::take(fields)?,
+                fields.bytes()?,
+            ),
             _ => return None,
         })
     }

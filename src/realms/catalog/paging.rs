@@ -29,7 +29,9 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         ops::EXPIRE => command.payload.first_chunk().is_some_and(is_owner),
         ops::EXPIRE_KEYS => loss.blocks_cleanup,
         _ => operations(command).any(|op| match op {
-            Op::Key(Verb::GetTree | Verb::DeleteTree, prefix, _) => loss.neighbourhood.overlaps_prefix(prefix),
+            Op::Key(Verb::GetTree | Verb::DeleteTree, prefix, _) => {
+                loss.neighbourhood.overlaps_prefix(prefix)
+            }
             Op::Key(_, key, _) => loss.range.keys.contains(key),
             Op::DestroySession(id) => is_owner(&id),
             _ => false,
@@ -58,7 +60,8 @@ impl Catalog {
         self.execution.is_running
     }
 
-    /// Whether the next key of a step is in a leaf that is being repaired. The leaves of a running command are not prefetched.
+    /// Whether the next key of a step is in a leaf that is being repaired. The leaves of a running
+    /// command are not prefetched.
     pub(super) fn awaits_repair(&self, step: &Step) -> bool {
         let keys = self.state.table(TableId::Keys);
         keys.evicted_count() > 0
@@ -67,7 +70,9 @@ impl Catalog {
                 Step::ReleaseLocks { id, .. } => {
                     keys.get(&self.first_key_with_prefix(TableId::SessionLocks, id)?[id.len()..])
                 }
-                Step::ExpireKeys => keys.get(&dual_index::first(self.state.table(TableId::KeyTtls))?.1),
+                Step::ExpireKeys => {
+                    keys.get(&dual_index::first(self.state.table(TableId::KeyTtls))?.1)
+                }
                 _ => None,
             })
     }
@@ -77,7 +82,9 @@ impl Catalog {
         let keys = self.state.table(TableId::Keys);
         keys.evicted_count() > 0
             && awaits_repair(|| match *op {
-                Op::Key(Verb::DeleteTree, prefix, _) => _ = (keys.first_from(prefix), keys.count_prefix(prefix)),
+                Op::Key(Verb::DeleteTree, prefix, _) => {
+                    _ = (keys.first_from(prefix), keys.count_prefix(prefix))
+                }
                 Op::Key(Verb::GetTree, prefix, _) => {
                     keys.scan_prefix(prefix)
                         .take(super::limits::TREE_KEYS_MAX)
@@ -94,14 +101,17 @@ impl Catalog {
         let mut ids = Vec::new();
         self.state.table(TableId::SessionLocks).for_each_record(|lock, _| {
             ids.extend(
-                lock.split_first_chunk().filter(|(_, key)| keys.contains(key)).map(|(id, _)| session_timer_id(id)),
+                lock.split_first_chunk()
+                    .filter(|(_, key)| keys.contains(key))
+                    .map(|(id, _)| session_timer_id(id)),
             );
         });
         ids
     }
 
     pub(crate) fn has_ttl_in(&self, keys: &KeyRange) -> bool {
-        dual_index::entries_after(self.state.table(TableId::KeyTtls), 0).any(|(_, key)| keys.contains(&key))
+        dual_index::entries_after(self.state.table(TableId::KeyTtls), 0)
+            .any(|(_, key)| keys.contains(&key))
     }
 
     pub(super) fn remove_locks(&mut self, ranges: &[LostRange]) {

@@ -61,12 +61,20 @@ impl Authorizer<'_> {
         self.rules.iter().flat_map(|rules| Rule::decode_all(rules))
     }
 
-    /// Decides by the access level that `find_level` returns, or by the default policy if no rule matches. Every permission check
-    /// calls this function.
-    fn decide(&self, resource: Resource, access: Access, find_level: impl FnOnce() -> Option<AccessLevel>) -> bool {
-        let Some(caller) = self.caller.filter(|_| resource != Resource::Public) else { return true };
+    /// Decides by the access level that `find_level` returns, or by the default policy if no rule
+    /// matches. Every permission check calls this function.
+    fn decide(
+        &self,
+        resource: Resource,
+        access: Access,
+        find_level: impl FnOnce() -> Option<AccessLevel>,
+    ) -> bool {
+        let Some(caller) = self.caller.filter(|_| resource != Resource::Public) else {
+            return true;
+        };
         // Access to ACLs always needs an explicit rule.
-        find_level().map_or(caller.default_allow && resource != Resource::Acl, |level| level.allows(access))
+        find_level()
+            .map_or(caller.default_allow && resource != Resource::Acl, |level| level.allows(access))
     }
 
     pub fn allows(&self, resource: Resource, access: Access, name: &[u8]) -> bool {
@@ -80,17 +88,21 @@ impl Authorizer<'_> {
         can_read
     }
 
-    /// Whether the caller might be able to read some key with this prefix. False means that it certainly cannot.
+    /// Whether the caller might be able to read some key with this prefix. False means that it
+    /// certainly cannot.
     pub fn can_read_any_under(&self, prefix: &[u8]) -> bool {
-        let is_under_prefix = |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
+        let is_under_prefix =
+            |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
         self.decide(Resource::Key, Access::ToRead, || {
             level_for_name(self.rules().filter(|rule| !rule.is_exact), Resource::Key, prefix)
         }) || self.rules().filter(is_under_prefix).any(|rule| rule.level.allows(Access::ToRead))
     }
 
-    /// Whether the caller might have this access to some resource. False means that it certainly does not.
+    /// Whether the caller might have this access to some resource. False means that it certainly
+    /// does not.
     pub fn allows_any(&self, access: Access) -> bool {
-        self.caller.is_none_or(|caller| caller.default_allow) || self.rules().any(|rule| rule.level.allows(access))
+        self.caller.is_none_or(|caller| caller.default_allow)
+            || self.rules().any(|rule| rule.level.allows(access))
     }
 
     pub fn has_filtered(&self) -> bool {
@@ -99,19 +111,29 @@ impl Authorizer<'_> {
 
     /// Fails with Consul's error text unless the access is allowed.
     pub fn require(&self, resource: Resource, access: Access, name: &[u8]) -> Result<(), String> {
-        if self.allows(resource, access, name) { Ok(()) } else { Err(self.denied_error(resource, access, name)) }
+        if self.allows(resource, access, name) {
+            Ok(())
+        } else {
+            Err(self.denied_error(resource, access, name))
+        }
     }
 
     /// Requires write permission on all keys with this prefix.
     fn require_prefix_write(&self, prefix: &[u8]) -> Result<(), String> {
         let resource = Resource::Key;
         let access = Access::ToWrite;
-        let is_allowed = self.decide(resource, access, || level_for_prefix(self.rules(), resource, prefix));
+        let is_allowed =
+            self.decide(resource, access, || level_for_prefix(self.rules(), resource, prefix));
         if is_allowed { Ok(()) } else { Err(self.denied_error(resource, access, prefix)) }
     }
 
     fn denied_error(&self, resource: Resource, access: Access, name: &[u8]) -> String {
-        errors::permission_denied(self.caller.map_or(ANONYMOUS, |caller| caller.token), resource, access, name)
+        errors::permission_denied(
+            self.caller.map_or(ANONYMOUS, |caller| caller.token),
+            resource,
+            access,
+            name,
+        )
     }
 }
 
@@ -120,19 +142,23 @@ impl State {
     pub fn authorizer(&self, caller: Option<Caller>) -> Result<Authorizer<'_>, String> {
         let mut authorizer = Authorizer { caller, ..Authorizer::default() };
         let Some(Caller { token: id, .. }) = caller else { return Ok(authorizer) };
-        let token = self.grant(AclKind::Token, &id).or_else(|| (id == ANONYMOUS).then(Grant::default));
+        let token =
+            self.grant(AclKind::Token, &id).or_else(|| (id == ANONYMOUS).then(Grant::default));
         let token = token.ok_or(errors::ACL_NOT_FOUND)?;
         let roles = token.role_ids().filter_map(|id| self.grant(AclKind::Role, id));
         for grant in std::iter::once(token).chain(roles) {
             let policies = grant.policy_ids().filter_map(|id| self.grant(AclKind::Policy, id));
-            authorizer.rules.extend(std::iter::once(grant.rules).chain(policies.map(|policy| policy.rules)));
+            authorizer
+                .rules
+                .extend(std::iter::once(grant.rules).chain(policies.map(|policy| policy.rules)));
         }
         Ok(authorizer)
     }
 
-    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in
-    /// the realm's reply. Skips an operation if an earlier operation may change the required permission. The realm checks skipped
-    /// operations when it applies the command.
+    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the
+    /// realm would deny, encoded as in the realm's reply. Skips an operation if an earlier
+    /// operation may change the required permission. The realm checks skipped operations when it
+    /// applies the command.
     pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
         let mut fields = FieldReader(payload);
         let mut errors = Vec::new();
@@ -143,7 +169,9 @@ impl State {
             if has_changed && !matches!(op, Op::Key(..)) {
                 continue;
             }
-            let result = self.authorize(&authorizer, &op).and_then(|()| self.authorize_stored_name(&authorizer, &op));
+            let result = self
+                .authorize(&authorizer, &op)
+                .and_then(|()| self.authorize_stored_name(&authorizer, &op));
             match (result.and_then(|()| self.authorize_logging(&authorizer, &op, flags)), op) {
                 (Err(error), _) => {
                     ops::put_error(&mut errors, op_index, &error);
@@ -159,15 +187,29 @@ impl State {
         errors
     }
 
-    /// Checks the operations that the realm permits to all callers, so that a client without permissions cannot fill the log.
-    fn authorize_logging(&self, authorizer: &Authorizer<'_>, op: &Op<'_>, flags: u8) -> Result<(), String> {
+    /// Checks the operations that the realm permits to all callers, so that a client without
+    /// permissions cannot fill the log.
+    fn authorize_logging(
+        &self,
+        authorizer: &Authorizer<'_>,
+        op: &Op<'_>,
+        flags: u8,
+    ) -> Result<(), String> {
         match *op {
-            Op::Node(Verb::Set, node) if flags & ops::FLAG_TXN != 0 => {
-                authorizer.require(Resource::Node, Access::ToWrite, self.stored_name(node.name).as_bytes())
-            }
-            Op::Query(verb, _, query) if verb != Verb::Delete && query.name.is_empty() && query.is_template == 0 => {
-                let node =
-                    query.session.try_into().ok().and_then(|id| self.session(&id)).map_or("", |session| session.node);
+            Op::Node(Verb::Set, node) if flags & ops::FLAG_TXN != 0 => authorizer.require(
+                Resource::Node,
+                Access::ToWrite,
+                self.stored_name(node.name).as_bytes(),
+            ),
+            Op::Query(verb, _, query)
+                if verb != Verb::Delete && query.name.is_empty() && query.is_template == 0 =>
+            {
+                let node = query
+                    .session
+                    .try_into()
+                    .ok()
+                    .and_then(|id| self.session(&id))
+                    .map_or("", |session| session.node);
                 authorizer.require(Resource::Session, Access::ToWrite, node.as_bytes())
             }
             Op::Bootstrap(reset_index, ..) => self.check_bootstrap(reset_index),
@@ -178,11 +220,14 @@ impl State {
     pub(super) fn check_bootstrap(&self, reset_index: u64) -> Result<(), String> {
         match self.topic_index(super::topics::Topic::Bootstrap) {
             index if index == reset_index => Ok(()),
-            index => Err(format!("Permission denied: ACL bootstrap no longer allowed (reset index: {index})")),
+            index => Err(format!(
+                "Permission denied: ACL bootstrap no longer allowed (reset index: {index})"
+            )),
         }
     }
 
-    /// Whether all operations of a `WRITE` change nothing and therefore need no permission. Such a command need not be logged.
+    /// Whether all operations of a `WRITE` change nothing and therefore need no permission. Such a
+    /// command need not be logged.
     pub fn is_no_op(&self, payload: &[u8]) -> bool {
         let mut fields = FieldReader(payload);
         matches!(ops::take_header(&mut fields), Some((0, Some(_))))
@@ -193,14 +238,20 @@ impl State {
             })
     }
 
-    /// The name of a node as it was spelled at registration. Node lookups ignore case, but ACL rules do not.
+    /// The name of a node as it was spelled at registration. Node lookups ignore case, but ACL
+    /// rules do not.
     pub fn stored_name<'a>(&'a self, node: &'a str) -> &'a str {
         self.node(node).map_or(node, |node| node.name)
     }
 
-    /// Authorizes an operation again under its node's registered name, if the request spells that name differently. Node lookups
-    /// ignore case but ACL rules do not, so another spelling could otherwise bypass a rule.
-    pub(super) fn authorize_stored_name(&self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
+    /// Authorizes an operation again under its node's registered name, if the request spells that
+    /// name differently. Node lookups ignore case but ACL rules do not, so another spelling could
+    /// otherwise bypass a rule.
+    pub(super) fn authorize_stored_name(
+        &self,
+        authorizer: &Authorizer<'_>,
+        op: &Op<'_>,
+    ) -> Result<(), String> {
         if authorizer.caller.is_none() || op.is_read_only() {
             return Ok(());
         }
@@ -217,7 +268,9 @@ impl State {
             return Ok(());
         }
         match op {
-            Op::Node(..) => authorizer.require(Resource::Node, Access::ToWrite, stored_name.as_bytes()),
+            Op::Node(..) => {
+                authorizer.require(Resource::Node, Access::ToWrite, stored_name.as_bytes())
+            }
             _ => self.authorize(authorizer, &op),
         }
     }
@@ -231,26 +284,30 @@ impl State {
         if authorizer.caller.is_none() {
             return Ok(());
         }
-        let require_write = |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
+        let require_write =
+            |resource, name: &str| authorizer.require(resource, Access::ToWrite, name.as_bytes());
         let is_delete = |verb| matches!(verb, Verb::Delete | Verb::DeleteCas);
         match *op {
             Op::Key(Verb::Get | Verb::GetOrEmpty | Verb::GetTree, ..) => Ok(()),
-            // These verbs need read permission, because their result reveals information about the key.
+            // These verbs need read permission, because their result reveals information about the
+            // key.
             Op::Key(Verb::CheckSession | Verb::CheckIndex, key, _) => {
                 authorizer.require(Resource::Key, Access::ToRead, key)
             }
             Op::Key(Verb::DeleteTree, prefix, _) => authorizer.require_prefix_write(prefix),
             Op::Key(_, key, _) => authorizer.require(Resource::Key, Access::ToWrite, key),
             _ if op.is_read_only() => Ok(()),
-            // Registering a service also writes its node. That write needs no permission if it leaves the node unchanged.
+            // Registering a service also writes its node. That write needs no permission if it
+            // leaves the node unchanged.
             Op::Node(Verb::Set, node) if self.has_identical_node(&node) => Ok(()),
             Op::Node(_, node) => {
-                let existing_node = Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
+                let existing_node =
+                    Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
                 require_write(Resource::Node, existing_node.map_or(node.name, |old| old.name))?;
                 require_write(Resource::Node, node.name)
             }
-            // Servers submit these operations without a token, and so skip authorization. Any other caller needs
-            // `operator:write`.
+            // Servers submit these operations without a token, and so skip authorization. Any other
+            // caller needs `operator:write`.
             Op::ServerAlive(_) | Op::ProbeResult(..) => require_write(Resource::Operator, ""),
             Op::RegisterHost(..) => Ok(()),
             // Write permission on a node allows deleting its services and checks.
@@ -266,7 +323,11 @@ impl State {
                     None if is_delete(verb) => require_write(Resource::Node, node)?,
                     None => {}
                 }
-                if is_delete(verb) { Ok(()) } else { require_write(Resource::Service, service.name) }
+                if is_delete(verb) {
+                    Ok(())
+                } else {
+                    require_write(Resource::Service, service.name)
+                }
             }
             Op::Check(_, node, check) | Op::CheckStatus(node, check) => {
                 let old_service_id = self.check(node, check.id).map(|old| old.service);
@@ -276,16 +337,21 @@ impl State {
                 };
                 let is_new = matches!(op, Op::Check(verb, ..) if !is_delete(*verb));
                 old_service_id.map_or(Ok(()), require_owner_write)?;
-                if is_new || old_service_id.is_none() { require_owner_write(check.service) } else { Ok(()) }
+                if is_new || old_service_id.is_none() {
+                    require_owner_write(check.service)
+                } else {
+                    Ok(())
+                }
             }
             Op::CreateSession(_, session) => require_write(Resource::Session, session.node),
-            Op::DestroySession(id) => {
-                self.session(&id).map_or(Ok(()), |session| require_write(Resource::Session, session.node))
-            }
+            Op::DestroySession(id) => self
+                .session(&id)
+                .map_or(Ok(()), |session| require_write(Resource::Session, session.node)),
             Op::Grant(..) => require_write(Resource::Acl, ""),
             Op::Bootstrap(..) => Ok(()),
             Op::SetCoordinate(coordinate) => require_write(Resource::Node, coordinate.node),
-            // An unnamed query is protected only by its unguessable id. The door authorizes unnamed templates.
+            // An unnamed query is protected only by its unguessable id. The door authorizes unnamed
+            // templates.
             Op::Query(_, id, query) => {
                 let old_name = self.query(&id).map_or("", |old| old.name);
                 let mut names = [old_name, query.name].into_iter().filter(|name| !name.is_empty());

@@ -8,7 +8,8 @@ use super::records::{Id, Query};
 use super::tables::TableId;
 use super::topics::Topic;
 
-/// The keys under which the `QueryIndex` table lists this prepared query: by name, as a template, and by session.
+/// The keys under which the `QueryIndex` table lists this prepared query: by name, as a template,
+/// and by session.
 fn index_keys(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
     let name = query.name.to_ascii_lowercase();
     let tagged_key = |tag: &[u8], rest: &[u8]| [tag, rest].concat();
@@ -26,10 +27,18 @@ fn index_keys(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
 }
 
 impl Catalog {
-    pub(super) fn apply_query_op(&mut self, verb: Verb, id: &Id, requested_query: Query<'_>) -> OpOutcome {
+    pub(super) fn apply_query_op(
+        &mut self,
+        verb: Verb,
+        id: &Id,
+        requested_query: Query<'_>,
+    ) -> OpOutcome {
         let is_new = self.state.query(id).is_none();
         if is_new && verb != Verb::Set {
-            return Err(format!("Cannot modify non-existent prepared query: '{}'", format_uuid(id)));
+            return Err(format!(
+                "Cannot modify non-existent prepared query: '{}'",
+                format_uuid(id)
+            ));
         }
         if verb == Verb::Delete {
             self.delete_query(id);
@@ -77,7 +86,8 @@ impl Catalog {
 
     /// The first query that is bound to this session.
     pub(super) fn first_session_query(&self, session: &Id) -> Option<Id> {
-        let key = self.first_key_with_prefix(TableId::QueryIndex, &[b"s", &session[..]].concat())?;
+        let key =
+            self.first_key_with_prefix(TableId::QueryIndex, &[b"s", &session[..]].concat())?;
         key.last_chunk().copied()
     }
 }

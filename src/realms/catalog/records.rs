@@ -1,5 +1,6 @@
-//! The records in the catalog's tables. Only the fields that the realm indexes or compares are typed. The others are in `body`,
-//! as JSON that the door writes and the realm does not parse. The door can therefore add fields without a change to the realm.
+//! The records in the catalog's tables. Only the fields that the realm indexes or compares are
+//! typed. The others are in `body`, as JSON that the door writes and the realm does not parse. The
+//! door can therefore add fields without a change to the realm.
 
 use super::fields::{FieldReader, FieldWriter};
 
@@ -11,7 +12,8 @@ pub type Id = [u8; 16];
 pub struct Entry<'a> {
     pub create: u64,
     pub modify: u64,
-    /// The number of times that the key has been locked. The lock index and the session together identify a holder.
+    /// The number of times that the key has been locked. The lock index and the session together
+    /// identify a holder.
     pub lock_index: u64,
     pub flags: u64,
     /// The session that holds the lock.
@@ -30,7 +32,14 @@ impl<'a> Entry<'a> {
         let lock_index = fields.number()?;
         let flags = fields.number()?;
         let session = if lock_index & HAS_SESSION_BIT != 0 { Some(fields.array()?) } else { None };
-        Some(Entry { create, modify, lock_index: lock_index & !HAS_SESSION_BIT, flags, session, value: fields.0 })
+        Some(Entry {
+            create,
+            modify,
+            lock_index: lock_index & !HAS_SESSION_BIT,
+            flags,
+            session,
+            value: fields.0,
+        })
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -122,13 +131,16 @@ record! {
         /// The id of the service that is checked. Empty for a node check.
         service: text,
         output: text,
-        /// The check turns critical after this many nanoseconds without an update. 0 means that the check has no TTL.
+        /// The check turns critical after this many nanoseconds without an update. 0 means that the
+        /// check has no TTL.
         ttl: number,
-        /// The service is deregistered after the check has been critical for this many nanoseconds. 0 means never.
+        /// The service is deregistered after the check has been critical for this many nanoseconds.
+        /// 0 means never.
         deregister_after: number,
         /// The probe's settings in the door's format. Empty if the check is not probed.
         probe: text,
-        /// A hash of the service's tags. As in Consul, registering a check again under other tags counts as a change.
+        /// A hash of the service's tags. As in Consul, registering a check again under other tags
+        /// counts as a change.
         tags: number,
     }
 }
@@ -140,7 +152,8 @@ record! {
         renewed_at: number,
         /// The lifetime after a renewal, in nanoseconds. 0 means unlimited.
         ttl: number,
-        /// The lock delay: for this many nanoseconds after the session ends, its keys cannot be locked.
+        /// The lock delay: for this many nanoseconds after the session ends, its keys cannot be
+        /// locked.
         lock_delay: number,
         /// 1 if the session's keys are deleted when it ends, 0 if they are released.
         delete_keys: number,
@@ -162,7 +175,8 @@ record! {
         name: text,
         /// The id of the session that the query is bound to, or empty.
         session: bytes,
-        /// 1 if the query is a template, and otherwise 0. A template matches every name that starts with the template's name.
+        /// 1 if the query is a template, and otherwise 0. A template matches every name that starts
+        /// with the template's name.
         is_template: number,
     }
 }
@@ -192,8 +206,8 @@ impl<'a> Session<'a> {
 }
 
 record! {
-    /// An ACL record: a policy, role, token, auth method or binding rule. A policy has rules, a role also links to policies, and
-    /// a token also links to roles.
+    /// An ACL record: a policy, role, token, auth method or binding rule. A policy has rules, a
+    /// role also links to policies, and a token also links to roles.
     Grant {
         /// The name is unique among the grants of the same kind. The name of a token is its secret.
         name: text,
@@ -202,11 +216,12 @@ record! {
         /// The ids of the linked policies, concatenated.
         policies: bytes,
         roles: bytes,
-        /// The time of creation in milliseconds, by the leader's wall clock. `expires_ms` is the time of expiry, or 0 if there is
-        /// none.
+        /// The time of creation in milliseconds, by the leader's wall clock. `expires_ms` is the
+        /// time of expiry, or 0 if there is none.
         created_ms: number,
         expires_ms: number,
-        /// The lifetime in nanoseconds, counted from the cluster time `issued_at`. 0 means unlimited.
+        /// The lifetime in nanoseconds, counted from the cluster time `issued_at`. 0 means
+        /// unlimited.
         ttl: number,
         issued_at: number,
     }
@@ -222,6 +237,7 @@ impl<'a> Grant<'a> {
     }
 }
 
-/// A check with this status ends the sessions that depend on it, and marks its service as unhealthy.
+/// A check with this status ends the sessions that depend on it, and marks its service as
+/// unhealthy.
 pub const CRITICAL: &str = "critical";
 pub const PASSING: &str = "passing";

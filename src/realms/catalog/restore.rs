@@ -1,5 +1,5 @@
-//! Restores the catalog from a Consul snapshot. Operations are staged in a separate table, and one command then rebuilds the
-//! catalog from them. Readers see the old state until that command ends.
+//! Restores the catalog from a Consul snapshot. Operations are staged in a separate table, and one
+//! command then rebuilds the catalog from them. Readers see the old state until that command ends.
 
 use quorate_state::{Table, Timers};
 
@@ -18,10 +18,13 @@ use crate::{ApplyContext, Effects, Progress};
 /// The key in the `RestoreStaging` table that holds the id of the current restore.
 const RESTORE_ID_KEY: &[u8; 1] = b"w";
 
-/// Encodes the operations that register this cluster's servers again after a restore has emptied the catalog.
+/// Encodes the operations that register this cluster's servers again after a restore has emptied
+/// the catalog.
 fn server_ops(state: &State) -> Vec<u8> {
     let mut ops = Vec::new();
-    for (node, service) in state.instances(SERVER_SERVICE).filter(|(_, service)| service.id == SERVER_SERVICE) {
+    for (node, service) in
+        state.instances(SERVER_SERVICE).filter(|(_, service)| service.id == SERVER_SERVICE)
+    {
         let name = node.name;
         Op::Node(Verb::Set, Node { modify: 0, ..node }).write(&mut ops);
         if let Some(check) = state.check(name, SERF_CHECK_ID) {
@@ -36,8 +39,8 @@ fn server_ops(state: &State) -> Vec<u8> {
     ops
 }
 
-/// Encodes the operations that recreate the built-in policies and the anonymous token. They have no effect on records that the
-/// snapshot contains.
+/// Encodes the operations that recreate the built-in policies and the anonymous token. They have no
+/// effect on records that the snapshot contains.
 fn builtin_acl_ops(state: &State, index: u64) -> Vec<u8> {
     let mut ops = Vec::new();
     Op::SetIndexes(0, index).write(&mut ops);
@@ -64,7 +67,11 @@ impl Catalog {
         if is_current && slice_number == ABORT_RESTORE {
             *staging_table = Table::new();
         } else if is_current {
-            self.state.put(TableId::RestoreStaging, &[&b"o"[..], &slice_number.to_be_bytes()].concat(), fields.0);
+            self.state.put(
+                TableId::RestoreStaging,
+                &[&b"o"[..], &slice_number.to_be_bytes()].concat(),
+                fields.0,
+            );
         }
         let start = reply::begin(&mut effects.reply);
         let flags = if is_current { 0 } else { CONDITION_FAILED };
@@ -72,18 +79,26 @@ impl Catalog {
     }
 
     /// Applies `ops::RESTORE`. `is_resumed` is true after the first turn.
-    pub(super) fn restore_all(&mut self, payload: &[u8], is_resumed: bool, effects: &mut Effects) -> Progress {
+    pub(super) fn restore_all(
+        &mut self,
+        payload: &[u8],
+        is_resumed: bool,
+        effects: &mut Effects,
+    ) -> Progress {
         let mut fields = FieldReader(payload);
         let restore_id = fields.number().unwrap_or(0);
         let last_index = fields.number().unwrap_or(0);
         if !is_resumed {
-            if self.state.table(TableId::RestoreStaging).get(RESTORE_ID_KEY) != Some(&restore_id.to_le_bytes()[..]) {
+            if self.state.table(TableId::RestoreStaging).get(RESTORE_ID_KEY)
+                != Some(&restore_id.to_le_bytes()[..])
+            {
                 self.end_command(effects);
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             }
             self.save_state();
-            // Continue above both this cluster's index and the snapshot's, so that no client sees the index go backwards.
+            // Continue above both this cluster's index and the snapshot's, so that no client sees
+            // the index go backwards.
             self.execution.restored_index = self.execution.index.max(last_index.saturating_add(1));
             let server_operations = server_ops(&self.state);
             let builtin_operations = builtin_acl_ops(&self.state, self.execution.restored_index);
@@ -91,7 +106,8 @@ impl Catalog {
             self.state = State { index: self.state.index, ..State::default() };
             self.timers = Timers::default();
             self.heartbeats = Timers::default();
-            // Steps form a stack, so the servers are restored first and the built-in ACL records last.
+            // Steps form a stack, so the servers are restored first and the built-in ACL records
+            // last.
             self.execution.push_step(Step::Replay { ops: builtin_operations, offset: 0 });
             self.execution.push_step(Step::ReplayStaged(staging_table.into()));
             self.execution.push_step(Step::Replay { ops: server_operations, offset: 0 });
@@ -107,7 +123,8 @@ impl Catalog {
         self.state.topic_indexes = [index; TOPIC_COUNT];
         self.state.reaped_index = index;
         if !self.state.grants(AclKind::Token).any(|(id, _)| id != ANONYMOUS) {
-            self.state.topic_indexes[Topic::Bootstrap as usize] = 0; // Without tokens, a new bootstrap must be possible.
+            // Without tokens, a new bootstrap must be possible.
+            self.state.topic_indexes[Topic::Bootstrap as usize] = 0;
         }
         self.notify(Notification::All);
         self.end_command(effects);
@@ -115,8 +132,8 @@ impl Catalog {
         Progress::Done
     }
 
-    /// Removes the next slice of operations from `staging_table` and queues a step that applies it. Returns `None` if no slice
-    /// remains.
+    /// Removes the next slice of operations from `staging_table` and queues a step that applies it.
+    /// Returns `None` if no slice remains.
     pub(super) fn schedule_staged_slice(&mut self, staging_table: &mut Table) -> Option<()> {
         let (key, ops) = staging_table.first_from(b"o")?;
         let key = key.to_vec();
@@ -128,8 +145,8 @@ impl Catalog {
         Some(())
     }
 
-    /// Applies the operation at `offset` and advances past it. Returns `None` if no operation remains. Ignores failures, such as
-    /// a lock whose session no longer exists.
+    /// Applies the operation at `offset` and advances past it. Returns `None` if no operation
+    /// remains. Ignores failures, such as a lock whose session no longer exists.
     pub(super) fn replay(&mut self, ops: &[u8], offset: &mut usize) -> Option<()> {
         let mut fields = FieldReader(&ops[*offset..]);
         let op = Op::take(&mut fields)?;
@@ -156,7 +173,8 @@ impl CatalogImporter {
         self.catalog.stage_restore(&payload, &mut Effects::default());
     }
 
-    /// Applies the added operations and returns the catalog. `last_index` is the highest index of the source system.
+    /// Applies the added operations and returns the catalog. `last_index` is the highest index of
+    /// the source system.
     pub fn finish(mut self, last_index: u64) -> Catalog {
         let payload = [0, last_index].map(u64::to_le_bytes).concat();
         let mut effects = Effects::default();

@@ -1,4 +1,5 @@
-//! ACL rules. Each rule assigns an access level to one resource, or to all resources with a name prefix.
+//! ACL rules. Each rule assigns an access level to one resource, or to all resources with a name
+//! prefix.
 
 use super::fields::{FieldReader, FieldWriter};
 
@@ -39,8 +40,10 @@ impl Resource {
 
     /// The type's name in policies and error texts.
     pub fn as_str(self) -> &'static str {
-        ["", "acl", "keyring", "operator", "agent", "event", "key", "node", "query", "service", "session"]
-            [self as usize]
+        [
+            "", "acl", "keyring", "operator", "agent", "event", "key", "node", "query", "service",
+            "session",
+        ][self as usize]
     }
 
     pub fn has_names(self) -> bool {
@@ -106,7 +109,8 @@ impl<'a> Rule<'a> {
     }
 
     fn matches(&self, resource: Resource, name: &[u8]) -> bool {
-        self.resource == resource && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
+        self.resource == resource
+            && if self.is_exact { self.name == name } else { name.starts_with(self.name) }
     }
 
     /// Whether both rules match the same resources, so that only one of them takes effect.
@@ -115,25 +119,29 @@ impl<'a> Rule<'a> {
     }
 }
 
-/// The access level that the rules give to a name, or `None` if no rule matches. An exact rule wins, then the longest prefix.
-/// Ties are broken by the precedence of `AccessLevel`.
+/// The access level that the rules give to a name, or `None` if no rule matches. An exact rule
+/// wins, then the longest prefix. Ties are broken by the precedence of `AccessLevel`.
 pub fn level_for_name<'a>(
     rules: impl Iterator<Item = Rule<'a>>,
     resource: Resource,
     name: &[u8],
 ) -> Option<AccessLevel> {
     let matching_rules = rules.filter(|rule| rule.matches(resource, name));
-    matching_rules.map(|rule| (rule.is_exact, rule.name.len(), rule.level)).max().map(|(_, _, level)| level)
+    matching_rules
+        .map(|rule| (rule.is_exact, rule.name.len(), rule.level))
+        .max()
+        .map(|(_, _, level)| level)
 }
 
-/// The access level for writing all names with this prefix. Returns `Deny` if the rules for some name or longer prefix under it
-/// do not allow writing.
+/// The access level for writing all names with this prefix. Returns `Deny` if the rules for some
+/// name or longer prefix under it do not allow writing.
 pub fn level_for_prefix<'a>(
     rules: impl Iterator<Item = Rule<'a>> + Clone,
     resource: Resource,
     prefix: &[u8],
 ) -> Option<AccessLevel> {
-    let mut nested_rules = rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
+    let mut nested_rules =
+        rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
     let allows_write = |rule: &Rule<'a>| {
         let competing_rules = rules.clone().filter(|other| other.has_same_target(rule));
         competing_rules.map(|other| other.level).max() == Some(AccessLevel::Write)
@@ -179,17 +187,26 @@ mod tests {
             ("app/secret/open", Read),
             ("app/secret/opener", Deny),
         ] {
-            assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, name.as_bytes()), Some(level), "{name}");
+            assert_eq!(
+                level_for_name(rules.iter().copied(), Resource::Key, name.as_bytes()),
+                Some(level),
+                "{name}"
+            );
         }
         assert_eq!(level_for_name(rules.iter().copied(), Resource::Node, b"x"), None);
         rules.extend(self::rules(&[("app/", false, List), ("", false, Deny)]));
-        assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, b"app/x"), Some(Write), "the stricter of two");
+        assert_eq!(
+            level_for_name(rules.iter().copied(), Resource::Key, b"app/x"),
+            Some(Write),
+            "the stricter of two"
+        );
         assert_eq!(level_for_name(rules.iter().copied(), Resource::Key, b"x"), Some(Deny));
     }
 
     #[test]
     fn writing_a_tree_needs_permission_on_all_of_it() {
-        let base_rules = rules(&[("app/", false, Write), ("app/x/y", true, Read), ("b/", false, Read)]);
+        let base_rules =
+            rules(&[("app/", false, Write), ("app/x/y", true, Read), ("b/", false, Read)]);
         let prefix_level = |rules: &[Rule<'_>], prefix: &str| {
             level_for_prefix(rules.iter().copied(), Resource::Key, prefix.as_bytes())
         };

@@ -12,7 +12,12 @@ use super::{Catalog, SERVER_SERVICE};
 use crate::level::LOCKS_LEVEL;
 
 impl Catalog {
-    pub(super) fn apply_service_op(&mut self, verb: Verb, node: &str, requested_service: Service<'_>) -> OpOutcome {
+    pub(super) fn apply_service_op(
+        &mut self,
+        verb: Verb,
+        node: &str,
+        requested_service: Service<'_>,
+    ) -> OpOutcome {
         let modify_index = self.state.service(node, requested_service.id).map(|old| old.modify);
         match verb {
             Verb::Set => self.put_service(node, requested_service)?,
@@ -47,7 +52,8 @@ impl Catalog {
         if old_service.is_some_and(|old_service| old_service.same_content(&requested_service)) {
             return Ok(());
         }
-        let create = self.execution.create_index_for(old_service.map(|old_service| old_service.create));
+        let create =
+            self.execution.create_index_for(old_service.map(|old_service| old_service.create));
         let service = Service { create, modify: self.execution.index, ..requested_service };
         self.state.put(TableId::Services, &table_key, &service.encode());
         if let Some(old_service) =
@@ -61,7 +67,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Records that a service on `node` has changed, and wakes the blocking queries on nodes and on services.
+    /// Records that a service on `node` has changed, and wakes the blocking queries on nodes and on
+    /// services.
     fn mark_services_changed(&mut self, node: &str) {
         self.mark_changed(Topic::Services);
         self.mark_changed(Topic::Nodes);
@@ -72,7 +79,10 @@ impl Catalog {
         let instances = self.state.table_mut(TableId::Instances);
         instances.remove(&key(&[service.name, node, service.id]));
         let prefix = key(&[service.name, ""]);
-        if instances.first_from(&prefix).is_some_and(|(found_key, _)| found_key.starts_with(&prefix)) {
+        if instances
+            .first_from(&prefix)
+            .is_some_and(|(found_key, _)| found_key.starts_with(&prefix))
+        {
             return self.mark_named_changed(b's', service.name);
         }
         self.state.table_mut(TableId::Topics).remove(&topic_key(b's', service.name));
@@ -95,10 +105,16 @@ impl Catalog {
         } else {
             self.mark_changed(Topic::Services);
         }
-        self.execution.push_step(Step::DeleteChecks { node: node.into(), prefix: key(&[node, id, ""]) });
+        self.execution
+            .push_step(Step::DeleteChecks { node: node.into(), prefix: key(&[node, id, ""]) });
     }
 
-    pub(super) fn apply_check_op(&mut self, verb: Verb, node: &str, requested_check: Check<'_>) -> OpOutcome {
+    pub(super) fn apply_check_op(
+        &mut self,
+        verb: Verb,
+        node: &str,
+        requested_check: Check<'_>,
+    ) -> OpOutcome {
         let modify_index = self.state.check(node, requested_check.id).map(|old| old.modify);
         match verb {
             Verb::Set => self.set_check(node, requested_check)?,
@@ -123,25 +139,33 @@ impl Catalog {
     pub(super) fn set_status(&mut self, node: &str, requested_check: Check<'_>) -> OpOutcome {
         let record = self.state.copy_record(TableId::Checks, &key(&[node, requested_check.id]));
         let Some(old_check) = record.as_deref().and_then(Check::open) else { return Ok(false) };
-        self.set_check(node, Check { status: requested_check.status, output: requested_check.output, ..old_check })?;
+        self.set_check(
+            node,
+            Check { status: requested_check.status, output: requested_check.output, ..old_check },
+        )?;
         Ok(true)
     }
 
     /// Writes a check at a client's request, and restarts the timer of its TTL.
     fn set_check(&mut self, node: &str, requested_check: Check<'_>) -> Result<(), OpError> {
         let status_differs = |old: Check<'_>| old.status != requested_check.status;
-        let has_status_changed =
-            !requested_check.probe.is_empty() && self.state.check(node, requested_check.id).is_some_and(status_differs);
+        let has_status_changed = !requested_check.probe.is_empty()
+            && self.state.check(node, requested_check.id).is_some_and(status_differs);
         self.put_check(node, requested_check)?;
         if has_status_changed {
-            // The probing server reports only changes of the status, so it must learn the new status.
+            // The probing server reports only changes of the status, so it must learn the new
+            // status.
             self.mark_changed(Topic::Probes);
         }
         self.restart_check_ttl(node, &requested_check);
         Ok(())
     }
 
-    pub(super) fn put_check(&mut self, node: &str, requested_check: Check<'_>) -> Result<(), OpError> {
+    pub(super) fn put_check(
+        &mut self,
+        node: &str,
+        requested_check: Check<'_>,
+    ) -> Result<(), OpError> {
         if requested_check.id.is_empty()
             || ![requested_check.id, requested_check.service].into_iter().all(is_valid_name)
         {
@@ -154,10 +178,16 @@ impl Catalog {
         if !requested_check.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
-        let requested_check =
-            Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..requested_check };
+        let requested_check = Check {
+            tags: service.map_or(0, |service| hash64(service.tags.as_bytes())),
+            ..requested_check
+        };
         if requested_check.status == CRITICAL {
-            self.execution.push_step(Step::InvalidateSessions(key(&[node, requested_check.id, ""])));
+            self.execution.push_step(Step::InvalidateSessions(key(&[
+                node,
+                requested_check.id,
+                "",
+            ])));
         }
         let table_key = key(&[node, requested_check.id]);
         let old_check = self.state.copy_record(TableId::Checks, &table_key);
@@ -169,7 +199,11 @@ impl Catalog {
         let check = Check { create, modify: self.execution.index, ..requested_check };
         self.state.put(TableId::Checks, &table_key, &check.encode());
         if let Some(old_check) = old_check {
-            self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, old_check.service, old_check.id]));
+            self.state.table_mut(TableId::ChecksByService).remove(&key(&[
+                node,
+                old_check.service,
+                old_check.id,
+            ]));
         }
         self.state.put(TableId::ChecksByService, &key(&[node, check.service, check.id]), &[]);
         self.mark_changed(Topic::Checks);
@@ -186,7 +220,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Wakes the blocking queries on a check's service or, for a node check, on all services of the node.
+    /// Wakes the blocking queries on a check's service or, for a node check, on all services of the
+    /// node.
     fn mark_check_changed(&mut self, node: &str, service: &str) {
         if service.is_empty() {
             return self.execution.notify_services(node);

@@ -1,8 +1,9 @@
-//! Sessions, which hold locks on keys. A session ends when its node is deleted, one of its checks fails, or it is not renewed in
-//! time.
+//! Sessions, which hold locks on keys. A session ends when its node is deleted, one of its checks
+//! fails, or it is not renewed in time.
 //!
-//! Renewals and expiries are both commands. An expiry carries the time of the last renewal that the leader knew of, and has no
-//! effect after a newer renewal. An acknowledged renewal is therefore never lost.
+//! Renewals and expiries are both commands. An expiry carries the time of the last renewal that the
+//! leader knew of, and has no effect after a newer renewal. An acknowledged renewal is therefore
+//! never lost.
 
 use quorate_base::Nanos;
 
@@ -34,17 +35,23 @@ impl Catalog {
         }
         for check in requested_session.check_ids() {
             let stored_check = self.state.check(requested_session.node, check);
-            let stored_check = stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;
+            let stored_check =
+                stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;
             if stored_check.status == CRITICAL {
                 return Err(format!("Check '{check}' is in critical state"));
             }
         }
         let create = self.execution.create_index_for(None);
         let modify = self.execution.index;
-        let session = Session { create, modify, renewed_at: self.execution.now.0, ..requested_session };
+        let session =
+            Session { create, modify, renewed_at: self.execution.now.0, ..requested_session };
         self.state.put(TableId::Sessions, &id, &session.encode());
         for check in std::iter::once("").chain(requested_session.check_ids()) {
-            self.state.put(TableId::SessionBindings, &binding_key(requested_session.node, check, &id), &[]);
+            self.state.put(
+                TableId::SessionBindings,
+                &binding_key(requested_session.node, check, &id),
+                &[],
+            );
         }
         if requested_session.ttl > 0 {
             self.execution.timers.push((id, Nanos(requested_session.ttl)));
@@ -60,7 +67,11 @@ impl Catalog {
         let Some(session) = Session::open(&record) else { return };
         self.state.table_mut(TableId::Sessions).remove(id);
         for check in std::iter::once("").chain(session.check_ids()) {
-            self.state.table_mut(TableId::SessionBindings).remove(&binding_key(session.node, check, id));
+            self.state.table_mut(TableId::SessionBindings).remove(&binding_key(
+                session.node,
+                check,
+                id,
+            ));
         }
         self.execution.timers.push((*id, Nanos(0)));
         if self.first_session_query(id).is_some() {
@@ -86,8 +97,8 @@ impl Catalog {
             };
             // Renewing a session needs the same permission as destroying it.
             let authorizer = self.state.authorizer(caller);
-            if let Err(error) =
-                authorizer.and_then(|authorizer| self.state.authorize(&authorizer, &Op::DestroySession(id)))
+            if let Err(error) = authorizer
+                .and_then(|authorizer| self.state.authorize(&authorizer, &Op::DestroySession(id)))
             {
                 effects.reply.push(2);
                 effects.reply.put_text(&error);
@@ -105,7 +116,8 @@ impl Catalog {
 
     fn restart_session_timer(&mut self, id: &Id, session: &Session<'_>) {
         if session.ttl > 0 && !self.timers.renew(session_timer_id(id), Nanos(session.renewed_at)) {
-            // The leader has already proposed an expiry, which this renewal overrides. Start a new timer.
+            // The leader has already proposed an expiry, which this renewal overrides. Start a new
+            // timer.
             self.timers.set(session_timer_id(id), Nanos(session.ttl), Nanos(session.renewed_at));
         }
     }
@@ -122,19 +134,26 @@ impl Catalog {
                     self.save_state();
                     self.destroy_session(&id);
                 }
-            } else if self.state.grant(AclKind::Token, &id).is_some_and(|token| token.issued_at == last_renewal) {
+            } else if self
+                .state
+                .grant(AclKind::Token, &id)
+                .is_some_and(|token| token.issued_at == last_renewal)
+            {
                 self.delete_grant(AclKind::Token, &id);
             }
         }
         self.finish(effects)
     }
 
-    /// Returns the payload of the `EXPIRE` command for the session or token with this timer id, or `None` if it no longer exists.
+    /// Returns the payload of the `EXPIRE` command for the session or token with this timer id, or
+    /// `None` if it no longer exists.
     pub(super) fn expire_payload(&self, timer: u64) -> Option<Vec<u8>> {
         let id_prefix = timer.to_be_bytes();
         let entry = self.state.table(TableId::Sessions).first_from(&id_prefix);
         if let Some((id, record)) = entry.filter(|(id, _)| id.starts_with(&id_prefix)) {
-            return Some([&id.to_vec()[..], &Session::open(record)?.renewed_at.to_le_bytes()].concat());
+            return Some(
+                [&id.to_vec()[..], &Session::open(record)?.renewed_at.to_le_bytes()].concat(),
+            );
         }
         let (id, token) = self.state.token_by_id_prefix(&id_prefix)?;
         Some([&id[..], &token.issued_at.to_le_bytes()].concat())

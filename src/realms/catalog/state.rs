@@ -1,4 +1,5 @@
-//! The catalog's state. Commands modify it, while the edges serve reads from cheap immutable copies.
+//! The catalog's state. Commands modify it, while the edges serve reads from cheap immutable
+//! copies.
 
 use std::ops::Bound;
 
@@ -7,7 +8,9 @@ use quorate_state::{KeyTooLong, Table, TableKey};
 use super::dual_index;
 use super::fields::FieldReader;
 use super::keys::tombstone_key;
-use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session};
+use super::records::{
+    AutopilotConfig, Check, Coordinate, Entry, Event, Id, Node, Query, Service, Session,
+};
 use super::tables::{TABLE_COUNT, TableId, key};
 use super::topics::{TOPIC_COUNT, Topic};
 
@@ -18,10 +21,11 @@ pub struct State {
     pub(super) index: u64,
     /// The index of the last change to each `Topic`.
     pub(super) topic_indexes: [u64; TOPIC_COUNT],
-    /// The index of the newest tombstone that has been discarded. No key listing reports a lower index.
+    /// The index of the newest tombstone that has been discarded. No key listing reports a lower
+    /// index.
     pub(super) reaped_index: u64,
-    /// Set if the running operation could not write a record because its key was too long. The operation then fails, and its
-    /// command rolls back.
+    /// Set if the running operation could not write a record because its key was too long. The
+    /// operation then fails, and its command rolls back.
     pub(super) write_error: Option<KeyTooLong>,
 }
 
@@ -73,7 +77,8 @@ impl State {
 
     /// The numbers of nodes, service instances, sessions and keys.
     pub fn counts(&self) -> [u64; 4] {
-        [TableId::Nodes, TableId::Services, TableId::Sessions, TableId::Keys].map(|table_id| self.table(table_id).len())
+        [TableId::Nodes, TableId::Services, TableId::Sessions, TableId::Keys]
+            .map(|table_id| self.table(table_id).len())
     }
 
     /// The index of the topic's last change.
@@ -92,11 +97,14 @@ impl State {
         self.named_topic_index(b's', name).unwrap_or_else(|| self.missing_service_index(&topics))
     }
 
-    /// The index to report for a service without instances. It is the last index at which any service lost its last instance. If
-    /// that has never happened, it is the index of the last change to one of `topics`.
+    /// The index to report for a service without instances. It is the last index at which any
+    /// service lost its last instance. If that has never happened, it is the index of the last
+    /// change to one of `topics`.
     fn missing_service_index(&self, topics: &[Topic]) -> u64 {
         let max_index = || topics.iter().map(|&topic| self.topic_index(topic)).max().unwrap_or(0);
-        Some(self.topic_index(Topic::ServiceDeleted)).filter(|&index| index > 0).unwrap_or_else(max_index)
+        Some(self.topic_index(Topic::ServiceDeleted))
+            .filter(|&index| index > 0)
+            .unwrap_or_else(max_index)
     }
 
     pub fn node_index(&self, name: &str) -> u64 {
@@ -108,16 +116,22 @@ impl State {
         value.try_into().map(u64::from_le_bytes).ok()
     }
 
-    /// The index of the last deletion of a key with this prefix. The result is never below `reaped_index`.
+    /// The index of the last deletion of a key with this prefix. The result is never below
+    /// `reaped_index`.
     pub fn tombstone_index(&self, prefix: &[u8]) -> u64 {
-        let deletion_indexes = [true, false]
-            .map(|is_tree| dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree)));
+        let deletion_indexes = [true, false].map(|is_tree| {
+            dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree))
+        });
         deletion_indexes[0].max(deletion_indexes[1]).max(self.reaped_index)
     }
 
-    /// The index of the last deletion of a whole tree that contains this prefix, or 0 if there is none.
+    /// The index of the last deletion of a whole tree that contains this prefix, or 0 if there is
+    /// none.
     pub fn enclosing_tombstone_index(&self, prefix: &[u8]) -> u64 {
-        dual_index::max_number_of_prefixes(self.table(TableId::Tombstones), &tombstone_key(prefix, true))
+        dual_index::max_number_of_prefixes(
+            self.table(TableId::Tombstones),
+            &tombstone_key(prefix, true),
+        )
     }
 
     /// The index up to which tombstones may have been discarded.
@@ -125,12 +139,15 @@ impl State {
         self.reaped_index
     }
 
-    /// The deletions after the index `since`, oldest first, as (index, whether a whole prefix was deleted, key or prefix).
+    /// The deletions after the index `since`, oldest first, as (index, whether a whole prefix was
+    /// deleted, key or prefix).
     pub fn deletions(&self, since: u64) -> impl Iterator<Item = (u64, bool, Vec<u8>)> {
-        dual_index::entries_after(self.table(TableId::Tombstones), since).filter_map(|(index, table_key)| {
-            let (tag, key) = table_key.split_first()?;
-            Some((index, *tag == b't', key.to_vec()))
-        })
+        dual_index::entries_after(self.table(TableId::Tombstones), since).filter_map(
+            |(index, table_key)| {
+                let (tag, key) = table_key.split_first()?;
+                Some((index, *tag == b't', key.to_vec()))
+            },
+        )
     }
 
     pub fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
@@ -153,7 +170,11 @@ impl State {
     }
 
     /// The entries whose keys start with `prefix` and are not below `from`, in key order.
-    pub fn entries<'a>(&'a self, prefix: &'a [u8], from: &[u8]) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
+    pub fn entries<'a>(
+        &'a self,
+        prefix: &'a [u8],
+        from: &[u8],
+    ) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
         let records = self.table(TableId::Keys).ascend(Bound::Included(from.max(prefix)));
         records
             .take_while(move |(key, _)| key.starts_with(prefix))
@@ -168,7 +189,9 @@ impl State {
     ) -> impl Iterator<Item = (Vec<u8>, &'a [u8])> + use<'a> {
         let start = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
         let records = self.table(table_id).ascend(Bound::Included(&start));
-        records.map(|(key, record)| (key.to_vec(), record)).take_while(move |(key, _)| key.starts_with(&start))
+        records
+            .map(|(key, record)| (key.to_vec(), record))
+            .take_while(move |(key, _)| key.starts_with(&start))
     }
 
     pub fn node(&self, name: &str) -> Option<Node<'_>> {
@@ -203,12 +226,17 @@ impl State {
 
     /// Every service instance with its node, ordered by node name.
     pub fn services(&self) -> impl Iterator<Item = (Node<'_>, Service<'_>)> {
-        self.nodes().flat_map(|node| self.node_services(node.name).map(move |service| (node, service)))
+        self.nodes()
+            .flat_map(|node| self.node_services(node.name).map(move |service| (node, service)))
     }
 
     /// The instances of a service, ordered by node.
-    pub fn instances<'a>(&'a self, name: &str) -> impl Iterator<Item = (Node<'a>, Service<'a>)> + use<'a> {
-        self.scan_prefix(TableId::Instances, &[name]).filter_map(|(table_key, _)| self.instance(&table_key))
+    pub fn instances<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl Iterator<Item = (Node<'a>, Service<'a>)> + use<'a> {
+        self.scan_prefix(TableId::Instances, &[name])
+            .filter_map(|(table_key, _)| self.instance(&table_key))
     }
 
     /// Returns the node and the service that a key of the `Instances` table names.
@@ -230,12 +258,18 @@ impl State {
     }
 
     /// The checks of one service on a node, or the node's own checks if `service` is empty.
-    pub fn service_checks<'a>(&'a self, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+    pub fn service_checks<'a>(
+        &'a self,
+        node: &str,
+        service: &str,
+    ) -> impl Iterator<Item = Check<'a>> + use<'a> {
         let node = node.to_string();
-        self.scan_prefix(TableId::ChecksByService, &[&node, service]).filter_map(move |(found_key, _)| {
-            let id = found_key.rsplit(|byte| *byte == 0).next()?;
-            self.check(&node, std::str::from_utf8(id).ok()?)
-        })
+        self.scan_prefix(TableId::ChecksByService, &[&node, service]).filter_map(
+            move |(found_key, _)| {
+                let id = found_key.rsplit(|byte| *byte == 0).next()?;
+                self.check(&node, std::str::from_utf8(id).ok()?)
+            },
+        )
     }
 
     pub fn session(&self, id: &Id) -> Option<Session<'_>> {
@@ -244,7 +278,8 @@ impl State {
 
     pub fn sessions(&self) -> impl Iterator<Item = (Id, Session<'_>)> {
         let records = self.table(TableId::Sessions).ascend(Bound::Unbounded);
-        records.filter_map(|(id, record)| Some((id.to_vec().try_into().ok()?, Session::open(record)?)))
+        records
+            .filter_map(|(id, record)| Some((id.to_vec().try_into().ok()?, Session::open(record)?)))
     }
 
     pub fn coordinate(&self, node: &str) -> Option<Coordinate<'_>> {
@@ -255,12 +290,15 @@ impl State {
         self.table(TableId::Queries).get(id).and_then(Query::open)
     }
 
-    /// Finds the prepared query with this name. If there is none, finds the template whose name is the longest prefix of `name`.
+    /// Finds the prepared query with this name. If there is none, finds the template whose name is
+    /// the longest prefix of `name`.
     pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
         let table = self.table(TableId::QueryIndex);
         let template_key = topic_key(b't', name);
         let mut prefixes = (1..=template_key.len()).rev().map(|end| &template_key[..end]);
-        let id = table.get(&topic_key(b'n', name)).or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
+        let id = table
+            .get(&topic_key(b'n', name))
+            .or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
         let id = id.try_into().ok()?;
         Some((id, self.query(&id)?))
     }
@@ -271,7 +309,8 @@ impl State {
 
     /// The most recent user events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event<'_>> {
-        let records: Vec<_> = self.table(TableId::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
+        let records: Vec<_> =
+            self.table(TableId::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
         records.into_iter().filter_map(Event::open)
     }
 
@@ -282,8 +321,8 @@ impl State {
         self.table_mut(TableId::Meta).put(b"m", &record);
     }
 
-    /// Loads the indexes that `write_counters` stored. Returns `None` if they are malformed, or missing from a non-empty state.
-    /// Topics that an older snapshot lacks get index 0.
+    /// Loads the indexes that `write_counters` stored. Returns `None` if they are malformed, or
+    /// missing from a non-empty state. Topics that an older snapshot lacks get index 0.
     pub(super) fn read_counters(&mut self) -> Option<()> {
         let Some(record) = self.table(TableId::Meta).get(b"m") else {
             return self.tables.iter().all(Table::is_empty).then_some(());
@@ -299,8 +338,9 @@ impl State {
     }
 }
 
-/// Returns the table key for a name, prefixed with a tag. The `Topics` table uses the tag `n` for a node and `s` for a service.
-/// The `QueryIndex` table uses `n` for a query's name and `t` for a template's.
+/// Returns the table key for a name, prefixed with a tag. The `Topics` table uses the tag `n` for a
+/// node and `s` for a service. The `QueryIndex` table uses `n` for a query's name and `t` for a
+/// template's.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     let mut tagged_key = key(&[name]);
     tagged_key.insert(0, tag);
@@ -311,8 +351,8 @@ pub(super) fn node_id_key(id: &str) -> Vec<u8> {
     key(&["i", id])
 }
 
-/// Returns the key in the `NodeIndex` table for the node with this address and the create index `create_index`. If that is
-/// `None`, returns the prefix of all keys for this address.
+/// Returns the key in the `NodeIndex` table for the node with this address and the create index
+/// `create_index`. If that is `None`, returns the prefix of all keys for this address.
 pub(super) fn node_address_key(address: &str, create_index: Option<u64>) -> Vec<u8> {
     let mut key = key(&["a", address, ""]);
     key.extend(create_index.into_iter().flat_map(u64::to_be_bytes));

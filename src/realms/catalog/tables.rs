@@ -1,10 +1,12 @@
 //! The realm's tables. Add new tables at the end, because snapshots identify tables by number.
 //!
-//! Names are case-insensitive. Keys hold them in lower case, separated by zero bytes. `records` defines the values.
+//! Names are case-insensitive. Keys hold them in lower case, separated by zero bytes. `records`
+//! defines the values.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableId {
-    /// Holds the realm's index and the index of each `Topic` under the key `m`, and the `AutopilotConfig` under `s`.
+    /// Holds the realm's index and the index of each `Topic` under the key `m`, and the
+    /// `AutopilotConfig` under `s`.
     Meta,
     /// Maps the name of a node or service (see `state::topic_key`) to the index of its last change.
     Topics,
@@ -26,12 +28,13 @@ pub enum TableId {
     ChecksByService,
     /// Maps a session id to its `Session`.
     Sessions,
-    /// A set of (node, check id, session id). The session ends with that check, or with the node if the check id is empty.
+    /// A set of (node, check id, session id). The session ends with that check, or with the node if
+    /// the check id is empty.
     SessionBindings,
     /// A set of (session id, locked key).
     SessionLocks,
-    /// The keys that cannot be locked because of a lock delay, each with the cluster time at which its delay ends. See
-    /// `dual_index`.
+    /// The keys that cannot be locked because of a lock delay, each with the cluster time at which
+    /// its delay ends. See `dual_index`.
     LockDelays,
     /// Maps a node name to its `Coordinate`.
     Coordinates,
@@ -51,21 +54,24 @@ pub enum TableId {
     GrantNames,
     /// The ids of the running heartbeat timers. See `heartbeats`.
     Heartbeats,
-    /// A set of (node, server), where the server has reported that it cannot reach the node's host. See `owners`.
+    /// A set of (node, server), where the server has reported that it cannot reach the node's host.
+    /// See `owners`.
     Suspicions,
 }
 
 pub const TABLE_COUNT: usize = TableId::Suspicions as usize + 1;
 
-/// The maximum size in bytes of a name, such as that of a node or service. `KEY_MAX` is the limit for keys of the KV store.
+/// The maximum size in bytes of a name, such as that of a node or service. `KEY_MAX` is the limit
+/// for keys of the KV store.
 pub const NAME_MAX: usize = 4 << 10;
 pub const KEY_MAX: usize = 16 << 10;
 
-/// Builds a table key from names: in lower case, separated by zero bytes. An empty last name yields the prefix of all keys that
-/// start with the other names.
+/// Builds a table key from names: in lower case, separated by zero bytes. An empty last name yields
+/// the prefix of all keys that start with the other names.
 pub fn key(names: &[&str]) -> Vec<u8> {
     let mut key = names.join("\0").into_bytes();
-    // Convert only ASCII letters to lower case. Unicode's case rules may differ between releases, and all replicas must agree.
+    // Convert only ASCII letters to lower case. Unicode's case rules may differ between releases,
+    // and all replicas must agree.
     key.make_ascii_lowercase();
     key
 }

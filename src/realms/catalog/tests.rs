@@ -34,14 +34,19 @@ impl Harness {
 
     /// Creates a harness in which no reader has subscribed to changes.
     fn unwatched() -> Harness {
-        let mut harness = Harness { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
+        let mut harness =
+            Harness { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
         harness.raise_level(crate::machine::OLDEST_LEVEL);
-        harness.write(&[Op::Node(Verb::Set, Node { name: "n1", address: "10.0.0.1", ..Node::default() })]);
+        harness.write(&[Op::Node(
+            Verb::Set,
+            Node { name: "n1", address: "10.0.0.1", ..Node::default() },
+        )]);
         harness
     }
 
     fn raise_level(&mut self, level: u16) {
-        let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+        let envelope =
+            Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
         let command = Command { envelope, payload: &level.to_le_bytes() };
         assert_eq!(self.apply_turn(&command, &mut Effects::default()), ApplyResult::Done);
     }
@@ -54,7 +59,8 @@ impl Harness {
     fn command(&mut self, kind: u8, payload: &[u8]) -> (u16, Vec<u8>) {
         let mut effects = Effects::new(true);
         self.turns = 1;
-        while self.apply_turn(&catalog_command(kind, payload), &mut effects) == ApplyResult::Pending {
+        while self.apply_turn(&catalog_command(kind, payload), &mut effects) == ApplyResult::Pending
+        {
             self.turns += 1;
         }
         self.changes = effects.changes;
@@ -92,7 +98,8 @@ impl Harness {
         Command::decode_all(&out).map(|command| command.payload.to_vec()).collect()
     }
 
-    /// Advances the time, and applies the `HEARTBEAT_MISSED` command of the first timer that has expired by then.
+    /// Advances the time, and applies the `HEARTBEAT_MISSED` command of the first timer that has
+    /// expired by then.
     fn miss_heartbeat_after(&mut self, seconds: u64) {
         self.now += seconds * SECOND;
         let expiries = self.due_commands();
@@ -101,7 +108,10 @@ impl Harness {
 }
 
 fn catalog_command(kind: u8, payload: &[u8]) -> Command<'_> {
-    Command { envelope: Envelope { realm: RealmId::Catalog as u8, kind, ..Envelope::default() }, payload }
+    Command {
+        envelope: Envelope { realm: RealmId::Catalog as u8, kind, ..Envelope::default() },
+        payload,
+    }
 }
 
 fn key_op<'a>(verb: Verb, key: &'a str, value: &'a str) -> Op<'a> {
@@ -113,7 +123,8 @@ fn lock_op<'a>(verb: Verb, key: &'a str, session: u8) -> Op<'a> {
 }
 
 fn session_op(id: u8, delete_keys: u64, lock_delay: u64) -> Op<'static> {
-    let session = Session { node: "n1", ttl: 20 * SECOND, lock_delay, delete_keys, ..Session::default() };
+    let session =
+        Session { node: "n1", ttl: 20 * SECOND, lock_delay, delete_keys, ..Session::default() };
     Op::CreateSession([id; 16], session)
 }
 
@@ -129,18 +140,24 @@ fn the_index_advances_only_on_real_changes() {
     harness.write(&[key_op(Verb::Set, "b", "1"), key_op(Verb::Set, "c", "1")]);
     let state = harness.state();
     assert_eq!([b"b", b"c"].map(|key| state.entry(key).unwrap().modify), [start_index + 2; 2]);
-    let expected = [Notification::Topic(Topic::Keys as u8), Notification::Key(b"b"), Notification::Key(b"c")];
+    let expected =
+        [Notification::Topic(Topic::Keys as u8), Notification::Key(b"b"), Notification::Key(b"c")];
     assert_eq!(Notification::decode_all(&harness.changes).collect::<Vec<_>>(), expected);
 }
 
 #[test]
 fn a_failed_condition_changes_nothing() {
     let mut harness = Harness::new();
-    let cas_op = |index| Op::Key(Verb::Cas, b"a", Entry { modify: index, value: b"x", ..Entry::default() });
-    assert!(!harness.write(&[cas_op(7)]) && harness.write(&[cas_op(0)]) && !harness.write(&[cas_op(0)]));
+    let cas_op =
+        |index| Op::Key(Verb::Cas, b"a", Entry { modify: index, value: b"x", ..Entry::default() });
+    assert!(
+        !harness.write(&[cas_op(7)]) && harness.write(&[cas_op(0)]) && !harness.write(&[cas_op(0)])
+    );
     let index = harness.state().entry(b"a").unwrap().modify;
-    let (flags, error) = harness
-        .write_with_flags(FLAG_TXN, &[key_op(Verb::Set, "b", ""), cas_op(index + 1), key_op(Verb::Get, "c", "")]);
+    let (flags, error) = harness.write_with_flags(
+        FLAG_TXN,
+        &[key_op(Verb::Set, "b", ""), cas_op(index + 1), key_op(Verb::Get, "c", "")],
+    );
     assert_eq!(flags, REJECTED);
     assert!(error.contains("failed to set key \"a\", index is stale"), "{error}");
     assert!(error.contains("key \"c\" doesn't exist"), "{error}");
@@ -151,13 +168,22 @@ fn a_failed_condition_changes_nothing() {
 #[test]
 fn lock_has_one_holder_and_lock_index_never_decreases() {
     let mut harness = Harness::new();
-    assert!(harness.write(&[session_op(1, 0, 5 * SECOND)]) && harness.write(&[session_op(2, 0, 0)]));
-    assert!(harness.write(&[lock_op(Verb::Lock, "a", 1)]) && !harness.write(&[lock_op(Verb::Lock, "a", 2)]));
+    assert!(
+        harness.write(&[session_op(1, 0, 5 * SECOND)]) && harness.write(&[session_op(2, 0, 0)])
+    );
+    assert!(
+        harness.write(&[lock_op(Verb::Lock, "a", 1)])
+            && !harness.write(&[lock_op(Verb::Lock, "a", 2)])
+    );
     assert!(harness.write(&[key_op(Verb::Set, "a", "by anybody")]));
-    let lock_state =
-        |harness: &Harness| harness.state().entry(b"a").map(|entry| (entry.lock_index, entry.session)).unwrap();
+    let lock_state = |harness: &Harness| {
+        harness.state().entry(b"a").map(|entry| (entry.lock_index, entry.session)).unwrap()
+    };
     assert_eq!(lock_state(&harness), (1, Some([1; 16])));
-    assert!(!harness.write(&[lock_op(Verb::Unlock, "a", 2)]) && harness.write(&[lock_op(Verb::Unlock, "a", 1)]));
+    assert!(
+        !harness.write(&[lock_op(Verb::Unlock, "a", 2)])
+            && harness.write(&[lock_op(Verb::Unlock, "a", 1)])
+    );
     assert!(harness.write(&[lock_op(Verb::Lock, "a", 1)]));
     assert_eq!(lock_state(&harness).0, 2);
     harness.write(&[Op::DestroySession([1; 16])]);
@@ -182,7 +208,10 @@ fn a_session_expires_unless_it_is_renewed() {
     let (_, body) = harness.command(ops::RENEW, &[&[0][..], &[1; 16], &[0], &[2; 16]].concat());
     assert_eq!((body[0], *body.last().unwrap()), (1, 0), "the second is unknown");
     harness.command(ops::EXPIRE, &expiries[0]);
-    assert!(harness.state().session(&[1; 16]).is_some(), "it was renewed after its end was proposed");
+    assert!(
+        harness.state().session(&[1; 16]).is_some(),
+        "it was renewed after its end was proposed"
+    );
     assert!(harness.due_commands().is_empty());
     harness.now += 20 * SECOND;
     let expiries = harness.due_commands();
@@ -201,8 +230,9 @@ fn check_op<'a>(id: &'a str, service: &'a str, status: &'a str) -> Op<'a> {
 #[test]
 fn a_check_that_is_registered_under_other_tags_has_changed() {
     let mut harness = Harness::new();
-    let service_with_tags =
-        |tags| Op::Service(Verb::Set, "n1", Service { id: "w", name: "w", tags, ..Service::default() });
+    let service_with_tags = |tags| {
+        Op::Service(Verb::Set, "n1", Service { id: "w", name: "w", tags, ..Service::default() })
+    };
     let mut register = |tags| {
         harness.write(&[service_with_tags(tags), check_op("c", "w", "passing")]);
         harness.state().check("n1", "c").unwrap().modify
@@ -219,7 +249,9 @@ fn dependent_records_are_removed_in_cascade() {
     assert_eq!(harness.state().instances("web").count(), 2);
     let mut checks = Vec::new();
     fields::FieldWriter::put_text(&mut checks, "c");
-    let bound_session = |id: Id| Op::CreateSession(id, Session { node: "N1", checks: &checks, ..Session::default() });
+    let bound_session = |id: Id| {
+        Op::CreateSession(id, Session { node: "N1", checks: &checks, ..Session::default() })
+    };
     harness.write(&[bound_session([1; 16])]);
     harness.write(&[check_op("c", "w1", "critical")]);
     assert!(harness.state().session(&[1; 16]).is_none(), "its check is critical");
@@ -228,24 +260,32 @@ fn dependent_records_are_removed_in_cascade() {
     harness.write(&[check_op("c", "w1", "passing"), bound_session([2; 16])]);
     let index_before = harness.state().service_index("web");
     harness.write(&[check_op("host", "", "warning")]);
-    assert!(harness.state().service_index("web") > index_before, "a node's check concerns all its services");
+    assert!(
+        harness.state().service_index("web") > index_before,
+        "a node's check concerns all its services"
+    );
     harness.write(&[Op::Service(Verb::Delete, "n1", Service { id: "W1", ..Service::default() })]);
     let state = harness.state();
     assert!(state.check("n1", "c").is_none() && state.session(&[2; 16]).is_none());
     harness.write(&[session_op(3, 0, 0)]);
     harness.write(&[Op::Node(Verb::Delete, Node { name: "n1", ..Node::default() })]);
     let state = harness.state();
-    let remaining_counts = (state.nodes().count(), state.instances("web").count(), state.sessions().count());
+    let remaining_counts =
+        (state.nodes().count(), state.instances("web").count(), state.sessions().count());
     assert_eq!(remaining_counts, (0, 0, 0));
-    assert_eq!(state.service_index("web"), state.index(), "its readers are notified of the deletion");
+    assert_eq!(
+        state.service_index("web"),
+        state.index(),
+        "its readers are notified of the deletion"
+    );
     use TableId::*;
     for table_id in [Instances, Checks, ChecksByService, SessionBindings, NodeIndex, Topics] {
         assert!(state.table(table_id).is_empty(), "{table_id:?}");
     }
 }
 
-/// A reader subscribes between two turns of a command, after the first turn has recorded no notifications. The reader must still
-/// be woken when the command ends.
+/// A reader subscribes between two turns of a command, after the first turn has recorded no
+/// notifications. The reader must still be woken when the command ends.
 #[test]
 fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     let mut harness = Harness::unwatched();
@@ -259,7 +299,10 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     assert_eq!(harness.apply_turn(&command, &mut effects), ApplyResult::Pending);
     assert_eq!(harness.machine.catalog_view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(), 1_000);
     while harness.apply_turn(&command, &mut effects) == ApplyResult::Pending {}
-    assert!(Notification::decode_all(&effects.changes).any(|notification| notification == Notification::All));
+    assert!(
+        Notification::decode_all(&effects.changes)
+            .any(|notification| notification == Notification::All)
+    );
 }
 
 #[test]
@@ -274,13 +317,18 @@ fn a_long_command_takes_many_turns_but_appears_atomic() {
     key_op(Verb::DeleteTree, "t/", "").write(&mut payload);
     let mut effects = Effects::new(true);
     let mut turns = 0;
-    while harness.apply_turn(&catalog_command(WRITE, &payload), &mut effects) == ApplyResult::Pending {
+    while harness.apply_turn(&catalog_command(WRITE, &payload), &mut effects)
+        == ApplyResult::Pending
+    {
         turns += 1;
         assert_eq!(harness.state().entries(b"t/", b"").count(), 2000);
     }
     assert!(turns > 5, "{turns}");
     let state = harness.state();
-    assert_eq!((state.entries(b"t/", b"").count(), state.tombstone_index(b"t/")), (0, state.index()));
+    assert_eq!(
+        (state.entries(b"t/", b"").count(), state.tombstone_index(b"t/")),
+        (0, state.index())
+    );
 }
 
 #[test]
@@ -296,7 +344,10 @@ fn prefix_index_never_decreases() {
         harness.write(&[key_op(Verb::Set, &name, "1")]);
         harness.write(&[key_op(Verb::Delete, &name, "")]);
     }
-    assert!(harness.state().tombstone_index(b"p/") >= deletion_index, "the index outlives the tombstone");
+    assert!(
+        harness.state().tombstone_index(b"p/") >= deletion_index,
+        "the index outlives the tombstone"
+    );
     assert!(harness.state().table(TableId::Tombstones).len() <= 8193);
 }
 
@@ -324,8 +375,15 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     let mut harness = Harness::new();
     let ttl = 10 * SECOND;
     let deregister_after = 60 * SECOND;
-    let check =
-        Check { id: "c", service: "w1", status: "passing", output: "fine", ttl, deregister_after, ..Check::default() };
+    let check = Check {
+        id: "c",
+        service: "w1",
+        status: "passing",
+        output: "fine",
+        ttl,
+        deregister_after,
+        ..Check::default()
+    };
     harness.write(&[service_op("w1"), Op::Check(Verb::Set, "n1", check)]);
     harness.machine.on_become_leader(Nanos(harness.now));
     let timer = harness.state().check_ttl_timer("n1", "C").unwrap();
@@ -335,7 +393,10 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     assert!(harness.due_commands().is_empty(), "it was refreshed, and nothing was written");
     harness.now += SECOND;
     let stale_expiries = harness.due_commands();
-    assert!(!harness.machine.keep_alive(RealmId::Catalog as u8, timer, Nanos(harness.now)), "too late");
+    assert!(
+        !harness.machine.keep_alive(RealmId::Catalog as u8, timer, Nanos(harness.now)),
+        "too late"
+    );
     harness.write(&[Op::CheckStatus("n1", check)]);
     harness.command(ops::HEARTBEAT_MISSED, &stale_expiries[0]);
     assert_eq!(harness.state().check("n1", "c").unwrap().status, "passing", "a refresh came first");
@@ -346,14 +407,17 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     assert_eq!((stored_check.status, stored_check.output), ("critical", output));
     assert!(harness.state().check_ttl_timer("n1", "c").is_none(), "the refresh timer is removed");
     harness.miss_heartbeat_after(60);
-    assert!(harness.state().service("n1", "w1").is_none() && harness.state().check("n1", "c").is_none());
+    assert!(
+        harness.state().service("n1", "w1").is_none() && harness.state().check("n1", "c").is_none()
+    );
     assert!(harness.state().table(TableId::Heartbeats).is_empty());
 }
 
 #[test]
 fn a_silent_server_is_no_longer_treated_as_alive() {
     let mut harness = Harness::new();
-    let server = Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", ..Service::default() };
+    let server =
+        Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", ..Service::default() };
     harness.write(&[Op::Service(Verb::Set, "n1", server), Op::ServerAlive("n1")]);
     harness.machine.on_become_leader(Nanos(harness.now));
     harness.now += SECOND;
@@ -369,17 +433,26 @@ fn a_silent_server_is_no_longer_treated_as_alive() {
 #[test]
 fn only_results_from_the_owner_of_a_check_count() {
     let mut harness = Harness::new();
-    let server = Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", ..Service::default() };
+    let server =
+        Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", ..Service::default() };
     let servers = ["s1", "s2", "s3"];
     for name in servers {
         let node = Node { name, address: "10.0.0.9", ..Node::default() };
-        harness.write(&[Op::Node(Verb::Set, node), Op::Service(Verb::Set, name, server), Op::ServerAlive(name)]);
+        harness.write(&[
+            Op::Node(Verb::Set, node),
+            Op::Service(Verb::Set, name, server),
+            Op::ServerAlive(name),
+        ]);
     }
     let probed_check = |id| Check { id, status: "passing", probe: "x", ..Check::default() };
     harness.write(&["c", SERF_CHECK_ID].map(|id| Op::Check(Verb::Set, "n1", probed_check(id))));
     harness.write(&[Op::Check(Verb::Set, "s2", probed_check("c"))]);
     let owners = |harness: &Harness, node: &str, check: &str| -> Vec<String> {
-        owners::owners(&harness.state().servers(), node, check).into_iter().flatten().map(str::to_owned).collect()
+        owners::owners(&harness.state().servers(), node, check)
+            .into_iter()
+            .flatten()
+            .map(str::to_owned)
+            .collect()
     };
     assert_eq!(owners(&harness, "s2", "c"), ["s2"], "a server on the check's node owns the check");
     let owner = owners(&harness, "n1", "c").pop().unwrap();

@@ -1,5 +1,5 @@
-//! The topics that blocking queries wait on. Each topic has the index of its last change. The table shows which kinds of change
-//! (columns) wake the queries on each topic (rows).
+//! The topics that blocking queries wait on. Each topic has the index of its last change. The table
+//! shows which kinds of change (columns) wake the queries on each topic (rows).
 //!
 //! | topic | key | session | node | service | check |
 //! |---|---|---|---|---|---|
@@ -15,8 +15,8 @@
 
 use super::fields::{FieldReader, FieldWriter};
 
-/// A topic that covers a whole kind of change, unlike the topics of single nodes and services. Most of these topics correspond to
-/// a table in Consul. Add new topics at the end.
+/// A topic that covers a whole kind of change, unlike the topics of single nodes and services. Most
+/// of these topics correspond to a table in Consul. Add new topics at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Topic {
@@ -36,7 +36,8 @@ pub enum Topic {
     Grants,
     /// The last ACL bootstrap.
     Bootstrap,
-    /// The assignment of checks to servers, and the probe settings of the checks. Only servers wait on this topic.
+    /// The assignment of checks to servers, and the probe settings of the checks. Only servers wait
+    /// on this topic.
     Probes,
 }
 
@@ -51,7 +52,8 @@ pub enum Notification<'a> {
     Key(&'a [u8]),
     /// All keys with this prefix were deleted.
     Tree(&'a [u8]),
-    /// Anything may have changed, for example because of a restore. All blocking queries must be evaluated again.
+    /// Anything may have changed, for example because of a restore. All blocking queries must be
+    /// evaluated again.
     All,
 }
 

@@ -1,9 +1,10 @@
-//! Counts the operations that this process has applied to the `kv` realm, for metrics. The counts are not replicated.
+//! Counts the operations that this process has applied to the `kv` realm, for metrics. The counts
+//! are not replicated.
 
 use super::Kv;
 
-/// The number of buckets in the histogram of lease TTLs. Bucket `n` counts TTLs of up to 2ⁿ seconds that fit no earlier bucket,
-/// and the last bucket also counts all longer TTLs.
+/// The number of buckets in the histogram of lease TTLs. Bucket `n` counts TTLs of up to 2ⁿ seconds
+/// that fit no earlier bucket, and the last bucket also counts all longer TTLs.
 pub const TTL_BUCKETS: usize = 25;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Users, roles, and the key ranges that a role may read or write.
 //!
-//! The whole auth state is replicated. Every command and query carries the id of its user. Permissions are checked at execution
-//! (see `permissions`), so a revocation affects every later command in the log. A password change gives the user a new id, which
-//! invalidates the old tokens.
+//! The whole auth state is replicated. Every command and query carries the id of its user.
+//! Permissions are checked at execution (see `permissions`), so a revocation affects every later
+//! command in the log. A password change gives the user a new id, which invalidates the old tokens.
 
 mod changes;
 mod limits;
@@ -24,7 +24,8 @@ use super::store::{META, table_key};
 use crate::Effects;
 use crate::reply::{self, Status};
 
-/// The payload of an `AUTH` command, from an administrator or from a door that authenticates a client.
+/// The payload of an `AUTH` command, from an administrator or from a door that authenticates a
+/// client.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum AuthOp {
     /// Enables authentication. `secret` becomes the key that signs tokens.
@@ -33,7 +34,8 @@ pub enum AuthOp {
     Disable,
     /// Reports whether authentication is enabled. Reply body: `is_enabled u8 | revision u64`.
     Status,
-    /// Adds a user without roles. `hash` is the password hash, or empty for a user without a password.
+    /// Adds a user without roles. `hash` is the password hash, or empty for a user without a
+    /// password.
     UserAdd { name: Vec<u8>, hash: Vec<u8> },
     /// Deletes a user. The user `root` cannot be deleted while authentication is enabled.
     UserDelete { name: Vec<u8> },
@@ -63,11 +65,11 @@ pub enum AuthOp {
     GetPasswordHash { name: Vec<u8> },
     /// Issues a token after a door has verified the password against `hash`.
     Login { name: Vec<u8>, hash: Vec<u8> },
-    /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`. If authentication is disabled, the
-    /// body holds only the user id 0.
+    /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`. If
+    /// authentication is disabled, the body holds only the user id 0.
     ResolveToken { token: Vec<u8> },
-    /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the door verified a password,
-    /// `hash` is the hash that it used.
+    /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the
+    /// door verified a password, `hash` is the hash that it used.
     LookupUser { name: Vec<u8>, hash: Option<Vec<u8>> },
 }
 
@@ -133,7 +135,8 @@ pub struct Auth {
     permissions: BTreeMap<u32, UserPermissions>,
 }
 
-/// The user id of a door's internal requests, which bypass permission checks. A client cannot claim it.
+/// The user id of a door's internal requests, which bypass permission checks. A client cannot claim
+/// it.
 pub const INTERNAL_USER: u32 = u32::MAX;
 
 const ROOT: &[u8] = b"root";
@@ -157,7 +160,8 @@ macro_rules! archive {
     };
 }
 
-/// The records that an operation may change. `old_id` is the user's id before the operation, or 0 if the user did not exist.
+/// The records that an operation may change. `old_id` is the user's id before the operation, or 0
+/// if the user did not exist.
 enum ChangeScope {
     User { name: Vec<u8>, old_id: u32 },
     Role(Vec<u8>),
@@ -179,12 +183,13 @@ impl AuthOp {
             | AuthOp::UserDelete { name }
             | AuthOp::UserChangePassword { name, .. }
             | AuthOp::UserGrant { name, .. }
-            | AuthOp::UserRevoke { name, .. } => {
-                ChangeScope::User { name: name.clone(), old_id: auth.users.get(name).map_or(0, |user| user.id) }
-            }
-            AuthOp::RoleAdd { name } | AuthOp::RoleGrant { name, .. } | AuthOp::RoleRevoke { name, .. } => {
-                ChangeScope::Role(name.clone())
-            }
+            | AuthOp::UserRevoke { name, .. } => ChangeScope::User {
+                name: name.clone(),
+                old_id: auth.users.get(name).map_or(0, |user| user.id),
+            },
+            AuthOp::RoleAdd { name }
+            | AuthOp::RoleGrant { name, .. }
+            | AuthOp::RoleRevoke { name, .. } => ChangeScope::Role(name.clone()),
             _ => ChangeScope::All,
         }
     }
@@ -199,10 +204,17 @@ impl AuthOp {
 
     fn changes_users(&self) -> bool {
         !self.is_public()
-            && !matches!(self, AuthOp::UserGet { .. } | AuthOp::UserList | AuthOp::RoleGet { .. } | AuthOp::RoleList)
+            && !matches!(
+                self,
+                AuthOp::UserGet { .. }
+                    | AuthOp::UserList
+                    | AuthOp::RoleGet { .. }
+                    | AuthOp::RoleList
+            )
     }
 
-    /// Whether the operation is allowed without authentication. This holds for `Status` and for the steps of logging in.
+    /// Whether the operation is allowed without authentication. This holds for `Status` and for the
+    /// steps of logging in.
     pub(super) fn is_public(&self) -> bool {
         matches!(
             self,
@@ -238,9 +250,13 @@ impl Auth {
         self.users.insert(name.to_vec(), User { id, hash: hash.to_vec(), roles });
     }
 
-    /// Replaces all users and roles. A user's tokens stay valid if the password hash is unchanged. `secret` becomes the signing
-    /// key, unless authentication was already enabled.
-    pub(super) fn replace(&mut self, snapshot: AuthSnapshot, secret: [u8; 32]) -> Result<(), Status> {
+    /// Replaces all users and roles. A user's tokens stay valid if the password hash is unchanged.
+    /// `secret` becomes the signing key, unless authentication was already enabled.
+    pub(super) fn replace(
+        &mut self,
+        snapshot: AuthSnapshot,
+        secret: [u8; 32],
+    ) -> Result<(), Status> {
         snapshot.check_names()?;
         let mut old_users = std::mem::take(&mut self.users);
         for (name, hash, roles) in snapshot.users {
@@ -249,10 +265,18 @@ impl Auth {
                 None => self.add_user(&name, &hash, roles),
             }
         }
-        self.roles = snapshot.roles.into_iter().map(|(name, permissions)| (name, Role { permissions })).collect();
+        self.roles = snapshot
+            .roles
+            .into_iter()
+            .map(|(name, permissions)| (name, Role { permissions }))
+            .collect();
         let secret = if self.is_enabled() { self.settings.secret } else { secret };
-        self.settings =
-            Settings { is_enabled: snapshot.enabled, revision: snapshot.revision.max(1), secret, ..self.settings };
+        self.settings = Settings {
+            is_enabled: snapshot.enabled,
+            revision: snapshot.revision.max(1),
+            secret,
+            ..self.settings
+        };
         self.rebuild_permissions();
         Ok(())
     }
@@ -266,10 +290,12 @@ impl Auth {
         for (table_key, value) in table.ascend(std::ops::Bound::Included(&[tag::ROLE])) {
             match table_key.to_vec().split_first() {
                 Some((&tag::ROLE, name)) => {
-                    auth.roles.insert(name.to_vec(), rkyv::from_bytes::<Role, Failure>(value).ok()?);
+                    auth.roles
+                        .insert(name.to_vec(), rkyv::from_bytes::<Role, Failure>(value).ok()?);
                 }
                 Some((&tag::USER, name)) => {
-                    auth.users.insert(name.to_vec(), rkyv::from_bytes::<User, Failure>(value).ok()?);
+                    auth.users
+                        .insert(name.to_vec(), rkyv::from_bytes::<User, Failure>(value).ok()?);
                 }
                 _ => {}
             }
@@ -280,7 +306,8 @@ impl Auth {
 
     /// Recomputes `permissions` from the users and roles.
     fn rebuild_permissions(&mut self) {
-        self.permissions = self.users.values().map(|user| (user.id, user.permissions(&self.roles))).collect();
+        self.permissions =
+            self.users.values().map(|user| (user.id, user.permissions(&self.roles))).collect();
     }
 
     pub fn permissions(&self, user: u32) -> Result<&UserPermissions, Status> {
@@ -302,16 +329,18 @@ impl Auth {
         format!("{body}.{signature}").into_bytes()
     }
 
-    /// Returns the token's user and age. Returns `None` if the token is invalid or expired, or its user id no longer exists.
+    /// Returns the token's user and age. Returns `None` if the token is invalid or expired, or its
+    /// user id no longer exists.
     fn resolve_token(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
         let text = std::str::from_utf8(token).ok()?;
         let (user, rest) = text.split_once('.')?;
         let (issued_at, _) = rest.split_once('.')?;
         let user = u32::from_str_radix(user, 16).ok()?;
         let issued_at = Nanos(u64::from_str_radix(issued_at, 16).ok()?);
-        // Compare the HMACs of the expected and the given token, so that timing reveals nothing about the expected token.
-        let is_valid =
-            self.sign(&self.issue_token(user, issued_at)) == self.sign(token) && now.since(issued_at) < TOKEN_TTL;
+        // Compare the HMACs of the expected and the given token, so that timing reveals nothing
+        // about the expected token.
+        let is_valid = self.sign(&self.issue_token(user, issued_at)) == self.sign(token)
+            && now.since(issued_at) < TOKEN_TTL;
         (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(issued_at)))
     }
 }
@@ -321,8 +350,15 @@ impl Kv {
         Arc::make_mut(&mut self.auth)
     }
 
-    /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches must be checked again.
-    pub(super) fn apply_auth(&mut self, user: u32, payload: &[u8], now: Nanos, effects: &mut Effects) -> bool {
+    /// Executes an `AUTH` command. Returns true if permissions may have changed, so that watches
+    /// must be checked again.
+    pub(super) fn apply_auth(
+        &mut self,
+        user: u32,
+        payload: &[u8],
+        now: Nanos,
+        effects: &mut Effects,
+    ) -> bool {
         let out = &mut effects.reply;
         let old_revision = self.auth.settings.revision;
         let was_enabled = self.auth.is_enabled();
@@ -336,11 +372,13 @@ impl Kv {
             out.truncate(start + reply::HEADER_BYTES);
         }
         reply::finish(out, start, status, 0, self.store.revision);
-        let has_changed = self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
-        // A change recomputes the merged permissions, so it is charged a whole turn. A listing costs about one record visit per
-        // 16 bytes of reply.
+        let has_changed =
+            self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
+        // A change recomputes the merged permissions, so it is charged a whole turn. A listing
+        // costs about one record visit per 16 bytes of reply.
         let visit_count = (self.auth.users.len() + out.len()) / 16;
-        effects.work = if has_changed { work::TURN_BUDGET } else { visit_count * work::RECORD_COST };
+        effects.work =
+            if has_changed { work::TURN_BUDGET } else { visit_count * work::RECORD_COST };
         has_changed
     }
 
@@ -379,7 +417,8 @@ impl Kv {
         Ok(())
     }
 
-    /// Writes the changed auth records to the `META` table, and recomputes the merged permissions of the affected users.
+    /// Writes the changed auth records to the `META` table, and recomputes the merged permissions
+    /// of the affected users.
     fn store_auth_change(&mut self, scope: ChangeScope) {
         let Auth { settings, users, roles, permissions } = Arc::make_mut(&mut self.auth);
         let table = &mut self.store.tables[META];
@@ -411,9 +450,13 @@ impl Kv {
     pub(super) fn store_auth(&mut self) {
         let auth = &self.auth;
         let table = &mut self.store.tables[META];
-        let stored_keys: Vec<Vec<u8>> =
-            table.ascend(std::ops::Bound::Included(&[tag::SETTINGS])).map(|(key, _)| key.to_vec()).collect();
-        for old_key in stored_keys.iter().filter(|old_key| matches!(old_key[0], tag::USER | tag::ROLE)) {
+        let stored_keys: Vec<Vec<u8>> = table
+            .ascend(std::ops::Bound::Included(&[tag::SETTINGS]))
+            .map(|(key, _)| key.to_vec())
+            .collect();
+        for old_key in
+            stored_keys.iter().filter(|old_key| matches!(old_key[0], tag::USER | tag::ROLE))
+        {
             table.remove(old_key);
         }
         for (name, user) in &auth.users {

@@ -1,8 +1,8 @@
-//! Schedules automatic compaction by age or by number of revisions. The schedule follows etcd's rules and uses the cluster's
-//! time.
+//! Schedules automatic compaction by age or by number of revisions. The schedule follows etcd's
+//! rules and uses the cluster's time.
 //!
-//! Every node samples the revision as it applies commands, so a new leader knows how old the history is. The samples are not
-//! replicated. The leader proposes an ordinary compaction.
+//! Every node samples the revision as it applies commands, so a new leader knows how old the
+//! history is. The samples are not replicated. The leader proposes an ordinary compaction.
 
 use std::collections::VecDeque;
 
@@ -34,14 +34,20 @@ impl AutoCompactor {
     pub fn new(retention: Retention) -> AutoCompactor {
         let is_enabled = matches!(retention, Retention::Period(1..) | Retention::Revisions(_));
         let next_sample_at = if is_enabled { Nanos(0) } else { Nanos::MAX };
-        AutoCompactor { retention, next_sample_at, next_compaction_at: Nanos::MAX, ..AutoCompactor::default() }
+        AutoCompactor {
+            retention,
+            next_sample_at,
+            next_compaction_at: Nanos::MAX,
+            ..AutoCompactor::default()
+        }
     }
 
     pub fn next_sample_at(&self) -> Nanos {
         self.next_sample_at
     }
 
-    /// Takes the samples that are due by `now`. `revision` must have been the store's revision since the previous call.
+    /// Takes the samples that are due by `now`. `revision` must have been the store's revision
+    /// since the previous call.
     #[inline]
     pub fn advance(&mut self, now: Nanos, revision: u64) {
         if now >= self.next_sample_at {
@@ -62,7 +68,8 @@ impl AutoCompactor {
             self.next_compaction_at = now.plus(Nanos(first_compaction_delay));
         }
         // Skip samples that would be discarded anyway.
-        let earliest_sample_at = Nanos(now.0.saturating_sub(sample_interval.saturating_mul(max_samples)));
+        let earliest_sample_at =
+            Nanos(now.0.saturating_sub(sample_interval.saturating_mul(max_samples)));
         self.next_sample_at = self.next_sample_at.max(earliest_sample_at);
         while self.next_sample_at <= now {
             self.target_revision = match self.retention {
@@ -106,7 +113,9 @@ mod tests {
         let mut results = Vec::new();
         for minute in 0..minutes {
             compactor.advance(Nanos(7 + minute * MINUTE), minute + 1);
-            if let Some(target_revision) = compactor.due_revision().filter(|revision| *revision > compact_revision) {
+            if let Some(target_revision) =
+                compactor.due_revision().filter(|revision| *revision > compact_revision)
+            {
                 compactor.start_next_interval();
                 compact_revision = target_revision;
                 results.push((minute, target_revision));
@@ -115,7 +124,8 @@ mod tests {
         results
     }
 
-    /// As in etcd 3.7, periodic compaction keeps the history for the configured period, plus up to six minutes.
+    /// As in etcd 3.7, periodic compaction keeps the history for the configured period, plus up to
+    /// six minutes.
     #[test]
     fn history_is_kept_for_the_configured_retention() {
         let ten_minute_schedule = compactions(Retention::Period(10 * MINUTE), 41);
@@ -126,8 +136,8 @@ mod tests {
         assert_eq!(compactions(Retention::All, 1_000), []);
     }
 
-    /// A compaction becomes due even if a node has applied no commands for a long time. A restarted node has no samples, so it
-    /// must wait.
+    /// A compaction becomes due even if a node has applied no commands for a long time. A restarted
+    /// node has no samples, so it must wait.
     #[test]
     fn history_ages_during_idle_periods() {
         let mut compactor = AutoCompactor::new(Retention::Period(10 * MINUTE));
@@ -138,6 +148,10 @@ mod tests {
         assert!(compactor.samples.len() < 12, "no more than is needed");
         let mut restarted_compactor = AutoCompactor::new(Retention::Period(10 * MINUTE));
         restarted_compactor.advance(Nanos(1_000 * MINUTE), 9);
-        assert_eq!(restarted_compactor.due_revision(), None, "the age of earlier revisions is unknown");
+        assert_eq!(
+            restarted_compactor.due_revision(),
+            None,
+            "the age of earlier revisions is unknown"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Walks the history of a read view in order, for exports. The walk yields each key's version at the compaction
-//! revision, and then every later change.
+//! Walks the history of a read view in order, for exports. The walk yields each key's version at
+//! the compaction revision, and then every later change.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,7 +12,8 @@ use super::read_view::ReadView;
 use super::store::{KEYS, Revision, Store};
 use super::version::{Change, Version, split_record};
 
-/// Yielding a change counts as one record visit, plus one more for each block of this many bytes in its value.
+/// Yielding a change counts as one record visit, plus one more for each block of this many bytes in
+/// its value.
 const BYTES_PER_VISIT: usize = 1 << 10;
 
 /// A change of one key.
@@ -29,12 +30,23 @@ pub struct KeyChange<'a> {
 }
 
 impl<'a> KeyChange<'a> {
-    /// Creates the change that wrote `record` at `revision`. A record with version 0 represents a deletion.
+    /// Creates the change that wrote `record` at `revision`. A record with version 0 represents a
+    /// deletion.
     pub fn new(revision: Revision, record: Record<'a>) -> KeyChange<'a> {
-        KeyChange { revision, is_deletion: record.is_deletion(), record, previous: None, replaced_at: None }
+        KeyChange {
+            revision,
+            is_deletion: record.is_deletion(),
+            record,
+            previous: None,
+            replaced_at: None,
+        }
     }
 
-    pub(super) fn deletion(revision: Revision, key: &'a [u8], previous: Option<Version<'a>>) -> KeyChange<'a> {
+    pub(super) fn deletion(
+        revision: Revision,
+        key: &'a [u8],
+        previous: Option<Version<'a>>,
+    ) -> KeyChange<'a> {
         let record = Record { mod_revision: revision.0, ..Record::from_key(key) };
         KeyChange {
             revision,
@@ -45,7 +57,8 @@ impl<'a> KeyChange<'a> {
         }
     }
 
-    /// Whether this change produced the version that its key has at `revision`. Valid only for changes that a walk yields.
+    /// Whether this change produced the version that its key has at `revision`. Valid only for
+    /// changes that a walk yields.
     pub fn is_current_at(&self, revision: u64) -> bool {
         !self.is_deletion
             && self.revision.0 <= revision
@@ -53,29 +66,33 @@ impl<'a> KeyChange<'a> {
     }
 }
 
-/// Where a key's version at the compaction revision is stored. The cursor remembers this location, because a search in a read
-/// view would take one step for each later change of the key.
+/// Where a key's version at the compaction revision is stored. The cursor remembers this location,
+/// because a search in a read view would take one step for each later change of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
-    /// The key has not changed since the compaction, so the version is in the table. The key is at this offset in
-    /// `HistoryCursor::keys`.
+    /// The key has not changed since the compaction, so the version is in the table. The key is at
+    /// this offset in `HistoryCursor::keys`.
     Table { offset: usize, key_len: u16 },
     /// The change with this number replaced the version, so its history entry holds the version.
     History(u64),
 }
 
-/// The position of a walk over the history. The first pass builds an index of the versions, which passes after `rewind` reuse.
+/// The position of a walk over the history. The first pass builds an index of the versions, which
+/// passes after `rewind` reuse.
 #[derive(Debug, Default)]
 pub struct HistoryCursor {
-    /// The base versions, sorted by revision. A key's base version is the version that it had at the compaction revision.
+    /// The base versions, sorted by revision. A key's base version is the version that it had at
+    /// the compaction revision.
     base_versions: Vec<(Revision, Location)>,
-    /// The base versions that the first pass has not yielded yet. A heap spreads the cost of sorting over many calls. The `u64`
-    /// is the number of the change that wrote the version, and breaks ties.
+    /// The base versions that the first pass has not yielded yet. A heap spreads the cost of
+    /// sorting over many calls. The `u64` is the number of the change that wrote the version, and
+    /// breaks ties.
     unsorted_versions: BinaryHeap<Reverse<(Revision, u64, Location)>>,
     keys: Vec<u8>,
     /// Whether the walk skips the base versions and yields only later changes.
     skips_base: bool,
-    /// For each change after the compaction, how many changes later its key changes again, or 0 if the key has no later change.
+    /// For each change after the compaction, how many changes later its key changes again, or 0 if
+    /// the key has no later change.
     next_change_distances: Vec<u32>,
     /// The number of the first change after the compaction.
     first_change: u64,
@@ -88,11 +105,13 @@ enum Phase {
     Begin,
     /// Finds the keys that have not changed since the compaction, starting at this key.
     ScanKeys(Vec<u8>),
-    /// Fills `next_change_distances` and finds the base versions of the keys that have changed, starting at this change.
+    /// Fills `next_change_distances` and finds the base versions of the keys that have changed,
+    /// starting at this change.
     LinkChanges(u64),
     /// Yields the base versions, starting at this index in `base_versions`.
     EmitBase(usize),
-    /// Yields the changes after the compaction. Holds the number of the next change, and the position of the last one.
+    /// Yields the changes after the compaction. Holds the number of the next change, and the
+    /// position of the last one.
     EmitChanges(u64, Revision),
     /// Like `EmitChanges`, within a range tombstone. Also holds the next key.
     EmitDeletions(u64, Revision, Vec<u8>),
@@ -113,31 +132,42 @@ impl HistoryCursor {
     }
 
     fn add_base_version(&mut self, version: Version<'_>, change: u64, location: Location) {
-        self.unsorted_versions.push(Reverse(((version.mod_revision(), version.sub_revision()), change, location)));
+        self.unsorted_versions.push(Reverse((
+            (version.mod_revision(), version.sub_revision()),
+            change,
+            location,
+        )));
     }
 
     /// Moves the oldest version from `unsorted_versions` to `base_versions`.
     fn sort_next_version(&mut self) {
         let Some(Reverse((revision, _, location))) = self.unsorted_versions.pop() else { return };
-        // Keep the (revision, sub-revision) pairs strictly increasing, because etcd's data file needs a unique pair for each
-        // change. Versions from feature level 1 have no sub-revisions and could otherwise collide.
-        let min_revision = self.base_versions.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
+        // Keep the (revision, sub-revision) pairs strictly increasing, because etcd's data file
+        // needs a unique pair for each change. Versions from feature level 1 have no sub-revisions
+        // and could otherwise collide.
+        let min_revision =
+            self.base_versions.last().map_or((0, 0), |((main, sub), _)| (*main, sub + 1));
         self.base_versions.push((revision.max(min_revision), location));
     }
 }
 
 impl ReadView {
-    /// Starts a walk over the changes after `revision`. The walk may begin below the compaction revision if a live move has kept
-    /// that part of the history from being freed.
+    /// Starts a walk over the changes after `revision`. The walk may begin below the compaction
+    /// revision if a live move has kept that part of the history from being freed.
     pub fn walk_after(&self, revision: u64) -> HistoryCursor {
         let first_change = self.store.first_change_at(revision + 1);
         let phase = Phase::LinkChanges(first_change);
         HistoryCursor { first_change, skips_base: true, phase, ..HistoryCursor::default() }
     }
 
-    /// Passes the next changes to `visitor` until the allowance of record visits in `visits` runs out. Returns true when the walk
-    /// is complete.
-    pub fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> bool {
+    /// Passes the next changes to `visitor` until the allowance of record visits in `visits` runs
+    /// out. Returns true when the walk is complete.
+    pub fn walk(
+        &self,
+        cursor: &mut HistoryCursor,
+        visits: &mut usize,
+        visitor: impl FnMut(&KeyChange<'_>),
+    ) -> bool {
         *visits = self.visit_budget(*visits);
         self.with_store(|store| store.walk(cursor, visits, visitor)) == Some(true)
     }
@@ -154,11 +184,12 @@ impl Store {
         self.tombstones.covering(key, change).map(|tombstone| tombstone.revision)
     }
 
-    /// The revision at which the version that `change` superseded stopped being current. It is 0 if that was long ago.
+    /// The revision at which the version that `change` superseded stopped being current. It is 0 if
+    /// that was long ago.
     pub(super) fn superseded_at(&self, change: &Change<'_>) -> u64 {
-        change
-            .deleted_by
-            .map_or(change.revision, |number| self.tombstones.get(number).map_or(0, |tombstone| tombstone.revision))
+        change.deleted_by.map_or(change.revision, |number| {
+            self.tombstones.get(number).map_or(0, |tombstone| tombstone.revision)
+        })
     }
 
     /// Whether the compaction has kept a version that was replaced at this revision.
@@ -178,8 +209,8 @@ impl Store {
         Some((change.superseded()?.record(change.key), Some(self.superseded_at(&change))))
     }
 
-    /// Reads what the walk's next step needs from the disk, and may lower `visits` to match. Returns false while some of that data
-    /// is being repaired.
+    /// Reads what the walk's next step needs from the disk, and may lower `visits` to match.
+    /// Returns false while some of that data is being repaired.
     fn load_next_step(&self, cursor: &mut HistoryCursor, visits: &mut usize) -> bool {
         let keys = &self.tables[KEYS];
         let history = &self.history;
@@ -197,29 +228,42 @@ impl Store {
             Phase::EmitBase(position) => {
                 cursor.sort_next_version();
                 cursor.base_versions.get(position).is_none_or(|(_, location)| match *location {
-                    Location::Table { offset, key_len } => keys.cache_key(&cursor.keys[offset..][..key_len.into()]),
+                    Location::Table { offset, key_len } => {
+                        keys.cache_key(&cursor.keys[offset..][..key_len.into()])
+                    }
                     Location::History(number) => history.cache_entry(number),
                 })
             }
             Phase::EmitChanges(position, _) => {
-                let distance = cursor.next_change_distances.get((position - cursor.first_change) as usize);
+                let distance =
+                    cursor.next_change_distances.get((position - cursor.first_change) as usize);
                 let load_written_version = |change: Change<'_>| match distance {
                     _ if change.is_deletion => true,
                     Some(&distance @ 1..) => history.cache_entry(position + u64::from(distance)),
                     _ => keys.cache_key(change.key),
                 };
-                history.cache_entry(position) && self.change(position).is_none_or(load_written_version)
+                history.cache_entry(position)
+                    && self.change(position).is_none_or(load_written_version)
             }
         }
     }
 
-    /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk is complete.
-    fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, mut visitor: impl FnMut(&KeyChange<'_>)) -> bool {
-        // A history entry stores only the version that the change replaced. The written version is therefore in the key's next
-        // change, or in the table if the key has no later change. The first phases link the changes of each key, so that the last
-        // phase finds the written version in one step.
+    /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk
+    /// is complete.
+    fn walk(
+        &self,
+        cursor: &mut HistoryCursor,
+        visits: &mut usize,
+        mut visitor: impl FnMut(&KeyChange<'_>),
+    ) -> bool {
+        // A history entry stores only the version that the change replaced. The written version is
+        // therefore in the key's next change, or in the table if the key has no later change. The
+        // first phases link the changes of each key, so that the last phase finds the written
+        // version in one step.
         let initial_budget = *visits;
-        while !self.should_yield(*visits, initial_budget) && (!self.is_paged() || self.load_next_step(cursor, visits)) {
+        while !self.should_yield(*visits, initial_budget)
+            && (!self.is_paged() || self.load_next_step(cursor, visits))
+        {
             match std::mem::take(&mut cursor.phase) {
                 Phase::Begin => {
                     cursor.first_change = self.first_change_at(self.compact_revision + 1);
@@ -228,7 +272,9 @@ impl Store {
                 Phase::ScanKeys(start_key) => {
                     cursor.phase = Phase::LinkChanges(cursor.first_change);
                     let mut key = Vec::new();
-                    for (stored_key, record) in self.tables[KEYS].ascend(Bound::Included(&start_key)) {
+                    for (stored_key, record) in
+                        self.tables[KEYS].ascend(Bound::Included(&start_key))
+                    {
                         stored_key.copy_to(&mut key);
                         if self.should_yield(*visits, initial_budget) {
                             cursor.phase = Phase::ScanKeys(key);
@@ -240,7 +286,10 @@ impl Store {
                             && version.mod_revision() <= self.compact_revision
                             && self.is_retained(self.covered_at(&key, change))
                         {
-                            let location = Location::Table { offset: cursor.keys.len(), key_len: key.len() as u16 };
+                            let location = Location::Table {
+                                offset: cursor.keys.len(),
+                                key_len: key.len() as u16,
+                            };
                             cursor.add_base_version(version, change, location);
                             cursor.keys.extend_from_slice(&key);
                         }
@@ -249,24 +298,34 @@ impl Store {
                 Phase::LinkChanges(mut position) => {
                     for entry in self.history.iter_from(position).take(*visits) {
                         cursor.next_change_distances.push(0);
-                        // If the key's previous change is after the compaction, link the previous change to the current change.
-                        // Otherwise the current entry holds the key's base version.
-                        if let Some(predecessor) =
-                            entry.previous.and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
+                        // If the key's previous change is after the compaction, link the previous
+                        // change to the current change. Otherwise the current entry holds the key's
+                        // base version.
+                        if let Some(predecessor) = entry
+                            .previous
+                            .and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
                         {
                             cursor.next_change_distances[predecessor as usize] =
                                 (entry.number - cursor.first_change - predecessor) as u32;
-                        } else if let Some((version, change)) = Change::parse(entry).superseded().zip(entry.previous)
+                        } else if let Some((version, change)) =
+                            Change::parse(entry).superseded().zip(entry.previous)
                             && self.is_retained(Some(self.superseded_at(&Change::parse(entry))))
                             && !cursor.skips_base
                         {
-                            cursor.add_base_version(version, change, Location::History(entry.number));
+                            cursor.add_base_version(
+                                version,
+                                change,
+                                Location::History(entry.number),
+                            );
                         }
                         position = entry.number + 1;
                         *visits -= 1;
                     }
-                    cursor.phase =
-                        if position >= self.history.end() { Phase::EmitBase(0) } else { Phase::LinkChanges(position) };
+                    cursor.phase = if position >= self.history.end() {
+                        Phase::EmitBase(0)
+                    } else {
+                        Phase::LinkChanges(position)
+                    };
                 }
                 Phase::EmitBase(position) => {
                     cursor.sort_next_version();
@@ -289,7 +348,8 @@ impl Store {
                     }
                 }
                 Phase::EmitDeletions(position, mut last, from) => {
-                    let tombstone = self.tombstones.get(position).expect("the previous phase has found it");
+                    let tombstone =
+                        self.tombstones.get(position).expect("the previous phase has found it");
                     let next_key = self.scan_deleted(tombstone, &from, visits, |key, version| {
                         last = next_position(last, tombstone.revision);
                         visitor(&KeyChange::deletion(last, key, Some(version)));
@@ -307,7 +367,9 @@ impl Store {
                     *visits -= 1;
                     if change.is_tombstone {
                         cursor.phase = match self.tombstones.get(position) {
-                            Some(tombstone) => Phase::EmitDeletions(position, last, tombstone.start.to_vec()),
+                            Some(tombstone) => {
+                                Phase::EmitDeletions(position, last, tombstone.start.to_vec())
+                            }
                             None => Phase::EmitChanges(position + 1, last),
                         };
                         continue;
@@ -319,14 +381,22 @@ impl Store {
                         visitor(&KeyChange::deletion(revision, key, change.previous()));
                         continue;
                     }
-                    let written_record = match cursor.next_change_distances[(position - cursor.first_change) as usize] {
+                    let written_record = match cursor.next_change_distances
+                        [(position - cursor.first_change) as usize]
+                    {
                         0 => self.stored_record(key),
                         distance => self.superseded_record(position + u64::from(distance)),
                     };
                     if let Some((record, replaced_at)) = written_record {
                         let previous = change.previous().map(|version| version.record(key));
                         *visits = visits.saturating_sub(record.value.len() / BYTES_PER_VISIT);
-                        visitor(&KeyChange { revision, is_deletion: false, record, previous, replaced_at });
+                        visitor(&KeyChange {
+                            revision,
+                            is_deletion: false,
+                            record,
+                            previous,
+                            replaced_at,
+                        });
                     }
                 }
             }

@@ -13,12 +13,13 @@ use crate::reply::Status;
 
 /// Even when disk space is short, the history may grow to this size.
 const HISTORY_BYTES_MIN: u64 = 2 << 20;
-/// Automatic compaction keeps the history below this size, unless the keys themselves are larger. The checkpoints and the log grow
-/// with the history, and together take up to ten times this size.
+/// Automatic compaction keeps the history below this size, unless the keys themselves are larger.
+/// The checkpoints and the log grow with the history, and together take up to ten times this size.
 const SMALL_STATE_HISTORY_BYTES: u64 = 128 << 20;
 /// The last revision counts as large from this size on, even if there is enough space.
 const LARGE_REVISION_BYTES: u64 = 32 << 20;
-/// The time that watchers get to read a range tombstone, or a large last revision after its compaction.
+/// The time that watchers get to read a range tombstone, or a large last revision after its
+/// compaction.
 const LARGE_REVISION_RETENTION: Nanos = Nanos(10_000_000_000);
 
 /// The changes that the current command has yet to free.
@@ -30,18 +31,24 @@ pub(super) struct Freeing {
 }
 
 impl Store {
-    /// Frees the oldest changes, and returns whether none is left below the revision. Returns `None` if it must continue in the next
-    /// turn, because it has read much from the disk, or waits for a repair.
+    /// Frees the oldest changes, and returns whether none is left below the revision. Returns
+    /// `None` if it must continue in the next turn, because it has read much from the disk, or
+    /// waits for a repair.
     ///
-    /// A block of the history that is known to hold no deletions is freed without being read. Its changes must still count, or
-    /// replicas would diverge, because a replica that has loaded the history from a snapshot has to read that block.
-    fn free_history(&mut self, Freeing { remaining, weight, below_revision }: &mut Freeing) -> Option<bool> {
+    /// A block of the history that is known to hold no deletions is freed without being read. Its
+    /// changes must still count, or replicas would diverge, because a replica that has loaded the
+    /// history from a snapshot has to read that block.
+    fn free_history(
+        &mut self,
+        Freeing { remaining, weight, below_revision }: &mut Freeing,
+    ) -> Option<bool> {
         let mut is_done = false;
         let is_paged = self.is_paged();
         while *remaining > 0 && !is_done {
             let number = self.first_unfreed_change;
-            if let Some((count, bytes)) =
-                self.history.skip_entries(number, *remaining, |body| entry_revision(body) < *below_revision)
+            if let Some((count, bytes)) = self
+                .history
+                .skip_entries(number, *remaining, |body| entry_revision(body) < *below_revision)
             {
                 *remaining -= count;
                 self.first_unfreed_change += count;
@@ -60,7 +67,9 @@ impl Store {
                     return None;
                 }
                 if is_deleted
-                    && self.tables[KEYS].get(change.key).is_some_and(|record| split_record(record).0 == number)
+                    && self.tables[KEYS]
+                        .get(change.key)
+                        .is_some_and(|record| split_record(record).0 == number)
                 {
                     self.tables[KEYS].remove(change.key);
                     self.deleted_keys.remove(change.key);
@@ -95,7 +104,8 @@ impl Kv {
             self.store.clean_up(self.cleanup_records());
             return VISITS_PER_TURN;
         }
-        // At level 1, freeing millions of small writes is so slow that the history exceeds its maximum size.
+        // At level 1, freeing millions of small writes is so slow that the history exceeds its
+        // maximum size.
         let freed_before = self.store.first_unfreed_change;
         self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
         // A large step mostly frees changes that need no key lookup.
@@ -104,17 +114,23 @@ impl Kv {
 
     /// The number of covered records that one step removes.
     pub(super) fn cleanup_records(&self) -> usize {
-        self.limits.tombstone_threshold().max(self.store.tables[KEYS].len() / 16).clamp(1, 2 * FREES_PER_STEP as u64)
-            as usize
+        self.limits
+            .tombstone_threshold()
+            .max(self.store.tables[KEYS].len() / 16)
+            .clamp(1, 2 * FREES_PER_STEP as u64) as usize
     }
 
-    /// Frees compacted history at the end of a command, at most `deletions` deletions. Other changes need no key lookup, so `weight`
-    /// of them count as one deletion.
+    /// Frees compacted history at the end of a command, at most `deletions` deletions. Other
+    /// changes need no key lookup, so `weight` of them count as one deletion.
     #[inline]
     pub(super) fn free_history(&mut self, deletions: usize, weight: u64) {
         if self.is_freeing_history {
             let below_revision = self.freeable_revision();
-            self.continue_freeing(Freeing { remaining: deletions as u64 * weight, weight, below_revision });
+            self.continue_freeing(Freeing {
+                remaining: deletions as u64 * weight,
+                weight,
+                below_revision,
+            });
         }
     }
 
@@ -127,7 +143,8 @@ impl Kv {
         self.store.activity.freed_versions += self.store.first_unfreed_change - freed_before;
     }
 
-    /// Leader only: sets the disk space that is available for the history. When space is short, the leader compacts earlier.
+    /// Leader only: sets the disk space that is available for the history. When space is short, the
+    /// leader compacts earlier.
     pub fn set_history_space(&mut self, bytes: u64) {
         self.leader.history_space_bytes = bytes;
     }
@@ -140,16 +157,20 @@ impl Kv {
         };
         let can_compact = self.leader.proposed_compaction <= self.store.compact_revision
             && !self.maintenance.has_alarm(alarm::CORRUPT);
-        (revision > self.store.compact_revision && can_compact && self.move_state.is_primary()).then_some(revision)
+        (revision > self.store.compact_revision && can_compact && self.move_state.is_primary())
+            .then_some(revision)
     }
 
-    /// Once the history has reached three quarters of its allowed size, returns the revision in the middle of the retained
-    /// revisions. Compacting to it drops the older half. A history far above that size loses more.
+    /// Once the history has reached three quarters of its allowed size, returns the revision in the
+    /// middle of the retained revisions. Compacting to it drops the older half. A history far above
+    /// that size loses more.
     fn budget_compaction_target(&self) -> Option<u64> {
         let allowed_bytes = self
             .history_bytes_max
             .min((self.leader.history_space_bytes / 4 * 3).max(HISTORY_BYTES_MIN))
-            .min((self.store.live_bytes - self.store.covered_bytes()).max(SMALL_STATE_HISTORY_BYTES))
+            .min(
+                (self.store.live_bytes - self.store.covered_bytes()).max(SMALL_STATE_HISTORY_BYTES),
+            )
             .min(self.leader.auto_compact_limit?);
         if self.is_freeing_history {
             return None;
@@ -158,7 +179,11 @@ impl Kv {
         let is_urgent = self.store.history_bytes() >= allowed_bytes / 4 * 3
             || self.freeable_bytes() > self.leader.history_space_bytes / 2;
         if !(is_large && is_urgent) {
-            let tombstone = self.store.tombstones.first().filter(|_| self.tombstone_deadline() == Nanos::MAX)?;
+            let tombstone = self
+                .store
+                .tombstones
+                .first()
+                .filter(|_| self.tombstone_deadline() == Nanos::MAX)?;
             return (is_large || self.store.tombstones.len() > TOMBSTONES_MAX / 2)
                 .then_some(self.store.revision.min(tombstone.revision + 1));
         }
@@ -167,20 +192,28 @@ impl Kv {
         Some(self.store.revision - retained_revisions / divisor)
     }
 
-    /// Until this time, only an urgent compaction passes the oldest tombstone. Returns `Nanos::MAX` afterwards.
+    /// Until this time, only an urgent compaction passes the oldest tombstone. Returns `Nanos::MAX`
+    /// afterwards.
     pub(super) fn tombstone_deadline(&self) -> Nanos {
-        let deadline = self.store.tombstones.first().map(|tombstone| tombstone.added_at.plus(LARGE_REVISION_RETENTION));
+        let deadline = self
+            .store
+            .tombstones
+            .first()
+            .map(|tombstone| tombstone.added_at.plus(LARGE_REVISION_RETENTION));
         deadline.filter(|deadline| *deadline > self.latest_time).unwrap_or(Nanos::MAX)
     }
 
-    /// The bytes that a compaction may free. The estimate for tombstones can be far too low, so it is ignored when space is short.
+    /// The bytes that a compaction may free. The estimate for tombstones can be far too low, so it
+    /// is ignored when space is short.
     fn freeable_bytes(&self) -> u64 {
-        let is_unknown =
-            !self.store.tombstones.is_empty() && self.leader.history_space_bytes < self.store.live_bytes / 8;
-        self.store.history_bytes() + if is_unknown { self.store.live_bytes } else { self.store.covered_bytes() }
+        let is_unknown = !self.store.tombstones.is_empty()
+            && self.leader.history_space_bytes < self.store.live_bytes / 8;
+        self.store.history_bytes()
+            + if is_unknown { self.store.live_bytes } else { self.store.covered_bytes() }
     }
 
-    /// Whether the history holds only the changes of the current revision. No compaction can free them.
+    /// Whether the history holds only the changes of the current revision. No compaction can free
+    /// them.
     fn is_fully_compacted(&self) -> bool {
         self.store.compact_revision == self.store.revision
             && self.level >= STORAGE_LEVEL
@@ -190,9 +223,11 @@ impl Kv {
 
     /// When the leader should call `poll_large_revision`.
     pub(super) fn large_revision_deadline(&self) -> Nanos {
-        let quota = Some(self.maintenance.policy.quota).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+        let quota =
+            Some(self.maintenance.policy.quota).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
         let bytes_max = (self.leader.history_space_bytes.min(quota) / 4).min(LARGE_REVISION_BYTES);
-        let may_fill_a_lease = self.limits.atomic_records_max > 0 && !self.store.tombstones.is_empty();
+        let may_fill_a_lease =
+            self.limits.atomic_records_max > 0 && !self.store.tombstones.is_empty();
         match self.leader.large_revision {
             _ if !self.is_fully_compacted() || self.is_freeing_history => Nanos::MAX,
             _ if self.freeable_bytes() <= bytes_max && !may_fill_a_lease => Nanos::MAX,
@@ -206,11 +241,15 @@ impl Kv {
         if now < self.large_revision_deadline() {
             return None;
         }
-        let previous = self.leader.large_revision.replace((self.store.revision, now.plus(LARGE_REVISION_RETENTION)));
+        let previous = self
+            .leader
+            .large_revision
+            .replace((self.store.revision, now.plus(LARGE_REVISION_RETENTION)));
         previous.map(|(revision, _)| revision).filter(|revision| *revision == self.store.revision)
     }
 
-    /// Frees the changes of `revision`, if it is still the last one. A full cluster accepts no write that would allow that.
+    /// Frees the changes of `revision`, if it is still the last one. A full cluster accepts no
+    /// write that would allow that.
     pub(super) fn skip_revision(&mut self, revision: u64, effects: &mut Effects) {
         if revision == self.store.revision && self.is_fully_compacted() {
             self.force_watch_resync(effects);

@@ -22,7 +22,8 @@ pub struct CurrentKeys {
 /// Decodes a valid query for a range at the current revision.
 fn current_range(query: &[u8]) -> Option<&ArchivedRange> {
     let ArchivedQuery::Range(range) = Query::open(query)? else { return None };
-    (range.revision == 0 && range.check().is_ok() && ops::strip_view_prefix(query).is_none()).then_some(range)
+    (range.revision == 0 && range.check().is_ok() && ops::strip_view_prefix(query).is_none())
+        .then_some(range)
 }
 
 impl CurrentKeys {
@@ -44,23 +45,40 @@ impl CurrentKeys {
 
     /// Returns `None` for a denied query, so that the apply stage reports the error.
     fn permitted_range<'a>(&self, user: u32, query: &'a [u8]) -> Option<&'a ArchivedRange> {
-        let can_read = |range| self.auth.permissions(user).is_ok_and(|permissions| permissions.can_read(range));
+        let can_read = |range| {
+            self.auth.permissions(user).is_ok_and(|permissions| permissions.can_read(range))
+        };
         current_range(query).filter(|range| !self.auth.is_enabled() || can_read(range))
     }
 
-    /// Serves a plain read of one key without copying it. Also returns the page that holds the value. Returns `None` for all other
-    /// queries.
-    pub fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<(FoundRef<'a>, &'a SharedBytes)> {
+    /// Serves a plain read of one key without copying it. Also returns the page that holds the
+    /// value. Returns `None` for all other queries.
+    pub fn get<'a>(
+        &'a self,
+        user: u32,
+        query: &'a [u8],
+    ) -> Option<(FoundRef<'a>, &'a SharedBytes)> {
         let key = &self.permitted_range(user, query).filter(|range| range.is_get())?.key;
         let (record, page) = self.store.tables[KEYS].get_resident(key)?;
         let version = record.and_then(|record| self.store.current_version(key, record));
-        Some((FoundRef::single(self.store.revision, version.map(|version| version.record(key))), page))
+        Some((
+            FoundRef::single(self.store.revision, version.map(|version| version.record(key))),
+            page,
+        ))
     }
 
-    pub(crate) fn read(&self, user: u32, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
+    pub(crate) fn read(
+        &self,
+        user: u32,
+        query: &[u8],
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> bool {
         let Some(range) = self.permitted_range(user, query) else { return false };
         let keys = &self.store.tables[KEYS];
-        if keys.evicted_count() > 0 && (!range.end.is_empty() || keys.get_resident(&range.key).is_none()) {
+        if keys.evicted_count() > 0
+            && (!range.end.is_empty() || keys.get_resident(&range.key).is_none())
+        {
             return false;
         }
         let revision = self.store.revision;

@@ -1,4 +1,5 @@
-//! Deletes keys, ranges and leases. A large range gets a tombstone, and all other keys are deleted one by one.
+//! Deletes keys, ranges and leases. A large range gets a tombstone, and all other keys are deleted
+//! one by one.
 
 use super::execution::{Execution, PlanItem, ScanState};
 use super::lease::attachment_key;
@@ -28,7 +29,8 @@ impl Kv {
         (count.live, if count.live > 0 { cost } else { 0 })
     }
 
-    /// Whether a deletion writes a tombstone. `earlier_cost` is that of the command's earlier deletions.
+    /// Whether a deletion writes a tombstone. `earlier_cost` is that of the command's earlier
+    /// deletions.
     fn needs_tombstone(&self, cost: u64, earlier_cost: u64, tombstone_count: usize) -> bool {
         let threshold = self.limits.tombstone_threshold();
         self.level >= STORAGE_LEVEL
@@ -47,8 +49,13 @@ impl Kv {
             && !self.store.tables[LEASE_KEYS].contains(&attachment_key(lease, key))
     }
 
-    /// Fails if the planned operation would make its command read too many keys, or delete too many one by one.
-    pub(super) fn check_atomic_limit(&self, op: &ArchivedOp, execution: &Execution) -> Result<(), Status> {
+    /// Fails if the planned operation would make its command read too many keys, or delete too many
+    /// one by one.
+    pub(super) fn check_atomic_limit(
+        &self,
+        op: &ArchivedOp,
+        execution: &Execution,
+    ) -> Result<(), Status> {
         if self.limits.atomic_records_max == 0 {
             return Ok(());
         }
@@ -58,7 +65,8 @@ impl Kv {
             let delete = match (item, op) {
                 (PlanItem::Delete, ArchivedOp::Delete(delete)) => delete,
                 (&PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
-                    let branch = if is_then { &txn.nodes[node].then } else { &txn.nodes[node].otherwise };
+                    let branch =
+                        if is_then { &txn.nodes[node].then } else { &txn.nodes[node].otherwise };
                     if let ArchivedStep::Range(range) = &branch[index]
                         && !range.end.is_empty()
                     {
@@ -80,7 +88,8 @@ impl Kv {
                 false => total_cost += cost,
             }
         }
-        let is_too_large = total_cost > execution.atomic_records && self.limits.is_exceeded_by(|| total_cost);
+        let is_too_large =
+            total_cost > execution.atomic_records && self.limits.is_exceeded_by(|| total_cost);
         if is_too_large { Err(Status::TooManyRecords) } else { Ok(()) }
     }
 
@@ -115,7 +124,10 @@ impl Kv {
 
     fn begin_deletion(execution: &mut Execution, effects: &mut Effects) {
         if execution.scan.is_none() {
-            execution.scan = Some(ScanState { reply_offset: reply::begin(&mut effects.reply), ..ScanState::default() });
+            execution.scan = Some(ScanState {
+                reply_offset: reply::begin(&mut effects.reply),
+                ..ScanState::default()
+            });
             effects.reply.extend_from_slice(&[0; 8]);
         }
     }
@@ -123,9 +135,16 @@ impl Kv {
     fn finish_deletion(&mut self, execution: &mut Execution, effects: &mut Effects) {
         if let Some(scan) = execution.scan.take() {
             let body_offset = scan.reply_offset + reply::HEADER_BYTES;
-            effects.reply[body_offset..body_offset + 8].copy_from_slice(&scan.deleted_count.to_le_bytes());
+            effects.reply[body_offset..body_offset + 8]
+                .copy_from_slice(&scan.deleted_count.to_le_bytes());
             let flags = u16::from(scan.is_truncated) * reply_flag::PARTIAL;
-            reply::finish(&mut effects.reply, scan.reply_offset, Status::Ok, flags, self.pending_revision(execution));
+            reply::finish(
+                &mut effects.reply,
+                scan.reply_offset,
+                Status::Ok,
+                flags,
+                self.pending_revision(execution),
+            );
         }
     }
 
@@ -146,7 +165,8 @@ impl Kv {
                 self.finish_deletion(execution, effects);
                 return Progress::Done;
             }
-            scan.has_tombstone = self.needs_tombstone(cost, execution.atomic_records, self.store.tombstones.len());
+            scan.has_tombstone =
+                self.needs_tombstone(cost, execution.atomic_records, self.store.tombstones.len());
             match scan.has_tombstone {
                 true => scan.deleted_count = key_count,
                 false => execution.atomic_records += cost,
@@ -184,14 +204,18 @@ impl Kv {
         reply: &mut Vec<u8>,
     ) {
         let from = scan.next_key.take();
-        scan.next_key =
-            self.store.scan((from.as_deref().unwrap_or(&delete.key), &delete.end), LATEST, visits, |key, version| {
+        scan.next_key = self.store.scan(
+            (from.as_deref().unwrap_or(&delete.key), &delete.end),
+            LATEST,
+            visits,
+            |key, version| {
                 scan.is_truncated = reply.len() >= REPLY_BYTES_MAX;
                 if !scan.is_truncated {
                     version.write_record(key, true, 0, reply);
                 }
                 !scan.is_truncated
-            });
+            },
+        );
     }
 
     fn delete_one_by_one(
@@ -225,8 +249,8 @@ impl Kv {
             self.delete_key(key, with_previous, execution, effects);
             copy_cost += self.take_copy_cost();
         }
-        // Continue at the first key that was not deleted. It is a collected key that the loop did not reach, or else the key at
-        // which collecting or scanning stopped.
+        // Continue at the first key that was not deleted. It is a collected key that the loop did
+        // not reach, or else the key at which collecting or scanning stopped.
         let next = rest.next().cloned().or(stop_key).or(next);
         if next.is_some() {
             if let Some(scan) = &mut execution.scan {
@@ -250,7 +274,8 @@ impl Kv {
         Kv::begin_deletion(execution, effects);
         let lease_prefix = lease.to_be_bytes();
         // Deleting a key detaches it, so each turn can start at the lease's first key.
-        let attachments = self.store.tables[LEASE_KEYS].scan_prefix(&lease_prefix).take(DELETES_PER_TURN);
+        let attachments =
+            self.store.tables[LEASE_KEYS].scan_prefix(&lease_prefix).take(DELETES_PER_TURN);
         let keys: Vec<_> = attachments.map(|(key, _)| key.to_vec()).collect();
         let mut copy_cost = 0;
         let mut rest = keys.iter();
@@ -268,7 +293,8 @@ impl Kv {
             *visits = 0;
             return Progress::Pending;
         }
-        *visits = visits.saturating_sub(keys.len() * (VISITS_PER_TURN / DELETES_PER_TURN) + copy_cost);
+        *visits =
+            visits.saturating_sub(keys.len() * (VISITS_PER_TURN / DELETES_PER_TURN) + copy_cost);
         self.remove_lease(lease);
         self.finish_deletion(execution, effects);
         Progress::Done

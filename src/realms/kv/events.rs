@@ -10,13 +10,15 @@ use super::version::{Change, Version, write_deletion};
 use super::{Kv, WatchDetail};
 use crate::reply::{self, Status};
 
-/// The flag of a history query whose watch has been up to date. Such a query may read history that was compacted a moment ago.
+/// The flag of a history query whose watch has been up to date. Such a query may read history that
+/// was compacted a moment ago.
 pub const WAS_LIVE: u16 = 1 << 15;
 
 const BOOKMARK_BYTES_MAX: usize = 128 << 10;
 
-/// The places at which scans of a tombstone's keys have stopped. A watch knows only how many events it has passed, and without a
-/// bookmark its next query would have to count them again. Bookmarks are not replicated.
+/// The places at which scans of a tombstone's keys have stopped. A watch knows only how many events
+/// it has passed, and without a bookmark its next query would have to count them again. Bookmarks
+/// are not replicated.
 #[derive(Default)]
 pub struct Bookmarks {
     /// Each key with the number of deleted keys below it, in order.
@@ -24,15 +26,19 @@ pub struct Bookmarks {
 }
 
 impl Bookmarks {
-    /// The last bookmark that skips no event from number `position` on whose key is at least `from`.
+    /// The last bookmark that skips no event from number `position` on whose key is at least
+    /// `from`.
     fn find(&self, position: u64, from: &[u8]) -> Option<(u64, Vec<u8>)> {
-        self.entries[..self.entries.partition_point(|(count, key)| *count <= position || **key <= *from)]
+        self.entries
+            [..self.entries.partition_point(|(count, key)| *count <= position || **key <= *from)]
             .last()
             .cloned()
     }
 
     fn insert(&mut self, bookmark: (u64, Vec<u8>)) {
-        if self.entries.iter().map(|entry| size_of_val(entry) + entry.1.len()).sum::<usize>() > BOOKMARK_BYTES_MAX {
+        if self.entries.iter().map(|entry| size_of_val(entry) + entry.1.len()).sum::<usize>()
+            > BOOKMARK_BYTES_MAX
+        {
             self.entries = self.entries.drain(..).rev().step_by(2).rev().collect();
         }
         if let Err(index) = self.entries.binary_search(&bookmark) {
@@ -42,8 +48,13 @@ impl Bookmarks {
 }
 
 impl Tombstone {
-    /// Where a query that has passed `position` events of this tombstone begins its scan. Returns `None` if it watches other keys.
-    pub(super) fn resume_point(&self, request: &ArchivedHistoryQuery, position: u64) -> Option<(u64, Vec<u8>)> {
+    /// Where a query that has passed `position` events of this tombstone begins its scan. Returns
+    /// `None` if it watches other keys.
+    pub(super) fn resume_point(
+        &self,
+        request: &ArchivedHistoryQuery,
+        position: u64,
+    ) -> Option<(u64, Vec<u8>)> {
         let is_watched = match &request.end[..] {
             [] => self.overlaps(ScanRange {
                 from: &request.key,
@@ -53,12 +64,15 @@ impl Tombstone {
             end => self.overlaps(scan_range((&request.key, end))),
         };
         let bookmarks = self.bookmarks.lock().expect("no holder of this lock can panic");
-        is_watched.then(|| bookmarks.find(position, &request.key).unwrap_or_else(|| (0, self.start.to_vec())))
+        is_watched.then(|| {
+            bookmarks.find(position, &request.key).unwrap_or_else(|| (0, self.start.to_vec()))
+        })
     }
 }
 
 impl Store {
-    /// Returns the number of the change that holds an event. For a tombstone, also returns the number of its earlier events.
+    /// Returns the number of the change that holds an event. For a tombstone, also returns the
+    /// number of its earlier events.
     pub(super) fn find_event(&self, revision: u64, sub_revision: u32) -> (u64, u64) {
         let first_change = self.first_change_at(revision);
         let mut number = first_change + u64::from(sub_revision);
@@ -68,7 +82,9 @@ impl Store {
             .filter(|tombstone| tombstone.revision == revision && tombstone.change >= first_change)
         {
             match number.checked_sub(tombstone.change) {
-                Some(position) if position < tombstone.key_count => return (tombstone.change, position),
+                Some(position) if position < tombstone.key_count => {
+                    return (tombstone.change, position);
+                }
                 Some(_) => number -= tombstone.key_count - 1,
                 None => break,
             }
@@ -96,7 +112,8 @@ impl EventWriter<'_> {
             && *revision > self.store.compact_revision
             && let Some(previous) = previous
             && let Some(previous) = match previous.mod_revision() == *revision {
-                true => self.store.get_at(key, *revision - 1), // The key changed twice in this revision.
+                // The key changed twice in this revision.
+                true => self.store.get_at(key, *revision - 1),
                 false => Some(previous),
             }
         {
@@ -117,12 +134,15 @@ impl EventWriter<'_> {
         self.end_event(change.key, change.previous());
     }
 
-    /// Writes a tombstone's events from number `first` on. Returns the number of the first event that is left for the next query.
+    /// Writes a tombstone's events from number `first` on. Returns the number of the first event
+    /// that is left for the next query.
     fn write_deletions(&mut self, tombstone: &Tombstone, first: u64, visits: &mut usize) -> u64 {
         let store = self.store;
         let request = self.request;
         let mut full_at_key = None;
-        let Some((mut position, from)) = tombstone.resume_point(request, first) else { return tombstone.key_count };
+        let Some((mut position, from)) = tombstone.resume_point(request, first) else {
+            return tombstone.key_count;
+        };
         let next_key = store.scan_deleted(tombstone, &from, visits, |key, version| {
             if self.out.len() >= self.len_limit {
                 full_at_key = Some(key.to_vec());
@@ -139,7 +159,11 @@ impl EventWriter<'_> {
         let Some(next_key) = full_at_key.or(next_key) else { return tombstone.key_count };
         // An unreadable page appears empty, which would falsify the count.
         if !quorate_state::loss::has_failed() {
-            tombstone.bookmarks.lock().expect("no holder of this lock can panic").insert((position, next_key));
+            tombstone
+                .bookmarks
+                .lock()
+                .expect("no holder of this lock can panic")
+                .insert((position, next_key));
         }
         position.max(first)
     }
@@ -148,18 +172,27 @@ impl EventWriter<'_> {
     fn close_group(&mut self) {
         match self.group.take() {
             Some((_, offset, 0)) => self.out.truncate(offset),
-            Some((revision, offset, events)) => super::write::close_group(revision, offset, events, self.out),
+            Some((revision, offset, events)) => {
+                super::write::close_group(revision, offset, events, self.out)
+            }
             None => {}
         }
     }
 
-    /// Writes the events from this position on. Returns the position of the next event, unless the reply has all of them.
-    fn write_from(&mut self, start_revision: u64, mut sub_revision: u32, visits: &mut usize) -> Option<(u64, u32)> {
+    /// Writes the events from this position on. Returns the position of the next event, unless the
+    /// reply has all of them.
+    fn write_from(
+        &mut self,
+        start_revision: u64,
+        mut sub_revision: u32,
+        visits: &mut usize,
+    ) -> Option<(u64, u32)> {
         let store = self.store;
         let initial_budget = *visits;
         let (first_change, mut passed_events) = store.find_event(start_revision, sub_revision);
         // Later revisions belong to an unfinished command.
-        for (number, change) in store.changes(first_change).take_while(|(_, change)| change.revision <= store.revision)
+        for (number, change) in
+            store.changes(first_change).take_while(|(_, change)| change.revision <= store.revision)
         {
             if self.group.is_none_or(|(revision, ..)| revision != change.revision) {
                 self.close_group();
@@ -174,12 +207,14 @@ impl EventWriter<'_> {
                     continue;
                 };
                 let next_event = self.write_deletions(tombstone, passed_events, visits);
-                sub_revision = sub_revision.saturating_add((next_event - std::mem::take(&mut passed_events)) as u32);
+                sub_revision = sub_revision
+                    .saturating_add((next_event - std::mem::take(&mut passed_events)) as u32);
                 if next_event >= tombstone.key_count {
                     continue;
                 }
             }
-            // Stop between two revisions, unless the first revision alone is too large for one reply.
+            // Stop between two revisions, unless the first revision alone is too large for one
+            // reply.
             if change.revision == start_revision {
                 return Some((start_revision, sub_revision));
             }
@@ -191,7 +226,8 @@ impl EventWriter<'_> {
 }
 
 impl Store {
-    /// Writes the reply to a history query. `current_revision` is ahead of this store if the store is a retained view.
+    /// Writes the reply to a history query. `current_revision` is ahead of this store if the store
+    /// is a retained view.
     fn write_history_page(
         &self,
         request: &ArchivedHistoryQuery,
@@ -202,8 +238,15 @@ impl Store {
     ) {
         let start = reply::begin(out);
         out.extend_from_slice(&[0; 16]);
-        let mut writer = EventWriter { store: self, request, out, len_limit: start + RESPONSE_BYTES_MAX, group: None };
-        let next_position = writer.write_from(start_revision, request.sub_revision.to_native(), visits);
+        let mut writer = EventWriter {
+            store: self,
+            request,
+            out,
+            len_limit: start + RESPONSE_BYTES_MAX,
+            group: None,
+        };
+        let next_position =
+            writer.write_from(start_revision, request.sub_revision.to_native(), visits);
         writer.close_group();
 
         let (next_revision, next_sub_revision) = next_position.unwrap_or((self.revision + 1, 0));
@@ -212,7 +255,13 @@ impl Store {
         out[body_offset + 8..body_offset + 12].copy_from_slice(&next_sub_revision.to_le_bytes());
 
         let is_partial = next_revision <= current_revision;
-        reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, current_revision);
+        reply::finish(
+            out,
+            start,
+            Status::Ok,
+            u16::from(is_partial) * reply_flag::PARTIAL,
+            current_revision,
+        );
     }
 }
 
@@ -241,8 +290,9 @@ impl Kv {
             return Err(Status::FutureRevision);
         }
 
-        let mut write_page =
-            |store: &Store| store.write_history_page(request, start_revision, current_revision, visits, out);
+        let mut write_page = |store: &Store| {
+            store.write_history_page(request, start_revision, current_revision, visits, out)
+        };
         if start_revision >= self.store.compact_revision {
             write_page(&self.store);
             return Ok(());

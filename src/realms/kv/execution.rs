@@ -14,15 +14,18 @@ pub(super) struct Execution {
     pub plan: Vec<PlanItem>,
     /// The index of the current item in `plan`.
     pub plan_index: usize,
-    /// For each transaction node whose reply is unfinished: the offset of the reply, and whether the node's compares held.
+    /// For each transaction node whose reply is unfinished: the offset of the reply, and whether
+    /// the node's compares held.
     pub open_replies: Vec<(usize, bool)>,
     pub scan: Option<ScanState>,
     /// The number of keys changed so far in this revision.
     pub sub_revision: u32,
-    /// The offset in `Effects::changes` of this revision's group of events, once the group has been started.
+    /// The offset in `Effects::changes` of this revision's group of events, once the group has been
+    /// started.
     pub group_offset: Option<usize>,
     pub has_omitted_events: bool,
-    /// How much detail this revision's events contain. It is fixed when the revision changes its first key.
+    /// How much detail this revision's events contain. It is fixed when the revision changes its
+    /// first key.
     pub watch_detail: Option<WatchDetail>,
     /// The cost of the command's deletions so far, in the unit of `WorkLimits`.
     pub atomic_records: u64,
@@ -35,9 +38,13 @@ pub(super) struct Execution {
 }
 
 impl Execution {
-    /// The remaining plan items of the current operation, and the key at which the first item resumes.
+    /// The remaining plan items of the current operation, and the key at which the first item
+    /// resumes.
     pub fn remaining(&self) -> (&[PlanItem], Option<&[u8]>) {
-        (&self.plan[self.plan_index..], self.scan.as_ref().and_then(|scan| scan.next_key.as_deref()))
+        (
+            &self.plan[self.plan_index..],
+            self.scan.as_ref().and_then(|scan| scan.next_key.as_deref()),
+        )
     }
 
     /// Prepares the execution of the operation at `op_index`, and keeps the buffers.

@@ -1,4 +1,5 @@
-//! Builds and maintains the copy of the source system's keys during a move. Every command here is small enough for one turn.
+//! Builds and maintains the copy of the source system's keys during a move. Every command here is
+//! small enough for one turn.
 
 use std::ops::Bound;
 
@@ -21,32 +22,42 @@ pub fn put_change(change: &KeyChange<'_>, out: &mut Vec<u8>) {
     Record { mod_revision: change.revision.0, version, ..change.record }.write(true, out);
 }
 
-/// Decodes the changes that `put_change` wrote. Callers decode all changes before they apply any, so that a malformed command
-/// changes nothing.
+/// Decodes the changes that `put_change` wrote. Callers decode all changes before they apply any,
+/// so that a malformed command changes nothing.
 pub(super) fn parse_changes(mut bytes: &[u8]) -> Result<Vec<KeyChange<'_>>, Status> {
     let mut changes = Vec::new();
     while let Some((sub_revision, rest)) = bytes.split_first_chunk() {
         bytes = rest;
-        let record = Record::decode(&mut bytes).filter(|record| (1..=KEY_MAX).contains(&record.key.len()));
+        let record =
+            Record::decode(&mut bytes).filter(|record| (1..=KEY_MAX).contains(&record.key.len()));
         let record = record.ok_or(Status::Malformed)?;
-        changes.push(KeyChange::new((record.mod_revision, u64::from_le_bytes(*sub_revision) as u32), record));
+        changes.push(KeyChange::new(
+            (record.mod_revision, u64::from_le_bytes(*sub_revision) as u32),
+            record,
+        ));
     }
     Ok(changes)
 }
 
 impl Kv {
-    /// Removes a bounded number of keys and leases. Returns the reply flag `MORE` if it must be called again. The last call
-    /// clears the history and returns 0.
+    /// Removes a bounded number of keys and leases. Returns the reply flag `MORE` if it must be
+    /// called again. The last call clears the history and returns 0.
     pub(super) fn clear(&mut self, effects: &mut Effects) -> u16 {
         effects.work = work::TURN_BUDGET;
         let store = &mut self.store;
         let first_keys = |table: usize| -> Vec<Vec<u8>> {
-            store.tables[table].ascend(Bound::Unbounded).take(DELETES_PER_TURN).map(|(key, _)| key.to_vec()).collect()
+            store.tables[table]
+                .ascend(Bound::Unbounded)
+                .take(DELETES_PER_TURN)
+                .map(|(key, _)| key.to_vec())
+                .collect()
         };
         let [attachments, leases] = [LEASE_KEYS, LEASES].map(first_keys);
         let had_keys = !store.tables[KEYS].is_empty();
         for _ in 0..DELETES_PER_TURN {
-            let Some(key) = store.tables[KEYS].first_from(&[]).map(|(key, _)| key.to_vec()) else { break };
+            let Some(key) = store.tables[KEYS].first_from(&[]).map(|(key, _)| key.to_vec()) else {
+                break;
+            };
             store.purge(&key);
             store.tables[KEYS].trim_read_cache();
         }
@@ -94,9 +105,9 @@ impl Kv {
         Ok(())
     }
 
-    /// Applies the source's changes with their original revisions. A revision may span several commands, and becomes visible when
-    /// `complete_revision` reaches it. Fails with `Stale` unless the copy is at `expected_position` and the changes continue it
-    /// without a gap.
+    /// Applies the source's changes with their original revisions. A revision may span several
+    /// commands, and becomes visible when `complete_revision` reaches it. Fails with `Stale` unless
+    /// the copy is at `expected_position` and the changes continue it without a gap.
     pub(super) fn apply_source_changes(
         &mut self,
         ctx: &ApplyContext,
@@ -106,8 +117,9 @@ impl Kv {
         effects: &mut Effects,
     ) -> Result<(), Status> {
         let changes = parse_changes(bytes)?;
-        // `position` holds the last complete revision, and how many changes of the next revision have been applied. Each change
-        // must either continue that next revision or begin the revision after it.
+        // `position` holds the last complete revision, and how many changes of the next revision
+        // have been applied. Each change must either continue that next revision or begin the
+        // revision after it.
         let mut position = (self.store.revision, self.move_state.partial_changes);
         let mut is_gapless = position == expected_position;
         for change in &changes {
@@ -116,7 +128,8 @@ impl Kv {
                 || position.1 > 0 && (revision, sub_revision) == (position.0 + 2, 0);
             position = (revision.saturating_sub(1), sub_revision + 1);
         }
-        is_gapless &= complete_revision == position.0 || position.1 > 0 && complete_revision == position.0 + 1;
+        is_gapless &= complete_revision == position.0
+            || position.1 > 0 && complete_revision == position.0 + 1;
         if !is_gapless {
             return Err(Status::Stale);
         }
@@ -124,7 +137,8 @@ impl Kv {
         execution.sub_revision = self.move_state.partial_changes;
         if execution.sub_revision > 0 && self.watch_detail.get() != WatchDetail::Off {
             super::write::begin_group(&mut execution, effects);
-            execution.has_omitted_events = true; // An earlier command began this revision, and its events were not kept.
+            // An earlier command began this revision, and its events were not kept.
+            execution.has_omitted_events = true;
         }
         for change in &changes {
             let (revision, sub_revision) = change.revision;
@@ -137,14 +151,18 @@ impl Kv {
                 self.delete_key(record.key, false, &mut execution, effects);
                 execution.sub_revision > sub_revision
             } else {
-                let put = PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 };
+                let put =
+                    PutRef { key: record.key, value: record.value, lease: record.lease, flags: 0 };
                 self.put(&put, &mut execution, effects);
                 let new_version = self.store.last_written();
-                (new_version.create_revision(), new_version.version()) == (record.create_revision, record.version)
+                (new_version.create_revision(), new_version.version())
+                    == (record.create_revision, record.version)
             };
             execution.sub_revision = sub_revision + 1;
             if !is_consistent {
-                let failure = Some(format!("revision {revision} does not continue the copy's version of its key"));
+                let failure = Some(format!(
+                    "revision {revision} does not continue the copy's version of its key"
+                ));
                 self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
             }
         }
@@ -161,8 +179,8 @@ impl Kv {
         Ok(())
     }
 
-    /// Copies the source's leases, given as (id, TTL in seconds). A TTL of 0 removes the lease but keeps its keys, because the
-    /// source reports their deletions separately.
+    /// Copies the source's leases, given as (id, TTL in seconds). A TTL of 0 removes the lease but
+    /// keeps its keys, because the source reports their deletions separately.
     pub(super) fn copy_leases(&mut self, leases: &[(u64, u64)], now: Nanos, effects: &mut Effects) {
         effects.work = 2 * leases.len() * work::RECORD_COST;
         for &(lease, ttl_s) in leases {

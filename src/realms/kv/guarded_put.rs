@@ -1,15 +1,15 @@
 //! The guarded put: write a key if it has a given mod revision, and otherwise optionally read it.
 //!
-//! Kubernetes creates and updates all objects this way. As a general transaction, the request would hold its key three times. The
-//! doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and faster to execute. The reply
-//! equals that of the transaction.
+//! Kubernetes creates and updates all objects this way. As a general transaction, the request would
+//! hold its key three times. The doors recognise such transactions and propose `ops::UPDATE`
+//! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
 use quorate_state::Command;
 
 use super::execution::Execution;
 use super::ops::{
-    ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, CompareOp, Node, Op, Put,
-    PutRef, Range, Step, Target, Txn, reply_flag,
+    ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedWrite, Compare, CompareOp,
+    Node, Op, Put, PutRef, Range, Step, Target, Txn, reply_flag,
 };
 use super::store::LATEST;
 use super::{Kv, VISITS_PER_TURN, visits_to_work};
@@ -37,14 +37,20 @@ impl<'a> GuardedPut<'a> {
     pub fn from_write(write: &'a ArchivedWrite) -> Option<GuardedPut<'a>> {
         let [ArchivedOp::Txn(txn)] = &write.ops[..] else { return None };
         let [node] = &txn.nodes[..] else { return None };
-        let ([compare], [ArchivedStep::Put(put)]) = (&node.compares[..], &node.then[..]) else { return None };
+        let ([compare], [ArchivedStep::Put(put)]) = (&node.compares[..], &node.then[..]) else {
+            return None;
+        };
         let put = put.as_put_ref();
         let get_on_failure = match &node.otherwise[..] {
             [] => false,
-            [ArchivedStep::Range(range)] if range.key.as_slice() == put.key && range.is_get() => true,
+            [ArchivedStep::Range(range)] if range.key.as_slice() == put.key && range.is_get() => {
+                true
+            }
             _ => return None,
         };
-        let (ArchivedCompareOp::Equal, ArchivedTarget::Mod(revision)) = (&compare.op, &compare.target) else {
+        let (ArchivedCompareOp::Equal, ArchivedTarget::Mod(revision)) =
+            (&compare.op, &compare.target)
+        else {
             return None;
         };
         let is_same_key = compare.key.as_slice() == put.key && compare.end.is_empty();
@@ -57,9 +63,12 @@ impl<'a> GuardedPut<'a> {
         let key = key.to_vec();
         let target = Target::Mod(self.revision);
         let compare = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target };
-        let get = self.get_on_failure.then(|| Step::Range(Range { key: key.clone(), ..Range::default() }));
+        let get = self
+            .get_on_failure
+            .then(|| Step::Range(Range { key: key.clone(), ..Range::default() }));
         let put = Step::Put(Put { key, value: value.to_vec(), lease, flags });
-        let node = Node { compares: vec![compare], then: vec![put], otherwise: get.into_iter().collect() };
+        let node =
+            Node { compares: vec![compare], then: vec![put], otherwise: get.into_iter().collect() };
         Op::Txn(Txn { nodes: vec![node] })
     }
 
@@ -79,7 +88,9 @@ impl<'a> GuardedPut<'a> {
     /// Returns `None` if the payload is malformed.
     pub fn parse(payload: &'a [u8]) -> Option<GuardedPut<'a>> {
         let (header, body) = payload.split_first_chunk::<HEADER_BYTES>()?;
-        let read_u64 = |offset: usize| header[offset..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        let read_u64 = |offset: usize| {
+            header[offset..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+        };
         let flags = u16::from_le_bytes([header[16], header[17]]);
         let (key, value) = body.split_at_checked((read_u64(16) >> 32) as usize)?;
         let put = PutRef { key, value, lease: read_u64(8), flags };
@@ -94,8 +105,9 @@ impl Kv {
         let request = GuardedPut::parse(command.payload).ok_or(Status::Malformed);
         let user = command.envelope.principal;
         let mut visits = VISITS_PER_TURN;
-        match request.and_then(|request| self.execute_guarded_put(user, &request, &mut execution, &mut visits, effects))
-        {
+        match request.and_then(|request| {
+            self.execute_guarded_put(user, &request, &mut execution, &mut visits, effects)
+        }) {
             Ok(Progress::Pending) => {
                 self.execution = Some(execution);
                 return Progress::Pending;
@@ -117,13 +129,16 @@ impl Kv {
         visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
-        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, visits)? == Progress::Pending {
+        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, visits)?
+            == Progress::Pending
+        {
             return Ok(Progress::Pending);
         }
         request.put.check()?;
         self.admit_put(&request.put)?;
         let key = request.put.key;
-        let mod_revision = self.store.get_at(key, LATEST).map_or(0, |version| version.mod_revision());
+        let mod_revision =
+            self.store.get_at(key, LATEST).map_or(0, |version| version.mod_revision());
         let succeeded = mod_revision == request.revision;
         if succeeded {
             self.check_put(&request.put)?;
@@ -160,7 +175,12 @@ mod tests {
     fn random_op(rng: &mut Rng) -> Op {
         let key = vec![rng.next_u64() as u8; *rng.pick(&[1, 3, 30, 700])];
         let value = vec![rng.next_u64() as u8; rng.below(300) as usize];
-        let put = PutRef { key: &key, value: &value, lease: rng.next_u64(), flags: rng.next_u64() as u16 };
+        let put = PutRef {
+            key: &key,
+            value: &value,
+            lease: rng.next_u64(),
+            flags: rng.next_u64() as u16,
+        };
         GuardedPut { put, revision: rng.next_u64(), get_on_failure: rng.chance(0.5) }.to_op()
     }
 
@@ -201,7 +221,10 @@ mod tests {
                 5 => node.then.push(Step::Delete(Delete::default())),
                 _ => node.then.clear(),
             }
-            assert_eq!(GuardedPut::from_write(access_archive(&Write { ops: vec![op] }.encode())), None);
+            assert_eq!(
+                GuardedPut::from_write(access_archive(&Write { ops: vec![op] }.encode())),
+                None
+            );
         }
     }
 }

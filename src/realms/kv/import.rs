@@ -8,7 +8,8 @@ use super::changes::KeyChange;
 use super::ops::KEY_MAX;
 use crate::Status;
 
-/// The number of deletions that `finish` frees from the history with each call of `Kv::free_history`.
+/// The number of deletions that `finish` frees from the history with each call of
+/// `Kv::free_history`.
 const FREES_PER_STEP: usize = 10_000;
 
 #[derive(Default)]
@@ -36,7 +37,8 @@ impl KvImporter {
         self.kv.auth_mut().replace(snapshot, secret)
     }
 
-    /// Completes the import. The store's revision becomes at least `revision`, and history below `compact_revision` is dropped.
+    /// Completes the import. The store's revision becomes at least `revision`, and history below
+    /// `compact_revision` is dropped.
     pub fn finish(mut self, revision: u64, compact_revision: u64) -> Kv {
         let kv = &mut self.kv;
         kv.store.revision = kv.store.revision.max(revision).max(compact_revision);

@@ -1,6 +1,7 @@
 //! Leases and their attached keys.
 //!
-//! A lease's TTL and keys are replicated. The leader tracks the remaining time, and ends the lease by proposing a command.
+//! A lease's TTL and keys are replicated. The leader tracks the remaining time, and ends the lease
+//! by proposing a command.
 
 use std::collections::btree_map::Entry;
 
@@ -70,11 +71,12 @@ impl Kv {
         self.move_state.is_primary()
     }
 
-    /// Executes an `ops::RENEW` command. If the request must be forwarded to the source cluster, the reply repeats the renewals
-    /// with each user replaced by 0 (permitted) or `ops::DENIED`.
+    /// Executes an `ops::RENEW` command. If the request must be forwarded to the source cluster,
+    /// the reply repeats the renewals with each user replaced by 0 (permitted) or `ops::DENIED`.
     pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, effects: &mut Effects) -> Progress {
         let reply = &mut effects.reply;
-        let status = self.move_state.admit(0).err().filter(|_| !payload.is_empty()).unwrap_or(Status::Ok);
+        let status =
+            self.move_state.admit(0).err().filter(|_| !payload.is_empty()).unwrap_or(Status::Ok);
         if status == Status::Loading {
             reply::write_status(reply, status, self.store.revision);
             return Progress::Done;
@@ -83,16 +85,23 @@ impl Kv {
             let mut execution = self.begin_execution();
             execution.open_replies.push((reply::begin(reply), true));
             if status == Status::Moved {
-                ForwardedRequest { kind: ops::RENEW, is_auth_enabled: self.auth.is_enabled(), user: 0, payload: &[] }
-                    .write(reply);
+                ForwardedRequest {
+                    kind: ops::RENEW,
+                    is_auth_enabled: self.auth.is_enabled(),
+                    user: 0,
+                    payload: &[],
+                }
+                .write(reply);
             }
             execution
         });
         let mut visits = VISITS_PER_TURN;
         for renewal in payload.as_chunks::<16>().0.iter().skip(execution.op_index) {
-            let [lease, user] =
-                [0, 8].map(|offset| u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes")));
-            let authorization = self.authorize_renew(user as u32, lease, &mut execution.lease_checks, &mut visits);
+            let [lease, user] = [0, 8].map(|offset| {
+                u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes"))
+            });
+            let authorization =
+                self.authorize_renew(user as u32, lease, &mut execution.lease_checks, &mut visits);
             if authorization == Ok(Progress::Pending) {
                 self.execution = Some(execution);
                 return Progress::Pending;
@@ -119,14 +128,16 @@ impl Kv {
         if let Some((start, _)) = execution.open_replies.pop() {
             reply::finish(reply, start, status, 0, self.store.revision);
         }
-        effects.work = execution.op_index * work::RECORD_COST + visits_to_work(VISITS_PER_TURN - visits);
+        effects.work =
+            execution.op_index * work::RECORD_COST + visits_to_work(VISITS_PER_TURN - visits);
         self.spare_execution = Some(execution);
         Progress::Done
     }
 
     fn start_timer(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
         if !self.timers.renew(lease, now) {
-            self.timers.set(lease, ttl_nanos(ttl_s), now); // The leader has proposed an expiry, which this renewal overrides.
+            // The leader has proposed an expiry, which this renewal overrides.
+            self.timers.set(lease, ttl_nanos(ttl_s), now);
         }
     }
 
@@ -136,7 +147,8 @@ impl Kv {
         let mut payload_fields = payload_fields.iter().map(|word| u64::from_le_bytes(*word));
         let lease = payload_fields.next();
         if self.execution.is_none()
-            && let Some(Entry::Occupied(mut entry)) = lease.map(|lease| self.leader.pending_expiries.entry(lease))
+            && let Some(Entry::Occupied(mut entry)) =
+                lease.map(|lease| self.leader.pending_expiries.entry(lease))
         {
             match entry.get() {
                 1 => _ = entry.remove(),
@@ -145,17 +157,20 @@ impl Kv {
         }
         let status = match (lease, lease.and_then(|lease| self.lease_record(lease))) {
             (None, _) => Status::Malformed,
-            // During a move, only the primary cluster expires leases. The lease's timer restarts when this cluster becomes the
-            // primary.
+            // During a move, only the primary cluster expires leases. The lease's timer restarts
+            // when this cluster becomes the primary.
             _ if !self.can_expire_leases() => Status::Moved,
-            // The `CORRUPT` alarm forbids deleting keys. Restart the timer, so that the expiry is proposed again later.
+            // The `CORRUPT` alarm forbids deleting keys. Restart the timer, so that the expiry is
+            // proposed again later.
             (Some(lease), Some(record)) if self.maintenance.has_alarm(alarm::CORRUPT) => {
                 self.start_timer(lease, record.ttl_s, self.latest_time);
                 Status::Corrupt
             }
             // Ignore the expiry if the lease was renewed after the leader proposed it.
             (Some(lease), Some(record))
-                if payload_fields.next().is_some_and(|renewed_at| renewed_at != record.renewed_at.0) =>
+                if payload_fields
+                    .next()
+                    .is_some_and(|renewed_at| renewed_at != record.renewed_at.0) =>
             {
                 self.start_timer(lease, record.ttl_s, record.renewed_at);
                 Status::Ok
@@ -166,8 +181,14 @@ impl Kv {
         Progress::Done
     }
 
-    /// Creates a lease, choosing an id if `lease` is 0. Returns the id and the granted TTL in seconds.
-    pub(super) fn grant(&mut self, lease: u64, ttl_s: u64, now: Nanos) -> Result<(u64, u64), Status> {
+    /// Creates a lease, choosing an id if `lease` is 0. Returns the id and the granted TTL in
+    /// seconds.
+    pub(super) fn grant(
+        &mut self,
+        lease: u64,
+        ttl_s: u64,
+        now: Nanos,
+    ) -> Result<(u64, u64), Status> {
         if ttl_s > TTL_S_MAX {
             return Err(Status::LeaseTtlTooLarge);
         }
@@ -207,7 +228,8 @@ impl Kv {
         }
         self.store.detach(key, old_lease);
         if lease != 0 {
-            self.store.tables[LEASE_KEYS].put(super::store::table_key(&attachment_key(lease, key)), &[]);
+            self.store.tables[LEASE_KEYS]
+                .put(super::store::table_key(&attachment_key(lease, key)), &[]);
         }
     }
 }

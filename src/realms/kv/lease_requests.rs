@@ -7,40 +7,58 @@ use super::{Kv, VISITS_PER_TURN, ops};
 use crate::Progress;
 use crate::reply::{self, Status};
 
-/// The first byte of a request that renews leases. The rest, and the reply, are those of an `ops::RENEW` command.
+/// The first byte of a request that renews leases. The rest, and the reply, are those of an
+/// `ops::RENEW` command.
 pub const RENEW: u8 = 0;
-/// The first byte of a request for the remaining time of a lease. The id follows, and the reply has the milliseconds. Both are u64.
-/// An unknown lease has `u64::MAX`.
+/// The first byte of a request for the remaining time of a lease. The id follows, and the reply has
+/// the milliseconds. Both are u64. An unknown lease has `u64::MAX`.
 pub const TIME_TO_LIVE: u8 = 1;
 
 impl Kv {
-    /// Leader only: answers a request that arrived at the cluster time `now`. After any status but `Ok`, the sender must use the log.
-    /// Subtracts the cost from `visits`.
-    pub fn serve_lease_request(&mut self, request: &[u8], now: Nanos, visits: &mut usize) -> Vec<u8> {
+    /// Leader only: answers a request that arrived at the cluster time `now`. After any status but
+    /// `Ok`, the sender must use the log. Subtracts the cost from `visits`.
+    pub fn serve_lease_request(
+        &mut self,
+        request: &[u8],
+        now: Nanos,
+        visits: &mut usize,
+    ) -> Vec<u8> {
         let mut out = Vec::new();
         let mut check_visits = 2 * VISITS_PER_TURN;
         let start = reply::begin(&mut out);
         let result = self.move_state.admit(0).and_then(|()| match request.split_first() {
-            Some((&RENEW, renewals)) => {
-                renewals.as_chunks().0.as_chunks().0.iter().try_for_each(|renewal: &[[u8; 8]; 2]| {
+            Some((&RENEW, renewals)) => renewals.as_chunks().0.as_chunks().0.iter().try_for_each(
+                |renewal: &[[u8; 8]; 2]| {
                     let [lease, user] = renewal.map(u64::from_le_bytes);
                     self.renew_timer(lease, user as u32, now, &mut check_visits)
                         .map(|ttl_s| out.extend(ttl_s.to_le_bytes()))
-                })
-            }
+                },
+            ),
             Some((&TIME_TO_LIVE, lease)) => {
                 let lease = u64::from_le_bytes(lease.try_into().map_err(|_| Status::Malformed)?);
-                out.extend(self.timers.remaining(lease, now).map_or(u64::MAX, |time| time.as_millis()).to_le_bytes());
+                out.extend(
+                    self.timers
+                        .remaining(lease, now)
+                        .map_or(u64::MAX, |time| time.as_millis())
+                        .to_le_bytes(),
+                );
                 Ok(())
             }
             _ => Err(Status::Malformed),
         });
-        *visits = visits.saturating_sub(4 + request.len() / 8 + (2 * VISITS_PER_TURN - check_visits));
+        *visits =
+            visits.saturating_sub(4 + request.len() / 8 + (2 * VISITS_PER_TURN - check_visits));
         reply::finish(&mut out, start, result.err().unwrap_or(Status::Ok), 0, self.store.revision);
         out
     }
 
-    fn renew_timer(&mut self, lease: u64, user: u32, now: Nanos, visits: &mut usize) -> Result<u64, Status> {
+    fn renew_timer(
+        &mut self,
+        lease: u64,
+        user: u32,
+        now: Nanos,
+        visits: &mut usize,
+    ) -> Result<u64, Status> {
         match self.authorize_renew(user, lease, &mut LeaseChecks::default(), visits) {
             Ok(Progress::Done) => {}
             Ok(Progress::Pending) => return Err(Status::TooLarge),

@@ -1,6 +1,6 @@
-//! Limits on the reads within a command. Such reads block other writes, so a small request must not be able to repeat a large
-//! read many times. The limits only truncate the reply and set its `PARTIAL` flag. They never change the command's effect on the
-//! keys.
+//! Limits on the reads within a command. Such reads block other writes, so a small request must not
+//! be able to repeat a large read many times. The limits only truncate the reply and set its
+//! `PARTIAL` flag. They never change the command's effect on the keys.
 
 use quorate_state::Table;
 
@@ -15,8 +15,9 @@ pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 /// A command starts no more range reads once it has scanned this many records.
 pub(super) const SCANNED_RECORDS_MAX: u64 = 100_000;
 
-/// The sizes at which a node splits its work. They change neither the state nor the outcome of a command, so the members need not
-/// agree on them. The simulator makes them small, so that a small state needs many pages.
+/// The sizes at which a node splits its work. They change neither the state nor the outcome of a
+/// command, so the members need not agree on them. The simulator makes them small, so that a small
+/// state needs many pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageSizes {
     /// The number of records that one query visits. It must be from 2 to `VISITS_PER_TURN`.
@@ -37,7 +38,8 @@ impl Default for PageSizes {
     }
 }
 
-/// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound. `end` must not be empty.
+/// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound.
+/// `end` must not be empty.
 pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
     table.count_range(key, (end != [0]).then_some(end))
 }
@@ -54,9 +56,9 @@ impl Store {
         self.tables[KEYS].evicted_count() > 0 || self.history.evicted_bytes() > 0
     }
 
-    /// Whether a scan must stop for this turn, because it has no visits left or has read too much from the disk (`should_pause`).
-    /// `initial_budget` is the number of visits that the scan began with. A scan pauses only after its first visit, so that it
-    /// always makes progress.
+    /// Whether a scan must stop for this turn, because it has no visits left or has read too much
+    /// from the disk (`should_pause`). `initial_budget` is the number of visits that the scan began
+    /// with. A scan pauses only after its first visit, so that it always makes progress.
     #[inline]
     pub fn should_yield(&self, remaining_visits: usize, initial_budget: usize) -> bool {
         remaining_visits == 0 || remaining_visits < initial_budget && self.should_pause()
@@ -64,8 +66,9 @@ impl Store {
 }
 
 impl Kv {
-    /// An upper estimate of the number of records that a range read visits. The estimate depends only on replicated state,
-    /// because it can truncate a reply, and the stored replies of exactly-once sessions must be equal on all members.
+    /// An upper estimate of the number of records that a range read visits. The estimate depends
+    /// only on replicated state, because it can truncate a reply, and the stored replies of
+    /// exactly-once sessions must be equal on all members.
     pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
         let record_count = match range.revision == 0 && !self.store.tombstones.is_empty() {
@@ -76,10 +79,12 @@ impl Kv {
             false => count_records(&self.store.tables[KEYS], bounds),
         };
         let limit = range.limit.to_native();
-        let stops_early =
-            limit > 0 && range.sort == ArchivedSort::Key || range.flags.to_native() & flag::COUNT_ONLY != 0;
+        let stops_early = limit > 0 && range.sort == ArchivedSort::Key
+            || range.flags.to_native() & flag::COUNT_ONLY != 0;
         match stops_early && !range.has_filters() && range.revision == 0 {
-            true => record_count.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds)),
+            true => {
+                record_count.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds))
+            }
             false => record_count,
         }
     }

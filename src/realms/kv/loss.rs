@@ -18,12 +18,18 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         _ if is_history => false,
         [] => has_key(key),
         [0] => loss.neighbourhood.overlaps(key, &[]),
-        _ => loss.neighbourhood.overlaps(key, end) || loss.neighbourhood.contains(end) || has_key(key),
+        _ => {
+            loss.neighbourhood.overlaps(key, end)
+                || loss.neighbourhood.contains(end)
+                || has_key(key)
+        }
     };
     let blocks_step = |step: &ArchivedStep| match step {
         ArchivedStep::Put(put) => has_key(&put.key),
         ArchivedStep::Delete(delete) => has_range(&delete.key, &delete.end),
-        ArchivedStep::Range(range) => has_range(&range.key, &range.end) || is_history && range.revision != 0,
+        ArchivedStep::Range(range) => {
+            has_range(&range.key, &range.end) || is_history && range.revision != 0
+        }
         ArchivedStep::Node(_) => false,
     };
     let blocks_op = |op: &ArchivedOp| match op {
@@ -38,25 +44,36 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         }),
     };
     match command.envelope.kind {
-        ops::WRITE => Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op)),
+        ops::WRITE => {
+            Write::open(command.payload).is_some_and(|write| write.ops.iter().any(blocks_op))
+        }
         ops::PUT => ops::PlainPut::parse_key(command.payload).is_some_and(has_key),
-        ops::UPDATE => GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key)),
+        ops::UPDATE => {
+            GuardedPut::parse(command.payload).is_some_and(|update| has_key(update.put.key))
+        }
         ops::COMPACT_STEP => loss.blocks_cleanup,
-        ops::EXPIRE => command.payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
+        ops::EXPIRE => command
+            .payload
+            .first_chunk()
+            .is_some_and(|id| loss.owners.contains(&u64::from_le_bytes(*id))),
         _ => false,
     }
 }
 
 impl Kv {
     pub(crate) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
-        self.store.deleted_keys.first_from(&keys.start).is_some_and(|(key, _)| keys.contains(&key.to_vec()))
+        self.store
+            .deleted_keys
+            .first_from(&keys.start)
+            .is_some_and(|(key, _)| keys.contains(&key.to_vec()))
     }
 
     /// Whether the cleanup of a range tombstone reads a leaf in this range.
     pub(crate) fn has_range_tombstone_in(&self, keys: &KeyRange) -> bool {
         let mut ranges = self.store.tombstones.iter().map(|tombstone| tombstone.range());
         ranges.any(|range| {
-            keys.overlaps(range.from, range.end.unwrap_or_default()) || range.end.is_some_and(|end| keys.contains(end))
+            keys.overlaps(range.from, range.end.unwrap_or_default())
+                || range.end.is_some_and(|end| keys.contains(end))
         })
     }
 
@@ -71,16 +88,23 @@ impl Kv {
     }
 
     pub(super) fn recount(&mut self, dropped_ranges: &[LostRange]) {
-        for (lease, key) in Vec::from_iter(dropped_ranges.iter().flat_map(|range| self.attachments_in(&range.keys))) {
+        for (lease, key) in
+            Vec::from_iter(dropped_ranges.iter().flat_map(|range| self.attachments_in(&range.keys)))
+        {
             self.attach(&key, lease, 0);
         }
         let store = &mut self.store;
         for LostRange { keys, .. } in dropped_ranges {
             let tombstones = store.tombstones.clone();
             let end = (!keys.end.is_empty()).then_some(&keys.end[..]);
-            for (range, tombstone) in tombstones.split(ScanRange { from: &keys.start, end, reverse: false }) {
-                let keys =
-                    Vec::from_iter(tombstone.into_iter().flat_map(|tombstone| store.indexed_keys(tombstone, range)));
+            for (range, tombstone) in
+                tombstones.split(ScanRange { from: &keys.start, end, reverse: false })
+            {
+                let keys = Vec::from_iter(
+                    tombstone
+                        .into_iter()
+                        .flat_map(|tombstone| store.indexed_keys(tombstone, range)),
+                );
                 keys.iter().for_each(|key| store.index_key(key, false));
             }
         }
@@ -96,7 +120,8 @@ impl Kv {
         });
     }
 
-    /// Compacts the whole history, which has no events for the dropped keys. During a move, the revisions must remain etcd's.
+    /// Compacts the whole history, which has no events for the dropped keys. During a move, the
+    /// revisions must remain etcd's.
     pub(crate) fn end_drop(&mut self) {
         if self.move_state.is_primary() && !self.move_state.is_reverse_replicating() {
             self.store.revision += REVISION_JUMP;

@@ -1,7 +1,8 @@
 //! Alarms, the quota, history retention and downgrades.
 //!
-//! These settings and the size that counts against the quota are replicated, so all members reject the same writes. Free disk
-//! space is not replicated, so the leader checks it before a command enters the log.
+//! These settings and the size that counts against the quota are replicated, so all members reject
+//! the same writes. Free disk space is not replicated, so the leader checks it before a command
+//! enters the log.
 
 use quorate_base::Nanos;
 use quorate_state::Table;
@@ -16,7 +17,8 @@ use super::store::META;
 use crate::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
 use crate::reply::{self, Status};
 
-/// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
+/// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout
+/// of `Query::Totals`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum MaintenanceOp {
     /// Lists the alarms of this kind, or all alarms if `kind` is 0.
@@ -27,8 +29,8 @@ pub enum MaintenanceOp {
     ClearAlarm(Alarm),
     /// Replaces the quota and the history retention.
     SetPolicy(StoragePolicy),
-    /// Announces a downgrade to etcd version 3.`minor`. A `minor` of 0 cancels the downgrade. With `validate_only`, nothing
-    /// changes.
+    /// Announces a downgrade to etcd version 3.`minor`. A `minor` of 0 cancels the downgrade. With
+    /// `validate_only`, nothing changes.
     Downgrade { minor: u64, validate_only: bool },
 }
 
@@ -50,8 +52,8 @@ pub mod alarm {
 /// The quota and the history retention.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoragePolicy {
-    /// The maximum size in bytes of all versions of all keys, or 0 for no limit. A write that would reach it raises the
-    /// `NO_SPACE` alarm.
+    /// The maximum size in bytes of all versions of all keys, or 0 for no limit. A write that would
+    /// reach it raises the `NO_SPACE` alarm.
     pub quota: u64,
     pub retention: Retention,
     /// The member that proposed these settings. A `NO_SPACE` alarm is raised with this member id.
@@ -61,8 +63,8 @@ pub struct StoragePolicy {
 /// How much history the leader keeps when it compacts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
-    /// Keeps the history below the size that `SET_BUDGET` sets. While the history is larger and no compaction is running, writes
-    /// that add data are rejected, but no alarm is raised.
+    /// Keeps the history below the size that `SET_BUDGET` sets. While the history is larger and no
+    /// compaction is running, writes that add data are rejected, but no alarm is raised.
     #[default]
     Budget,
     /// Keeps all history until a client compacts.
@@ -79,7 +81,8 @@ pub struct Maintenance {
     /// The active alarms, sorted.
     pub alarms: Vec<Alarm>,
     pub policy: StoragePolicy,
-    /// The minor version of etcd that an announced downgrade targets, or 0 if there is no downgrade.
+    /// The minor version of etcd that an announced downgrade targets, or 0 if there is no
+    /// downgrade.
     pub downgrade: u64,
 }
 
@@ -87,19 +90,20 @@ pub struct Maintenance {
 const META_KEY: &[u8; 1] = b"L";
 /// The maximum number of alarms. Further alarms are ignored.
 const ALARMS_MAX: usize = 1_000;
-/// The maximum number of bytes that one operation may add. Only puts with `KEEP_VALUE` can exceed it.
+/// The maximum number of bytes that one operation may add. Only puts with `KEEP_VALUE` can exceed
+/// it.
 const ADDED_BYTES_MAX: u64 = 4 << 20;
 
-/// A put with `KEEP_VALUE` adds far more than its own size. The leader checks the disk space only after a command is applied, so
-/// such copies have a rate limit. Small values are exempt.
+/// A put with `KEEP_VALUE` adds far more than its own size. The leader checks the disk space only
+/// after a command is applied, so such copies have a rate limit. Small values are exempt.
 const COPIED_BYTES_PER_SEC: u64 = 8 << 20;
 const COPY_BURST: Nanos = Nanos(1_000_000_000);
 const SMALL_COPY_BYTES: usize = 1 << 10;
 /// The key in the `META` table of the cluster time up to which the copies have used up that rate.
 const COPY_TIME_KEY: &[u8; 1] = b"K";
 
-/// The bytes that a put counts against the quota in addition to its key and value. This value and `LEASE_OVERHEAD_BYTES` are
-/// etcd's estimates.
+/// The bytes that a put counts against the quota in addition to its key and value. This value and
+/// `LEASE_OVERHEAD_BYTES` are etcd's estimates.
 const PUT_OVERHEAD_BYTES: u64 = 256;
 const LEASE_OVERHEAD_BYTES: u64 = 64;
 
@@ -121,7 +125,9 @@ impl Maintenance {
     /// Decodes the record from a loaded table.
     pub fn rebuild(table: &Table) -> Option<Maintenance> {
         let record = table.get(META_KEY);
-        record.map_or(Some(Maintenance::default()), |record| rkyv::from_bytes::<_, Failure>(record).ok())
+        record.map_or(Some(Maintenance::default()), |record| {
+            rkyv::from_bytes::<_, Failure>(record).ok()
+        })
     }
 
     pub fn has_alarm(&self, kind: u64) -> bool {
@@ -169,21 +175,32 @@ impl Kv {
         reply::finish(out, start, result.err().unwrap_or(Status::Ok), 0, self.store.revision);
     }
 
-    /// Checks the permission for a maintenance operation. Any valid user may list alarms, and all other operations require the
-    /// role `root`.
-    pub(super) fn authorize_maintenance(&self, user: u32, op: &MaintenanceOp) -> Result<(), Status> {
+    /// Checks the permission for a maintenance operation. Any valid user may list alarms, and all
+    /// other operations require the role `root`.
+    pub(super) fn authorize_maintenance(
+        &self,
+        user: u32,
+        op: &MaintenanceOp,
+    ) -> Result<(), Status> {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(());
         }
         let is_root = self.auth.permissions(user)?.is_root;
-        if is_root || matches!(op, MaintenanceOp::ListAlarms { .. }) { Ok(()) } else { Err(Status::Denied) }
+        if is_root || matches!(op, MaintenanceOp::ListAlarms { .. }) {
+            Ok(())
+        } else {
+            Err(Status::Denied)
+        }
     }
 
     fn execute_maintenance(&mut self, op: MaintenanceOp, out: &mut Vec<u8>) -> Result<(), Status> {
         let maintenance = &mut self.maintenance;
         match op {
             MaintenanceOp::ListAlarms { kind } => {
-                write_alarms(out, maintenance.alarms.iter().filter(|alarm| kind == 0 || alarm.kind == kind));
+                write_alarms(
+                    out,
+                    maintenance.alarms.iter().filter(|alarm| kind == 0 || alarm.kind == kind),
+                );
                 return Ok(());
             }
             MaintenanceOp::RaiseAlarm(alarm) => {
@@ -216,7 +233,8 @@ impl Kv {
         self.leader.proposed_compaction = 0; // Retry a compaction that an alarm has blocked.
     }
 
-    /// Checks that the phase of a move, the alarms, the quota and the size of the history all allow an operation.
+    /// Checks that the phase of a move, the alarms, the quota and the size of the history all allow
+    /// an operation.
     pub(super) fn admit(&mut self, op: &ArchivedOp) -> Result<(), Status> {
         let added_bytes = estimate_added_bytes(op, |put| self.put_size_bytes(put));
         self.move_state.admit(added_bytes)?;
@@ -251,10 +269,16 @@ impl Kv {
         }
         let table = &mut self.store.tables[META];
         let now = self.applied_at;
-        let stored_time =
-            table.get(COPY_TIME_KEY).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        let stored_time = table
+            .get(COPY_TIME_KEY)
+            .and_then(<[u8]>::first_chunk)
+            .map_or(0, |bytes| u64::from_le_bytes(*bytes));
         // A restore can set the cluster time back.
-        let start = if Nanos(stored_time) > now.plus(COPY_BURST) { now } else { now.max(Nanos(stored_time)) };
+        let start = if Nanos(stored_time) > now.plus(COPY_BURST) {
+            now
+        } else {
+            now.max(Nanos(stored_time))
+        };
         let end = start.plus(Nanos::for_bytes(bytes, COPIED_BYTES_PER_SEC));
         if end > now.plus(COPY_BURST) {
             return Err(Status::TooManyCopies);
@@ -272,10 +296,13 @@ impl Kv {
         if is_full && self.maintenance.raise_alarm(Alarm { kind: alarm::NO_SPACE, member }) {
             self.store_maintenance();
         }
-        // A compaction keeps the changes of its own revision. If these changes alone exceed the history's maximum size, only a
-        // later revision can free them, so a fully compacted store must accept the write.
-        let can_shrink = self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
-        // Freeing a large deletion takes many seconds. Writes need not wait, because each of them frees changes too.
+        // A compaction keeps the changes of its own revision. If these changes alone exceed the
+        // history's maximum size, only a later revision can free them, so a fully compacted store
+        // must accept the write.
+        let can_shrink =
+            self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
+        // Freeing a large deletion takes many seconds. Writes need not wait, because each of them
+        // frees changes too.
         let is_shrinking = self.is_freeing_history && self.level >= STORAGE_LEVEL;
         let is_over_budget = retention == Retention::Budget
             && self.store.history_bytes() >= self.history_bytes_max
@@ -286,7 +313,8 @@ impl Kv {
             && history.last_lost_block().is_some()
             && self.store.first_unfreed_change > history.first()
         {
-            // If a lost block is partly freed, the size is only an upper bound. This read then makes the command wait.
+            // If a lost block is partly freed, the size is only an upper bound. This read then
+            // makes the command wait.
             self.store.change(self.store.first_unfreed_change);
         }
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
@@ -295,9 +323,11 @@ impl Kv {
         Ok(())
     }
 
-    /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it is written again.
+    /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it
+    /// is written again.
     fn put_size_bytes(&self, put: &PutRef<'_>) -> u64 {
-        PUT_OVERHEAD_BYTES + (put.key.len() + self.kept_value_len(put).unwrap_or(put.value.len())) as u64
+        PUT_OVERHEAD_BYTES
+            + (put.key.len() + self.kept_value_len(put).unwrap_or(put.value.len())) as u64
     }
 
     fn copied_bytes(&self, put: &PutRef<'_>) -> u64 {
@@ -305,17 +335,20 @@ impl Kv {
     }
 
     fn kept_value_len(&self, put: &PutRef<'_>) -> Option<usize> {
-        let keeps_value = put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
+        let keeps_value =
+            put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
         keeps_value.then(|| self.current_value_len(put.key)).flatten()
     }
 }
 
 /// Estimates the bytes that an operation adds. For a transaction, the larger branch counts.
 fn estimate_added_bytes(op: &ArchivedOp, put_size_bytes: impl Fn(&PutRef<'_>) -> u64) -> u64 {
-    let step_bytes =
-        |step: &ArchivedStep| if let ArchivedStep::Put(put) = step { put_size_bytes(&put.as_put_ref()) } else { 0 };
+    let step_bytes = |step: &ArchivedStep| {
+        if let ArchivedStep::Put(put) = step { put_size_bytes(&put.as_put_ref()) } else { 0 }
+    };
     let branch_bytes = |steps: &[ArchivedStep]| steps.iter().map(step_bytes).sum::<u64>();
-    let node_bytes = |node: &ArchivedNode| branch_bytes(&node.then).max(branch_bytes(&node.otherwise));
+    let node_bytes =
+        |node: &ArchivedNode| branch_bytes(&node.then).max(branch_bytes(&node.otherwise));
     match op {
         ArchivedOp::Put(put) => put_size_bytes(&put.as_put_ref()),
         ArchivedOp::Txn(txn) => txn.nodes.iter().map(node_bytes).sum(),
@@ -324,10 +357,12 @@ fn estimate_added_bytes(op: &ArchivedOp, put_size_bytes: impl Fn(&PutRef<'_>) ->
     }
 }
 
-/// Whether `op` is a transaction whose steps are all range reads. As in etcd, a nested transaction counts as a write.
+/// Whether `op` is a transaction whose steps are all range reads. As in etcd, a nested transaction
+/// counts as a write.
 fn is_read_only(op: &ArchivedOp) -> bool {
     let has_only_ranges = |txn: &ArchivedTxn| {
-        let mut steps = txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()));
+        let mut steps =
+            txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()));
         steps.all(|step| matches!(step, ArchivedStep::Range(_)))
     };
     matches!(op, ArchivedOp::Txn(txn) if has_only_ranges(txn))

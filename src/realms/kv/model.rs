@@ -1,5 +1,5 @@
-//! A simple reference model of the `kv` realm. It keeps every version of every key in a list. Tests and the simulator compare the
-//! real implementation with this model.
+//! A simple reference model of the `kv` realm. It keeps every version of every key in a list. Tests
+//! and the simulator compare the real implementation with this model.
 
 pub mod decode;
 pub mod generator;
@@ -27,7 +27,8 @@ pub enum OpResult {
     Rejected(Status),
     /// The result of a put, with the previous version if it was requested.
     Put(Option<Rc<ModelRecord>>),
-    /// The result of a deletion or revocation. `is_complete` is false if the reply was truncated at its size limit.
+    /// The result of a deletion or revocation. `is_complete` is false if the reply was truncated at
+    /// its size limit.
     Deleted { count: u64, records: Vec<Rc<ModelRecord>>, is_complete: bool },
     /// The result of a range read. `is_complete` has the same meaning as in `Deleted`.
     Range { count: u64, records: Vec<Rc<ModelRecord>>, more: bool, is_complete: bool },
@@ -85,7 +86,9 @@ impl Model {
                 key: key.into(),
                 value: value.into(),
                 mod_revision,
-                create_revision: previous_record.as_ref().map_or(mod_revision, |record| record.create_revision),
+                create_revision: previous_record
+                    .as_ref()
+                    .map_or(mod_revision, |record| record.create_revision),
                 version: previous_record.as_ref().map_or(1, |record| record.version + 1),
                 lease,
             },
@@ -101,10 +104,11 @@ impl Model {
 
     pub fn apply(&mut self, op: &Op) -> OpResult {
         let bytes = op.clone().encode();
-        let validation = Write::open(&bytes).map_or(Err(Status::Malformed), |write| match self.level {
-            ..2 => write.check(),
-            _ => write.check_for_etcd(),
-        });
+        let validation =
+            Write::open(&bytes).map_or(Err(Status::Malformed), |write| match self.level {
+                ..2 => write.check(),
+                _ => write.check_for_etcd(),
+            });
         validation.and_then(|()| self.execute(op)).unwrap_or_else(OpResult::Rejected)
     }
 
@@ -139,20 +143,32 @@ impl Model {
                 for record in &attached_records {
                     self.write(&record.key, None);
                 }
-                OpResult::Deleted { count: attached_records.len() as u64, records: vec![], is_complete: true }
+                OpResult::Deleted {
+                    count: attached_records.len() as u64,
+                    records: vec![],
+                    is_complete: true,
+                }
             }
-            Op::Compact { revision } if *revision <= self.compacted => return Err(Status::Compacted),
-            Op::Compact { revision } if *revision > self.revision => return Err(Status::FutureRevision),
+            Op::Compact { revision } if *revision <= self.compacted => {
+                return Err(Status::Compacted);
+            }
+            Op::Compact { revision } if *revision > self.revision => {
+                return Err(Status::FutureRevision);
+            }
             Op::Compact { revision } => {
                 self.compacted = *revision;
                 if self.keeps_history {
                     return Ok(OpResult::Done);
                 }
                 for versions in self.keys.values_mut() {
-                    let first_retained =
-                        versions.iter().rposition(|record| record.mod_revision <= *revision).unwrap_or(0);
+                    let first_retained = versions
+                        .iter()
+                        .rposition(|record| record.mod_revision <= *revision)
+                        .unwrap_or(0);
                     versions.drain(..first_retained);
-                    if versions.first().is_some_and(|record| record.version == 0 && record.mod_revision < *revision) {
+                    if versions.first().is_some_and(|record| {
+                        record.version == 0 && record.mod_revision < *revision
+                    }) {
                         versions.remove(0);
                     }
                 }
@@ -171,13 +187,18 @@ impl Model {
             return Err(Status::LeaseNotFound);
         }
         let needs_existing = put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0;
-        if needs_existing && self.get_at(&put.key, u64::MAX).is_none() { Err(Status::KeyNotFound) } else { Ok(()) }
+        if needs_existing && self.get_at(&put.key, u64::MAX).is_none() {
+            Err(Status::KeyNotFound)
+        } else {
+            Ok(())
+        }
     }
 
     fn put(&mut self, put: &Put) -> OpResult {
         let old_record = self.get_at(&put.key, u64::MAX).cloned();
         let old_record_if_set = |flag| old_record.as_ref().filter(|_| put.flags & flag != 0);
-        let value = old_record_if_set(flag::KEEP_VALUE).map_or(put.value.clone(), |record| record.value.clone());
+        let value = old_record_if_set(flag::KEEP_VALUE)
+            .map_or(put.value.clone(), |record| record.value.clone());
         let lease = old_record_if_set(flag::KEEP_LEASE).map_or(put.lease, |record| record.lease);
         let previous_record = self.write(&put.key, Some((&value, lease)));
         OpResult::Put(previous_record.filter(|_| put.flags & flag::PREV_KV != 0))
@@ -210,8 +231,12 @@ impl Model {
         let mut records = self.records_in(&range.key, &range.end, revision);
         let count = records.len() as u64;
         let upper_limit = |max: u64| if max == 0 { u64::MAX } else { max };
-        records.retain(|record| (range.min_mod..=upper_limit(range.max_mod)).contains(&record.mod_revision));
-        records.retain(|record| (range.min_create..=upper_limit(range.max_create)).contains(&record.create_revision));
+        records.retain(|record| {
+            (range.min_mod..=upper_limit(range.max_mod)).contains(&record.mod_revision)
+        });
+        records.retain(|record| {
+            (range.min_create..=upper_limit(range.max_create)).contains(&record.create_revision)
+        });
         match range.sort {
             Sort::Key => {}
             Sort::Version => records.sort_by_key(|record| record.version),
@@ -245,11 +270,19 @@ impl Model {
             CompareOp::NotEqual => order.is_ne(),
         };
         let matches_record = |record: Option<&Rc<ModelRecord>>| match &compare.target {
-            Target::Version(n) => satisfies_operator(record.map_or(0, |record| record.version).cmp(n)),
-            Target::Create(n) => satisfies_operator(record.map_or(0, |record| record.create_revision).cmp(n)),
-            Target::Mod(n) => satisfies_operator(record.map_or(0, |record| record.mod_revision).cmp(n)),
+            Target::Version(n) => {
+                satisfies_operator(record.map_or(0, |record| record.version).cmp(n))
+            }
+            Target::Create(n) => {
+                satisfies_operator(record.map_or(0, |record| record.create_revision).cmp(n))
+            }
+            Target::Mod(n) => {
+                satisfies_operator(record.map_or(0, |record| record.mod_revision).cmp(n))
+            }
             Target::Lease(n) => satisfies_operator(record.map_or(0, |record| record.lease).cmp(n)),
-            Target::Value(value) => record.is_some_and(|record| satisfies_operator(record.value.cmp(value))),
+            Target::Value(value) => {
+                record.is_some_and(|record| satisfies_operator(record.value.cmp(value)))
+            }
         };
         let records = self.records_in(&compare.key, &compare.end, u64::MAX);
         if records.is_empty() {
@@ -259,9 +292,14 @@ impl Model {
         }
     }
 
-    /// Chooses the branch of the node at `index` and of its nested nodes, and validates their steps. Uses the state before the
-    /// transaction.
-    fn choose_branches(&self, txn: &Txn, index: usize, branches: &mut Vec<(usize, bool)>) -> Result<(), Status> {
+    /// Chooses the branch of the node at `index` and of its nested nodes, and validates their
+    /// steps. Uses the state before the transaction.
+    fn choose_branches(
+        &self,
+        txn: &Txn,
+        index: usize,
+        branches: &mut Vec<(usize, bool)>,
+    ) -> Result<(), Status> {
         let node = &txn.nodes[index];
         let succeeded = node.compares.iter().all(|compare| self.evaluate_compare(compare));
         branches.push((index, succeeded));
@@ -291,5 +329,9 @@ impl Model {
 }
 
 fn version_at(versions: &[Rc<ModelRecord>], revision: u64) -> Option<&Rc<ModelRecord>> {
-    versions.iter().rev().find(|record| record.mod_revision <= revision).filter(|record| record.version > 0)
+    versions
+        .iter()
+        .rev()
+        .find(|record| record.mod_revision <= revision)
+        .filter(|record| record.version > 0)
 }

@@ -1,4 +1,5 @@
-//! The replicated state of a live move: which cluster is the primary for the keys, and how far the other has caught up.
+//! The replicated state of a live move: which cluster is the primary for the keys, and how far the
+//! other has caught up.
 //!
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
@@ -15,7 +16,8 @@ use super::store::META;
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects};
 
-/// The kind of the commands that the mover proposes. See `MoveOp::encode` for the payload. The reply body is the new `MoveState`.
+/// The kind of the commands that the mover proposes. See `MoveOp::encode` for the payload. The
+/// reply body is the new `MoveState`.
 pub const MOVE: u8 = 9;
 
 /// The keys of the `MoveState` and `Comparison` records in the `META` table.
@@ -23,8 +25,8 @@ const MOVE_STATE_KEY: &[u8; 1] = b"S";
 const COMPARISON_KEY: &[u8; 1] = b"V";
 /// The maximum number of entries in `Comparison::differences`.
 const DIFFERENCES_MAX: usize = 20;
-/// The largest write that is accepted while changes are replicated back to the source. It is etcd's default request limit, minus
-/// space for the compares that the mover adds.
+/// The largest write that is accepted while changes are replicated back to the source. It is etcd's
+/// default request limit, minus space for the compares that the mover adds.
 const REVERSE_WRITE_BYTES_MAX: u64 = (3 << 19) - (4 << 10);
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,7 +38,8 @@ pub enum Phase {
     Loading,
     /// The source is the primary. The local copy is complete and receives the source's changes.
     Following,
-    /// A switch is in progress. The source is still the primary, but the mover is stopping all writes to it.
+    /// A switch is in progress. The source is still the primary, but the mover is stopping all
+    /// writes to it.
     Fencing,
     /// This cluster is the primary and replicates its changes to the source.
     Leading,
@@ -53,23 +56,28 @@ pub struct MoveState {
     pub owner: u64,
     /// The id of the source cluster.
     pub cluster_id: u64,
-    /// The number of times that loading has started. `fences` and `switches` count the started and the completed switches.
+    /// The number of times that loading has started. `fences` and `switches` count the started and
+    /// the completed switches.
     pub loads: u64,
     pub fences: u64,
     pub switches: u64,
     /// The source's last revision before this cluster most recently became the primary.
     pub switch_revision: u64,
-    /// The number of changes of the next revision that have been applied but are not yet visible to readers.
+    /// The number of changes of the next revision that have been applied but are not yet visible to
+    /// readers.
     pub partial_changes: u32,
-    /// Whether the source is sealed, which means that only the mover can write to it. While this cluster is the primary, true
-    /// means that the seal is complete, so the fence that stopped the writes for the switch is no longer needed. While this
-    /// cluster follows, true means that the seal may be partly installed and must be removed.
+    /// Whether the source is sealed, which means that only the mover can write to it. While this
+    /// cluster is the primary, true means that the seal is complete, so the fence that stopped the
+    /// writes for the switch is no longer needed. While this cluster follows, true means that the
+    /// seal may be partly installed and must be removed.
     pub is_sealed: bool,
-    /// The password with which the mover accesses the sealed source. Empty if the source already uses authentication.
+    /// The password with which the mover accesses the sealed source. Empty if the source already
+    /// uses authentication.
     pub password: String,
     /// Whether sealing created the user `root` on the source.
     pub created_root: bool,
-    /// The last revision replicated to the source. Later history is retained for replication, even if it is compacted.
+    /// The last revision replicated to the source. Later history is retained for replication, even
+    /// if it is compacted.
     pub replicated_revision: u64,
     /// The reason why a rollback is no longer possible, if any.
     pub close_reason: Option<String>,
@@ -106,22 +114,27 @@ pub enum MoveOp {
     GetState,
     /// Begins to load a copy of the source. The realm must be unused, or already hold such a copy.
     Start { cluster_id: u64 },
-    /// Removes a bounded number of keys and leases. The reply has the flag `MORE` while data remains.
+    /// Removes a bounded number of keys and leases. The reply has the flag `MORE` while data
+    /// remains.
     Clear,
     /// Adds key versions from a snapshot of the source.
     Load { changes: Vec<u8> },
-    /// Completes the load with the snapshot's revision and compacted revision, and begins to follow the source.
+    /// Completes the load with the snapshot's revision and compacted revision, and begins to follow
+    /// the source.
     Loaded { revision: u64, compacted: u64 },
-    /// Applies changes from the source. `after` is the position that they follow: the last complete revision, and the number of
-    /// changes already applied from the next revision. Afterwards the store is at `complete_revision`.
+    /// Applies changes from the source. `after` is the position that they follow: the last complete
+    /// revision, and the number of changes already applied from the next revision. Afterwards the
+    /// store is at `complete_revision`.
     Follow { after: (u64, u32), changes: Vec<u8>, complete_revision: u64 },
     /// Creates or updates leases, given as (id, TTL in seconds). A TTL of 0 removes the lease.
     SetLeases(Vec<(u64, u64)>),
-    /// Replaces all users and roles with those of the source. `secret` is the key that signs tokens.
+    /// Replaces all users and roles with those of the source. `secret` is the key that signs
+    /// tokens.
     SetAuth { users: AuthSnapshot, secret: [u8; 32] },
     /// Compacts the history, even in a phase that rejects the writes of clients.
     Compact { revision: u64 },
-    /// Records the seal (see `MoveState::is_sealed`) before the mover begins to install it on the source.
+    /// Records the seal (see `MoveState::is_sealed`) before the mover begins to install it on the
+    /// source.
     Prepare { password: String, creates_root: bool },
     /// Begins a switch by entering the phase `Fencing`.
     Fence,
@@ -149,8 +162,8 @@ pub enum MoveOp {
     Finish,
     /// Sets `MoveState::sample_interval`.
     SetSampling { sample_interval: u32 },
-    /// Adds the results of sampled reads to the stored `Comparison`. Any node may send this command, not only the owner of the
-    /// move.
+    /// Adds the results of sampled reads to the stored `Comparison`. Any node may send this
+    /// command, not only the owner of the move.
     Compared(Comparison),
 }
 
@@ -164,10 +177,14 @@ impl MoveOp {
 
     pub(super) fn decode(payload: &[u8]) -> Option<(u64, MoveOp)> {
         let (owner, rest) = payload.split_first_chunk()?;
-        Some((u64::from_le_bytes(*owner), rkyv::from_bytes::<MoveOp, Failure>(rest.get(1..)?).ok()?))
+        Some((
+            u64::from_le_bytes(*owner),
+            rkyv::from_bytes::<MoveOp, Failure>(rest.get(1..)?).ok()?,
+        ))
     }
 
-    /// Whether the command with this payload adds data, and must therefore be rejected when the disks are full.
+    /// Whether the command with this payload adds data, and must therefore be rejected when the
+    /// disks are full.
     pub(crate) fn adds_data(payload: &[u8]) -> bool {
         payload.get(8) == Some(&1)
     }
@@ -192,7 +209,8 @@ impl MoveState {
         self.verification.as_ref()?.failure.as_deref()
     }
 
-    /// Whether the realm is a copy that is known to differ from the source. Such a copy serves no client.
+    /// Whether the realm is a copy that is known to differ from the source. Such a copy serves no
+    /// client.
     pub fn is_diverged(&self) -> bool {
         self.is_following() && self.failure().is_some()
     }
@@ -232,16 +250,18 @@ impl Kv {
         record.and_then(|record| rkyv::from_bytes::<_, Failure>(record).ok()).unwrap_or_default()
     }
 
-    /// Whether the history has nearly reached its maximum size, or the quota is used up. As the primary, this cluster would then
-    /// soon reject writes.
+    /// Whether the history has nearly reached its maximum size, or the quota is used up. As the
+    /// primary, this cluster would then soon reject writes.
     pub fn is_nearly_full(&self) -> bool {
         let policy = &self.maintenance.policy;
-        policy.retention == Retention::Budget && self.store.history_bytes() >= self.history_bytes_max / 4 * 3
+        policy.retention == Retention::Budget
+            && self.store.history_bytes() >= self.history_bytes_max / 4 * 3
             || policy.quota > 0 && self.store.size_bytes() >= policy.quota
     }
 
-    /// Returns the revision below which history may be freed. If the history kept for the source has nearly reached the history's
-    /// maximum size, gives up that history, which makes a rollback impossible.
+    /// Returns the revision below which history may be freed. If the history kept for the source
+    /// has nearly reached the history's maximum size, gives up that history, which makes a rollback
+    /// impossible.
     pub(super) fn freeable_revision(&mut self) -> u64 {
         let compacted = self.store.compact_revision;
         let next = self.move_state.replicated_revision + 1;
@@ -253,7 +273,8 @@ impl Kv {
         {
             return next;
         }
-        self.move_state.close_reason = Some("the old cluster lagged by more history than this cluster can keep".into());
+        self.move_state.close_reason =
+            Some("the old cluster lagged by more history than this cluster can keep".into());
         self.store_move_state();
         compacted
     }
@@ -269,36 +290,58 @@ impl Kv {
         let old_state = self.move_state.clone();
         let result = match MoveOp::decode(payload) {
             None => Err(Status::Malformed),
-            Some((_, op @ (MoveOp::Claim | MoveOp::Compared(_)))) => self.execute_move(ctx, op, effects),
-            Some((owner, op)) if owner == self.move_state.owner => self.execute_move(ctx, op, effects),
+            Some((_, op @ (MoveOp::Claim | MoveOp::Compared(_)))) => {
+                self.execute_move(ctx, op, effects)
+            }
+            Some((owner, op)) if owner == self.move_state.owner => {
+                self.execute_move(ctx, op, effects)
+            }
             Some(_) => Err(Status::Stale),
         };
         if self.move_state != old_state {
             self.store_move_state();
         }
         if self.move_state.is_diverged() && !old_state.is_diverged() {
-            self.force_watch_resync(effects); // The copy rejects that query, which ends the watches.
+            // The copy rejects that query, which ends the watches.
+            self.force_watch_resync(effects);
         }
         let out = &mut effects.reply;
         out.clear();
         let start = reply::begin(out);
-        out.extend_from_slice(&rkyv::to_bytes::<Failure>(&self.move_state).expect("an archive in memory"));
-        reply::finish(out, start, result.err().unwrap_or(Status::Ok), result.unwrap_or(0), self.store.revision);
+        out.extend_from_slice(
+            &rkyv::to_bytes::<Failure>(&self.move_state).expect("an archive in memory"),
+        );
+        reply::finish(
+            out,
+            start,
+            result.err().unwrap_or(Status::Ok),
+            result.unwrap_or(0),
+            self.store.revision,
+        );
     }
 
-    /// Executes a `MoveOp` and returns the flags of the reply. Fails with `Stale` if the command is invalid in the current phase
-    /// or at the current revision.
-    fn execute_move(&mut self, ctx: &ApplyContext, op: MoveOp, effects: &mut Effects) -> Result<u16, Status> {
+    /// Executes a `MoveOp` and returns the flags of the reply. Fails with `Stale` if the command is
+    /// invalid in the current phase or at the current revision.
+    fn execute_move(
+        &mut self,
+        ctx: &ApplyContext,
+        op: MoveOp,
+        effects: &mut Effects,
+    ) -> Result<u16, Status> {
         use Phase::{Fencing, Following, Leading, Loading, Returning};
         let is_unused = self.store.revision == 1 && !self.auth.is_enabled();
-        // The primary may change only at a revision that both clusters have applied completely. Otherwise a write would be lost.
-        let is_current = |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
+        // The primary may change only at a revision that both clusters have applied completely.
+        // Otherwise a write would be lost.
+        let is_current =
+            |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
         match (self.move_state.phase, op) {
             (_, MoveOp::Claim) => self.move_state.owner += 1,
             (_, MoveOp::GetState) => {}
             // A load discards all data, so it must not start on a cluster that has data of its own.
             (Phase::None, MoveOp::Start { .. }) if !is_unused => return Err(Status::Stale),
-            (Phase::None | Loading | Following, MoveOp::Start { cluster_id }) if !self.move_state.is_sealed => {
+            (Phase::None | Loading | Following, MoveOp::Start { cluster_id })
+                if !self.move_state.is_sealed =>
+            {
                 self.move_state.phase = Loading;
                 self.move_state.cluster_id = cluster_id;
                 self.move_state.verification = None;
@@ -317,7 +360,9 @@ impl Kv {
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
                 self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
             }
-            (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => self.copy_leases(&leases, ctx.ticks, effects),
+            (Loading | Following | Fencing, MoveOp::SetLeases(leases)) => {
+                self.copy_leases(&leases, ctx.ticks, effects)
+            }
             (Loading | Following, MoveOp::SetAuth { users, secret }) => {
                 effects.work = work::TURN_BUDGET;
                 self.auth_mut().replace(users, secret)?;
@@ -328,8 +373,11 @@ impl Kv {
                 self.retain_history(revision);
                 self.compact(revision)?
             }
-            // The switch: Following -> Fencing -> Leading. `Abort` returns to the phase before an unfinished switch or rollback.
-            (Following, MoveOp::Prepare { password, creates_root }) if !self.move_state.is_sealed => {
+            // The switch: Following -> Fencing -> Leading. `Abort` returns to the phase before an
+            // unfinished switch or rollback.
+            (Following, MoveOp::Prepare { password, creates_root })
+                if !self.move_state.is_sealed =>
+            {
                 self.move_state.is_sealed = true;
                 self.move_state.password = password;
                 self.move_state.created_root = creates_root;
@@ -350,17 +398,22 @@ impl Kv {
                 self.take_over(Leading, ctx.ticks);
             }
             (Leading, MoveOp::Sealed) => self.move_state.is_sealed = true,
-            // Compacted history is kept until the source has received it, so more history may now be freed.
+            // Compacted history is kept until the source has received it, so more history may now
+            // be freed.
             (Leading | Returning, MoveOp::Replicated { revision }) => {
-                self.is_freeing_history |= self.move_state.replicated_revision < self.store.compact_revision;
-                self.move_state.replicated_revision = self.move_state.replicated_revision.max(revision);
+                self.is_freeing_history |=
+                    self.move_state.replicated_revision < self.store.compact_revision;
+                self.move_state.replicated_revision =
+                    self.move_state.replicated_revision.max(revision);
             }
             (Leading | Returning, MoveOp::CloseRollback { reason }) => {
                 self.move_state.close_reason.get_or_insert(reason);
                 self.is_freeing_history = true;
             }
             // The rollback: Leading -> Returning -> Following.
-            (Leading, MoveOp::Return) if self.move_state.is_sealed && self.move_state.is_reverse_replicating() => {
+            (Leading, MoveOp::Return)
+                if self.move_state.is_sealed && self.move_state.is_reverse_replicating() =>
+            {
                 self.move_state.phase = Returning
             }
             (Returning, MoveOp::HandBack { revision })
@@ -377,14 +430,17 @@ impl Kv {
             (Following | Fencing | Leading | Returning, MoveOp::Verified { revision, failure }) => {
                 self.record_verification(Verification { revision, wall_ms: ctx.wall_ms, failure });
             }
-            (_, MoveOp::ClearVerification) => {
-                drop(self.move_state.verification.take_if(|verification| verification.failure.is_none()))
-            }
-            (Loading | Following | Leading, MoveOp::Finish) if self.move_state.partial_changes == 0 => {
+            (_, MoveOp::ClearVerification) => drop(
+                self.move_state.verification.take_if(|verification| verification.failure.is_none()),
+            ),
+            (Loading | Following | Leading, MoveOp::Finish)
+                if self.move_state.partial_changes == 0 =>
+            {
                 let was_primary = self.move_state.is_primary();
                 // Keep the counters, so that they never repeat in a later move.
                 let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
-                self.move_state = MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
+                self.move_state =
+                    MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
                 self.store.tables[META].remove(COMPARISON_KEY);
                 self.is_freeing_history = true;
                 self.leader.proposed_compaction = 0;
@@ -393,7 +449,9 @@ impl Kv {
                 }
             }
             (Phase::None, _) => return Err(Status::Stale),
-            (_, MoveOp::SetSampling { sample_interval }) => self.move_state.sample_interval = sample_interval,
+            (_, MoveOp::SetSampling { sample_interval }) => {
+                self.move_state.sample_interval = sample_interval
+            }
             (_, MoveOp::Compared(comparison)) => self.add_comparison(comparison),
             _ => return Err(Status::Stale),
         }
@@ -421,7 +479,8 @@ impl Kv {
         total.mismatches += comparison.mismatches;
         total.differences.extend(comparison.differences);
         total.differences.drain(..total.differences.len().saturating_sub(DIFFERENCES_MAX));
-        self.store.tables[META].put(COMPARISON_KEY, &rkyv::to_bytes::<Failure>(&total).expect("an archive in memory"));
+        self.store.tables[META]
+            .put(COMPARISON_KEY, &rkyv::to_bytes::<Failure>(&total).expect("an archive in memory"));
         self.move_state.version += 1;
     }
 }

@@ -5,7 +5,9 @@ use std::ops::Bound;
 use super::auth::{INTERNAL_USER, Permission};
 use super::lease::attachment_key;
 use super::move_state::Phase;
-use super::ops::{self, ArchivedDelete, ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTxn, PutRef, Query, flag};
+use super::ops::{
+    self, ArchivedDelete, ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTxn, PutRef, Query, flag,
+};
 use super::store::{LEASE_KEYS, LEASES};
 use super::{Kv, VISITS_PER_TURN};
 use crate::Progress;
@@ -31,7 +33,10 @@ impl UserPermissions {
         self.is_root || !self.write.is_empty()
     }
 
-    pub fn new<'a>(is_root: bool, permissions: impl Iterator<Item = &'a Permission>) -> UserPermissions {
+    pub fn new<'a>(
+        is_root: bool,
+        permissions: impl Iterator<Item = &'a Permission>,
+    ) -> UserPermissions {
         let mut result = UserPermissions { is_root, ..UserPermissions::default() };
         for permission in permissions {
             if permission.kind != 1 {
@@ -66,7 +71,8 @@ fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
     ranges.insert(index, (from, end));
 }
 
-/// Returns the end of the last range that starts at or before `key`, or `None` if there is no such range.
+/// Returns the end of the last range that starts at or before `key`, or `None` if there is no such
+/// range.
 fn range_end_for<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a Option<Vec<u8>>> {
     let next_index = ranges.partition_point(|(start, _)| **start <= *key);
     Some(&ranges[next_index.checked_sub(1)?].1)
@@ -93,22 +99,33 @@ fn authorize_delete(permissions: &UserPermissions, delete: &ArchivedDelete) -> R
     require(!needs_read || covers(&permissions.read, &delete.key, &delete.end))
 }
 
-fn authorize_put(permissions: &UserPermissions, put: &PutRef<'_>, leases: &mut LeaseChecks) -> Result<(), Status> {
+fn authorize_put(
+    permissions: &UserPermissions,
+    put: &PutRef<'_>,
+    leases: &mut LeaseChecks,
+) -> Result<(), Status> {
     require(covers(&permissions.write, put.key, &[]))?;
     require(put.flags & flag::PREV_KV == 0 || covers(&permissions.read, put.key, &[]))?;
     leases.add(put.lease);
     Ok(())
 }
 
-/// Checks the permissions for all compares, and for the steps of both branches, whichever branch will be executed.
-fn authorize_txn(permissions: &UserPermissions, txn: &ArchivedTxn, leases: &mut LeaseChecks) -> Result<(), Status> {
+/// Checks the permissions for all compares, and for the steps of both branches, whichever branch
+/// will be executed.
+fn authorize_txn(
+    permissions: &UserPermissions,
+    txn: &ArchivedTxn,
+    leases: &mut LeaseChecks,
+) -> Result<(), Status> {
     for node in txn.nodes.iter() {
         for compare in node.compares.iter() {
             require(covers(&permissions.read, &compare.key, &compare.end))?;
         }
         for step in node.then.iter().chain(node.otherwise.iter()) {
             match step {
-                ArchivedStep::Range(range) => require(covers(&permissions.read, &range.key, &range.end))?,
+                ArchivedStep::Range(range) => {
+                    require(covers(&permissions.read, &range.key, &range.end))?
+                }
                 ArchivedStep::Put(put) => authorize_put(permissions, &put.as_put_ref(), leases)?,
                 ArchivedStep::Delete(delete) => authorize_delete(permissions, delete)?,
                 ArchivedStep::Node(_) => {} // The outer loop checks nested nodes.
@@ -118,8 +135,9 @@ fn authorize_txn(permissions: &UserPermissions, txn: &ArchivedTxn, leases: &mut 
     Ok(())
 }
 
-/// The leases that remain to be checked for an operation. The user needs write permission for every key attached to them. Each
-/// lease is checked once, even if several steps refer to it. The check may take several turns.
+/// The leases that remain to be checked for an operation. The user needs write permission for every
+/// key attached to them. Each lease is checked once, even if several steps refer to it. The check
+/// may take several turns.
 #[derive(Default)]
 pub(super) struct LeaseChecks {
     is_collected: bool,
@@ -130,7 +148,8 @@ pub(super) struct LeaseChecks {
 
 impl LeaseChecks {
     fn add(&mut self, lease: u64) {
-        // Skip consecutive duplicates, because most transactions use the same lease in all their steps.
+        // Skip consecutive duplicates, because most transactions use the same lease in all their
+        // steps.
         if lease != 0 && self.pending.last() != Some(&lease) {
             self.pending.push(lease);
         }
@@ -150,7 +169,9 @@ impl Kv {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(None);
         }
-        self.auth.permissions(user).map(|permissions| Some(permissions).filter(|permissions| !permissions.is_root))
+        self.auth
+            .permissions(user)
+            .map(|permissions| Some(permissions).filter(|permissions| !permissions.is_root))
     }
 
     /// Checks that `user` may execute `op`. Returns `Pending` if the check needs another turn.
@@ -176,10 +197,13 @@ impl Kv {
     }
 
     pub(super) fn authorize_key_write(&self, user: u32, key: &[u8]) -> Result<(), Status> {
-        require(self.restrictions(user)?.is_none_or(|permissions| covers(&permissions.write, key, &[])))
+        require(
+            self.restrictions(user)?.is_none_or(|permissions| covers(&permissions.write, key, &[])),
+        )
     }
 
-    /// Like `authorize`, but for a guarded put. Its check of the mod revision also requires read permission.
+    /// Like `authorize`, but for a guarded put. Its check of the mod revision also requires read
+    /// permission.
     pub(super) fn authorize_guarded_put(
         &self,
         user: u32,
@@ -215,7 +239,8 @@ impl Kv {
         self.authorize_leases(permissions, leases, visits)
     }
 
-    /// Requires write permission for every key attached to the leases, because a key is deleted when its lease ends.
+    /// Requires write permission for every key attached to the leases, because a key is deleted
+    /// when its lease ends.
     fn authorize_leases(
         &self,
         permissions: &UserPermissions,
@@ -228,7 +253,9 @@ impl Kv {
             leases.pending.dedup();
         }
         while let Some(&lease) = leases.pending.last() {
-            if self.check_lease_keys(&permissions.write, lease, &mut leases.resume_key, visits)? == Progress::Pending {
+            if self.check_lease_keys(&permissions.write, lease, &mut leases.resume_key, visits)?
+                == Progress::Pending
+            {
                 return Ok(Progress::Pending);
             }
             leases.pending.pop();
@@ -237,9 +264,9 @@ impl Kv {
         Ok(Progress::Done)
     }
 
-    /// Checks that all keys of a lease lie in `ranges`. The check starts at the key `from`, and advances `from` as it goes. After
-    /// it finds a key in a range, it skips to that range's end, so it costs one visit for each range that holds keys of the
-    /// lease.
+    /// Checks that all keys of a lease lie in `ranges`. The check starts at the key `from`, and
+    /// advances `from` as it goes. After it finds a key in a range, it skips to that range's end,
+    /// so it costs one visit for each range that holds keys of the lease.
     fn check_lease_keys(
         &self,
         ranges: &[KeyRange],
@@ -249,9 +276,12 @@ impl Kv {
     ) -> Result<Progress, Status> {
         while *visits > 0 {
             *visits -= 1;
-            let next_attachment =
-                self.store.tables[LEASE_KEYS].ascend(Bound::Included(&attachment_key(lease, from))).next();
-            let Some((key, _)) = next_attachment.filter(|(key, _)| key.starts_with(&lease.to_be_bytes())) else {
+            let next_attachment = self.store.tables[LEASE_KEYS]
+                .ascend(Bound::Included(&attachment_key(lease, from)))
+                .next();
+            let Some((key, _)) =
+                next_attachment.filter(|(key, _)| key.starts_with(&lease.to_be_bytes()))
+            else {
                 return Ok(Progress::Done);
             };
             let key = &key.to_vec()[8..];
@@ -268,24 +298,44 @@ impl Kv {
         Ok(Progress::Pending)
     }
 
-    /// Whether the user may list the next page of leases, whose ids are above `after`. The user needs read permission for all
-    /// keys of the listed leases.
-    fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visit_count: &mut usize) -> bool {
-        let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
-        let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
+    /// Whether the user may list the next page of leases, whose ids are above `after`. The user
+    /// needs read permission for all keys of the listed leases.
+    fn can_list_leases(
+        &self,
+        permissions: &UserPermissions,
+        after: u64,
+        visit_count: &mut usize,
+    ) -> bool {
+        let leases = self.store.tables[LEASES]
+            .ascend(Bound::Excluded(&after.to_be_bytes()))
+            .take(VISITS_PER_TURN);
+        let mut ids =
+            leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));
         ids.all(|lease| self.can_read_lease_keys(permissions, lease, visit_count))
     }
 
-    fn can_read_lease_keys(&self, permissions: &UserPermissions, lease: u64, visit_count: &mut usize) -> bool {
+    fn can_read_lease_keys(
+        &self,
+        permissions: &UserPermissions,
+        lease: u64,
+        visit_count: &mut usize,
+    ) -> bool {
         let mut remaining_visits = usize::MAX;
-        let is_allowed =
-            self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining_visits).is_ok();
+        let is_allowed = self
+            .check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining_visits)
+            .is_ok();
         *visit_count += usize::MAX - remaining_visits;
         is_allowed
     }
 
-    /// Checks that `user` may run a query. Adds the number of records that the check reads to `visit_count`.
-    pub fn authorize_query(&self, user: u32, query: &[u8], visit_count: &mut usize) -> Result<(), Status> {
+    /// Checks that `user` may run a query. Adds the number of records that the check reads to
+    /// `visit_count`.
+    pub fn authorize_query(
+        &self,
+        user: u32,
+        query: &[u8],
+        visit_count: &mut usize,
+    ) -> Result<(), Status> {
         if self.move_state.phase == Phase::Loading && user != INTERNAL_USER {
             return Err(Status::Loading);
         }
@@ -326,15 +376,36 @@ mod tests {
 
     #[test]
     fn adjacent_ranges_are_merged() {
-        let ranges = [permission("a", "c"), permission("x", ""), permission("c", "e"), permission("m", "\0")];
+        let ranges = [
+            permission("a", "c"),
+            permission("x", ""),
+            permission("c", "e"),
+            permission("m", "\0"),
+        ];
         let can_read = |key: &str, end: &str, granted: &[Permission]| {
-            covers(&UserPermissions::new(false, granted.iter()).read, key.as_bytes(), end.as_bytes())
+            covers(
+                &UserPermissions::new(false, granted.iter()).read,
+                key.as_bytes(),
+                end.as_bytes(),
+            )
         };
-        assert!(can_read("a", "", &ranges) && can_read("b", "d", &ranges) && can_read("a", "e", &ranges));
-        assert!(!can_read("a", "f", &ranges) && !can_read("e", "", &ranges) && !can_read("a", "\0", &ranges));
+        assert!(
+            can_read("a", "", &ranges)
+                && can_read("b", "d", &ranges)
+                && can_read("a", "e", &ranges)
+        );
+        assert!(
+            !can_read("a", "f", &ranges)
+                && !can_read("e", "", &ranges)
+                && !can_read("a", "\0", &ranges)
+        );
         assert!(can_read("m", "\0", &ranges) && can_read("z", "zz", &ranges));
         let single_key = &ranges[1..2];
-        assert!(can_read("x", "", single_key) && !can_read("x", "y", single_key) && !can_read("x", "\0", single_key));
+        assert!(
+            can_read("x", "", single_key)
+                && !can_read("x", "y", single_key)
+                && !can_read("x", "\0", single_key)
+        );
         assert!(!can_read("a", "", &[]));
     }
 }

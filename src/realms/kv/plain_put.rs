@@ -1,7 +1,7 @@
 //! The plain put: a single put without a lease or flags.
 //!
-//! The disk's bandwidth often limits writes. The doors therefore propose `ops::PUT`, which is 33 bytes shorter than the equivalent
-//! `ops::WRITE`, and has the same effects and reply.
+//! The disk's bandwidth often limits writes. The doors therefore propose `ops::PUT`, which is 33
+//! bytes shorter than the equivalent `ops::WRITE`, and has the same effects and reply.
 
 use quorate_state::Command;
 
@@ -54,7 +54,11 @@ impl<'a> PlainPut<'a> {
 }
 
 impl Kv {
-    pub(super) fn apply_plain_put(&mut self, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    pub(super) fn apply_plain_put(
+        &mut self,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         if let Err(status) = self.execute_plain_put(command, effects) {
             self.reject_command(command, status, effects);
         }
@@ -63,7 +67,11 @@ impl Kv {
         Progress::Done
     }
 
-    fn execute_plain_put(&mut self, command: &Command<'_>, effects: &mut Effects) -> Result<(), Status> {
+    fn execute_plain_put(
+        &mut self,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Result<(), Status> {
         let PlainPut(put) = PlainPut::parse(command.payload).ok_or(Status::Malformed)?;
         self.authorize_key_write(command.envelope.principal, put.key)?;
         put.check()?;

@@ -1,14 +1,16 @@
 //! Evaluates the compares of a transaction and plans its steps.
 //!
-//! Planning pauses when it has compared many records, or has read many leaves from the disk. The next turn plans again and reuses
-//! the saved results. No command runs in between, so the plan does not depend on the pauses.
+//! Planning pauses when it has compared many records, or has read many leaves from the disk. The
+//! next turn plans again and reuses the saved results. No command runs in between, so the plan does
+//! not depend on the pauses.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use super::execution::{Execution, PlanItem};
 use super::ops::{
-    ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn, TXN_STEPS_MAX, flag,
+    ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn,
+    TXN_STEPS_MAX, flag,
 };
 use super::store::{KEYS, LATEST};
 use super::tombstones::scan_range;
@@ -18,9 +20,11 @@ use crate::Progress;
 use crate::level::LOCKS_LEVEL;
 use crate::reply::Status;
 
-/// Below `LOCKS_LEVEL`, the maximum number of records that the compares of one transaction may visit.
+/// Below `LOCKS_LEVEL`, the maximum number of records that the compares of one transaction may
+/// visit.
 const OLD_COMPARED_RECORDS_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
-/// The maximum number of records that the compares of one command may visit. All later writes wait for them.
+/// The maximum number of records that the compares of one command may visit. All later writes wait
+/// for them.
 const COMPARED_RECORDS_MAX: u32 = 1_000_000;
 
 /// A compare that continues in the next turn.
@@ -32,13 +36,16 @@ pub(super) struct PausedCompare {
 
 #[derive(Default)]
 pub(super) struct PlanState {
-    /// Whether `admit` has run. It changes the state, and members pause at different records, so it must run only once.
+    /// Whether `admit` has run. It changes the state, and members pause at different records, so it
+    /// must run only once.
     is_admitted: bool,
-    /// The cached value lengths of the keys whose value or lease a put keeps. `None` means that the key does not exist.
+    /// The cached value lengths of the keys whose value or lease a put keeps. `None` means that the
+    /// key does not exist.
     value_lengths: BTreeMap<Vec<u8>, Option<usize>>,
     /// The results of the finished compares, in the order of their evaluation.
     compare_results: Vec<bool>,
-    /// The number of records that the transaction's compares have visited, and the number that they may visit.
+    /// The number of records that the transaction's compares have visited, and the number that they
+    /// may visit.
     visited_records: usize,
     records_max: usize,
     /// The number of records that the compares may still visit in this turn.
@@ -54,8 +61,9 @@ impl PlanState {
 }
 
 impl Kv {
-    /// Checks a transaction with `admit` and fills `execution.plan` with the steps to execute. The plan stays empty unless the result is
-    /// `Done`. Subtracts the records that the compares visited from `visits`.
+    /// Checks a transaction with `admit` and fills `execution.plan` with the steps to execute. The
+    /// plan stays empty unless the result is `Done`. Subtracts the records that the compares
+    /// visited from `visits`.
     pub(super) fn plan_txn(
         &mut self,
         op: &ArchivedOp,
@@ -63,7 +71,9 @@ impl Kv {
         execution: &mut Execution,
         visits: &mut usize,
     ) -> Result<Progress, Status> {
-        if self.store.tables[KEYS].evicted_count() > 0 && self.load_value_lengths(txn) == Progress::Pending {
+        if self.store.tables[KEYS].evicted_count() > 0
+            && self.load_value_lengths(txn) == Progress::Pending
+        {
             return Ok(Progress::Pending);
         }
         self.plan_state.records_max = self.compare_limit(execution);
@@ -95,14 +105,17 @@ impl Kv {
         command_limit.saturating_sub(execution.compared_records).max(OLD_COMPARED_RECORDS_MAX)
     }
 
-    /// The length of a key's current value, or `None` if the key does not exist. Puts that keep the value or the lease need it.
+    /// The length of a key's current value, or `None` if the key does not exist. Puts that keep the
+    /// value or the lease need it.
     pub(super) fn current_value_len(&self, key: &[u8]) -> Option<usize> {
         let cached_len = self.plan_state.value_lengths.get(key).copied();
-        cached_len.unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
+        cached_len
+            .unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
     }
 
     fn load_value_lengths(&mut self, txn: &ArchivedTxn) -> Progress {
-        for step in txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter())) {
+        for step in txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()))
+        {
             if let ArchivedStep::Put(put) = step
                 && put.as_put_ref().flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
                 && !self.plan_state.value_lengths.contains_key(&put.key[..])
@@ -110,14 +123,17 @@ impl Kv {
                 if self.store.should_pause() {
                     return Progress::Pending;
                 }
-                self.plan_state.value_lengths.insert(put.key.to_vec(), self.current_value_len(&put.key));
+                self.plan_state
+                    .value_lengths
+                    .insert(put.key.to_vec(), self.current_value_len(&put.key));
             }
         }
         Progress::Done
     }
 
-    /// Evaluates a node's compares against the state before the transaction, and appends the steps of the chosen branch to the
-    /// plan. `compare_index` is the position of the next compare in `PlanState::compare_results`.
+    /// Evaluates a node's compares against the state before the transaction, and appends the steps
+    /// of the chosen branch to the plan. `compare_index` is the position of the next compare in
+    /// `PlanState::compare_results`.
     fn plan_node(
         &mut self,
         txn: &ArchivedTxn,
@@ -145,13 +161,17 @@ impl Kv {
         for (index, step) in branch.iter().enumerate() {
             match step {
                 ArchivedStep::Node(next) => {
-                    if self.plan_node(txn, next.to_native() as usize, plan, compare_index)? == Progress::Pending {
+                    if self.plan_node(txn, next.to_native() as usize, plan, compare_index)?
+                        == Progress::Pending
+                    {
                         return Ok(Progress::Pending);
                     }
                     continue;
                 }
                 ArchivedStep::Put(put) => self.check_put(&put.as_put_ref())?,
-                ArchivedStep::Range(range) => _ = self.resolve_revision(range.revision.to_native())?,
+                ArchivedStep::Range(range) => {
+                    _ = self.resolve_revision(range.revision.to_native())?
+                }
                 ArchivedStep::Delete(_) => {}
             }
             plan.push(PlanItem::Step { node, is_then: succeeded, index });
@@ -174,14 +194,16 @@ impl Kv {
         let from = paused.as_ref().map_or(&compare.key[..], |paused| &paused.next_key);
         let mut has_found_key = paused.as_ref().is_some_and(|paused| paused.has_found_key);
         let mut all_match = true;
-        let allowed_records = self.plan_state.records_max.saturating_sub(self.plan_state.visited_records);
+        let allowed_records =
+            self.plan_state.records_max.saturating_sub(self.plan_state.visited_records);
         let budget = allowed_records.min(self.plan_state.turn_records);
         let mut remaining_visits = budget;
-        let next_key = self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
-            has_found_key = true;
-            all_match &= self.holds_for(compare, Some(version));
-            all_match
-        });
+        let next_key =
+            self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
+                has_found_key = true;
+                all_match &= self.holds_for(compare, Some(version));
+                all_match
+            });
         let visited_records = budget - remaining_visits;
         self.plan_state.count_visits(visited_records);
 
@@ -190,13 +212,15 @@ impl Kv {
             Some(_) if visited_records == allowed_records => Err(Status::RangeTooLarge),
             Some(next_key) => {
                 let end = compare.end.to_vec();
-                self.plan_state.paused_compare = Some(PausedCompare { next_key, end, has_found_key });
+                self.plan_state.paused_compare =
+                    Some(PausedCompare { next_key, end, has_found_key });
                 Ok(None)
             }
         }
     }
 
-    /// Whether a compare names a range in which no key exists. This needs no scan, however many deleted keys the range has.
+    /// Whether a compare names a range in which no key exists. This needs no scan, however many
+    /// deleted keys the range has.
     fn is_empty_range(&self, compare: &ArchivedCompare) -> bool {
         self.level >= LOCKS_LEVEL
             && !compare.end.is_empty()
@@ -216,18 +240,24 @@ impl Kv {
         };
 
         match &compare.target {
-            ArchivedTarget::Version(n) => compare_number(|version| version.version(), n.to_native()),
-            ArchivedTarget::Create(n) => compare_number(|version| version.create_revision(), n.to_native()),
-            ArchivedTarget::Mod(n) => compare_number(|version| version.mod_revision(), n.to_native()),
+            ArchivedTarget::Version(n) => {
+                compare_number(|version| version.version(), n.to_native())
+            }
+            ArchivedTarget::Create(n) => {
+                compare_number(|version| version.create_revision(), n.to_native())
+            }
+            ArchivedTarget::Mod(n) => {
+                compare_number(|version| version.mod_revision(), n.to_native())
+            }
             ArchivedTarget::Lease(n) if self.level > 1 => {
                 let actual = version.as_ref().map_or(0, Version::lease) as i64;
-                satisfies_operator(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
+                // etcd's lease ids are signed.
+                satisfies_operator(actual.cmp(&(n.to_native() as i64)))
             }
             ArchivedTarget::Lease(n) => compare_number(|version| version.lease(), n.to_native()),
             // Every value comparison fails for an absent key, even `NotEqual`.
-            ArchivedTarget::Value(value) => {
-                version.is_some_and(|version| satisfies_operator(version.value().cmp(value.as_slice())))
-            }
+            ArchivedTarget::Value(value) => version
+                .is_some_and(|version| satisfies_operator(version.value().cmp(value.as_slice()))),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Determines which evicted leaves of the `KEYS` table a command or query needs, so that they can be loaded before it runs.
+//! Determines which evicted leaves of the `KEYS` table a command or query needs, so that they can
+//! be loaded before it runs.
 
 use std::ops::Bound;
 
@@ -11,14 +12,16 @@ use super::lease::attachment_key;
 use super::limits::count_records;
 use super::move_state::{MOVE, MoveOp};
 use super::ops::{
-    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query, TXN_STEPS_MAX, Write, flag,
+    self, ArchivedOp, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedStep, Query,
+    TXN_STEPS_MAX, Write, flag,
 };
 use super::permissions::LeaseChecks;
 use super::store::{KEYS, LEASE_KEYS};
 use super::tombstones::scan_range;
 use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
 
-/// The maximum number of records prefetched for the ranges of one turn. The limit covers a transaction's compares and its steps.
+/// The maximum number of records prefetched for the ranges of one turn. The limit covers a
+/// transaction's compares and its steps.
 const PREFETCH_RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
 
 struct Prefetcher<'a> {
@@ -26,15 +29,15 @@ struct Prefetcher<'a> {
     leaves: LeafPrefetcher<'a>,
     /// The number of records that may still be prefetched for ranges.
     remaining_records: usize,
-    /// Whether the requested leaves are certain to be all that is needed. This holds as long as only single keys have been
-    /// requested.
+    /// Whether the requested leaves are certain to be all that is needed. This holds as long as
+    /// only single keys have been requested.
     is_exact: bool,
 }
 
 impl<'a> Prefetcher<'a> {
     fn new(kv: &'a Kv, prefetch: &'a mut PrefetchSet) -> Prefetcher<'a> {
-        // With authentication enabled, the requested leaves may be incomplete, because a permission check may read the keys of a
-        // lease.
+        // With authentication enabled, the requested leaves may be incomplete, because a permission
+        // check may read the keys of a lease.
         let is_exact = !kv.auth.is_enabled();
         Prefetcher {
             kv,
@@ -48,7 +51,8 @@ impl<'a> Prefetcher<'a> {
         self.leaves.add_key(key);
     }
 
-    /// Reserves up to `record_count` of the records that may still be prefetched. Returns the number reserved.
+    /// Reserves up to `record_count` of the records that may still be prefetched. Returns the
+    /// number reserved.
     fn reserve_records(&mut self, record_count: usize) -> usize {
         let granted_records = record_count.min(self.remaining_records);
         self.remaining_records -= granted_records;
@@ -62,11 +66,14 @@ impl<'a> Prefetcher<'a> {
             return self.add_key(from);
         }
         let store = &self.kv.store;
-        for (range, tombstone) in store.tombstones.split(ScanRange { reverse, ..scan_range((from, end)) }) {
+        for (range, tombstone) in
+            store.tombstones.split(ScanRange { reverse, ..scan_range((from, end)) })
+        {
             match tombstone {
                 Some(tombstone) => {
                     let granted_records = self.reserve_records(record_count + 1);
-                    let keys = Vec::from_iter(store.indexed_keys(tombstone, range).take(granted_records));
+                    let keys =
+                        Vec::from_iter(store.indexed_keys(tombstone, range).take(granted_records));
                     keys.iter().for_each(|key| self.add_key(key));
                     self.remaining_records += granted_records - keys.len();
                 }
@@ -77,12 +84,15 @@ impl<'a> Prefetcher<'a> {
 
     /// Like `add_range`, but includes the records that tombstones cover.
     fn add_records(&mut self, range: ScanRange<'_>, record_count: usize) {
-        range.end.into_iter().chain([range.from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
+        // Counting reads the leaves at both ends.
+        range.end.into_iter().chain([range.from]).for_each(|key| self.add_key(key));
         let granted_records = self.reserve_records(record_count);
-        self.remaining_records += granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
+        self.remaining_records +=
+            granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
     }
 
-    /// Requests the leaves for a range read. `next_key` is the key at which the read resumes, if an earlier turn began it.
+    /// Requests the leaves for a range read. `next_key` is the key at which the read resumes, if an
+    /// earlier turn began it.
     fn add_read(&mut self, range: &ArchivedRange, next_key: Option<&[u8]>) {
         if range.end.is_empty() {
             return self.add_key(&range.key);
@@ -90,11 +100,17 @@ impl<'a> Prefetcher<'a> {
         let limit = range.limit.to_native() as usize;
         let is_sorted_by_key = range.sort == ArchivedSort::Key;
         let reverse = is_sorted_by_key && range.flags.to_native() & flag::DESCEND != 0;
-        // The scan may visit more than `limit` records, because it skips keys that are deleted, filtered out or newer than its
-        // revision.
-        let deleted_count = count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
-        let is_limited = limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
-        let record_count = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
+        // The scan may visit more than `limit` records, because it skips keys that are deleted,
+        // filtered out or newer than its revision.
+        let deleted_count =
+            count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
+        let is_limited =
+            limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
+        let record_count = if is_limited {
+            VISITS_PER_TURN.min(limit + 1 + deleted_count)
+        } else {
+            VISITS_PER_TURN
+        };
         let bounds = remaining_range(&range.key, &range.end, reverse, next_key);
         let revision = range.revision.to_native();
         match revision == 0 || revision >= self.kv.store.revision {
@@ -106,9 +122,11 @@ impl<'a> Prefetcher<'a> {
     fn add_step(&mut self, step: &ArchivedStep, next_key: Option<&[u8]>) {
         match step {
             ArchivedStep::Put(put) => self.add_key(&put.key),
-            ArchivedStep::Delete(delete) => {
-                self.add_range(remaining_range(&delete.key, &delete.end, false, next_key), false, VISITS_PER_TURN)
-            }
+            ArchivedStep::Delete(delete) => self.add_range(
+                remaining_range(&delete.key, &delete.end, false, next_key),
+                false,
+                VISITS_PER_TURN,
+            ),
             ArchivedStep::Range(range) => self.add_read(range, next_key),
             ArchivedStep::Node(_) => {}
         }
@@ -120,8 +138,9 @@ impl<'a> Prefetcher<'a> {
         let start_key = attachment_key(lease, from);
         let kv = self.kv;
         let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
-        for (key, _) in
-            entries.take_while(|(key, _)| key.starts_with(&lease_prefix)).take(self.reserve_records(max_keys))
+        for (key, _) in entries
+            .take_while(|(key, _)| key.starts_with(&lease_prefix))
+            .take(self.reserve_records(max_keys))
         {
             let key = &key.to_vec()[lease_prefix.len()..];
             if !kv.store.is_covered(key) {
@@ -130,7 +149,8 @@ impl<'a> Prefetcher<'a> {
         }
     }
 
-    /// Looks at the next `change_count` changes that compaction will free, and requests the leaves of the keys that they deleted.
+    /// Looks at the next `change_count` changes that compaction will free, and requests the leaves
+    /// of the keys that they deleted.
     fn add_compacted_keys(&mut self, change_count: usize) {
         let kv = self.kv;
         if kv.store.history.last_lost_block().is_some() {
@@ -139,11 +159,17 @@ impl<'a> Prefetcher<'a> {
             let history = &kv.store.history;
             let first = kv.store.first_unfreed_change;
             // Read at most one evicted block, and none that is known to hold no deletion.
-            let has_deletions = || history.skip_entries(first, 1, |_| true).is_none() && history.cache_entry(first);
-            let limit = history.evicted_run_len(first).map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
-            let next_changes = kv.store.changes(first).take(self.reserve_records(change_count.min(limit)));
+            let has_deletions =
+                || history.skip_entries(first, 1, |_| true).is_none() && history.cache_entry(first);
+            let limit = history
+                .evicted_run_len(first)
+                .map_or(usize::MAX, |len| if has_deletions() { len } else { 0 });
+            let next_changes =
+                kv.store.changes(first).take(self.reserve_records(change_count.min(limit)));
             next_changes
-                .filter(|(_, change)| change.is_deletion && kv.store.deleted_keys.contains(change.key))
+                .filter(|(_, change)| {
+                    change.is_deletion && kv.store.deleted_keys.contains(change.key)
+                })
                 .for_each(|(_, change)| self.add_key(change.key));
         }
     }
@@ -156,45 +182,65 @@ impl<'a> Prefetcher<'a> {
 
     fn add_op(&mut self, user: u32, op: &ArchivedOp, next_key: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
-        if self.leaves.is_full() || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err() {
+        if self.leaves.is_full()
+            || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err()
+        {
             return;
         }
         match op {
             ArchivedOp::Put(put) => self.add_key(&put.key),
-            ArchivedOp::Delete(delete) => {
-                self.add_range(remaining_range(&delete.key, &delete.end, false, next_key), false, VISITS_PER_TURN)
+            ArchivedOp::Delete(delete) => self.add_range(
+                remaining_range(&delete.key, &delete.end, false, next_key),
+                false,
+                VISITS_PER_TURN,
+            ),
+            ArchivedOp::Revoke { lease } => {
+                self.add_lease_keys(lease.to_native(), &[], DELETES_PER_TURN)
             }
-            ArchivedOp::Revoke { lease } => self.add_lease_keys(lease.to_native(), &[], DELETES_PER_TURN),
             ArchivedOp::Grant(_) => {}
             ArchivedOp::Compact { .. } => self.is_exact = false,
             ArchivedOp::Txn(txn) => {
                 for node in txn.nodes.iter() {
                     for compare in node.compares.iter() {
-                        self.add_range((&compare.key, &compare.end), false, VISITS_PER_TURN + TXN_STEPS_MAX);
+                        self.add_range(
+                            (&compare.key, &compare.end),
+                            false,
+                            VISITS_PER_TURN + TXN_STEPS_MAX,
+                        );
                     }
-                    node.then.iter().chain(node.otherwise.iter()).for_each(|step| self.add_step(step, None));
+                    node.then
+                        .iter()
+                        .chain(node.otherwise.iter())
+                        .for_each(|step| self.add_step(step, None));
                 }
             }
         }
     }
 
-    /// Requests the leaves for the next turn of a write. While an earlier write is unfinished, this may request too few leaves
-    /// for a later write. That is harmless, because the leaves of each write are requested again just before it runs.
+    /// Requests the leaves for the next turn of a write. While an earlier write is unfinished, this
+    /// may request too few leaves for a later write. That is harmless, because the leaves of each
+    /// write are requested again just before it runs.
     fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
         let kv = self.kv;
         if let Some(compare) = &kv.plan_state.paused_compare {
-            self.add_range((&compare.next_key, &compare.end), false, kv.page_sizes.compared_records);
+            self.add_range(
+                (&compare.next_key, &compare.end),
+                false,
+                kv.page_sizes.compared_records,
+            );
         }
 
         let execution = self.kv.execution.as_ref();
         let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
-        let (items, mut next_key) = execution.map_or((&[][..], None), |execution| execution.remaining());
+        let (items, mut next_key) =
+            execution.map_or((&[][..], None), |execution| execution.remaining());
         match rest.next() {
             Some(ArchivedOp::Txn(txn)) if !items.is_empty() => {
                 for item in items {
                     if let PlanItem::Step { node, is_then, index } = *item
                         && let Some(node) = txn.nodes.get(node)
-                        && let Some(step) = (if is_then { &node.then } else { &node.otherwise }).get(index)
+                        && let Some(step) =
+                            (if is_then { &node.then } else { &node.otherwise }).get(index)
                     {
                         self.add_step(step, next_key.take());
                     }
@@ -208,37 +254,53 @@ impl<'a> Prefetcher<'a> {
 }
 
 impl Kv {
-    /// The number of records that a range query may visit. The number is lower if the records are large, because all visited
-    /// records must fit in memory at once.
+    /// The number of records that a range query may visit. The number is lower if the records are
+    /// large, because all visited records must fit in memory at once.
     pub(super) fn visit_budget(&self, range: &ArchivedRange) -> usize {
         if range.end.is_empty() || range.sort != ArchivedSort::Key {
             return VISITS_PER_TURN;
         }
         let limit = range.limit.to_native() as usize;
         let reverse = range.flags.to_native() & flag::DESCEND != 0;
-        let record_count =
-            if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
-        let range = ScanRange { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), reverse };
+        let record_count = if limit > 0 && !range.has_filters() {
+            VISITS_PER_TURN.min(limit + 1)
+        } else {
+            VISITS_PER_TURN
+        };
+        let range = ScanRange {
+            from: &range.key,
+            end: Some(&range.end[..]).filter(|end| *end != [0]),
+            reverse,
+        };
         self.store.tables[KEYS]
             .record_limit(range, record_count)
             .map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
     }
 
-    pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+    pub(super) fn prefetch_command(
+        &self,
+        command: &Command<'_>,
+        prefetch: &mut PrefetchSet,
+    ) -> bool {
         let mut prefetcher = Prefetcher::new(self, prefetch);
         let payload = command.payload;
         let user = command.envelope.principal;
         match command.envelope.kind {
-            ops::WRITE => Write::open(payload).into_iter().for_each(|write| prefetcher.add_write(user, &write.ops)),
+            ops::WRITE => Write::open(payload)
+                .into_iter()
+                .for_each(|write| prefetcher.add_write(user, &write.ops)),
             ops::PUT => prefetcher.add_written_key(user, ops::PlainPut::parse_key(payload)),
-            ops::UPDATE => prefetcher.add_written_key(user, GuardedPut::parse(payload).map(|update| update.put.key)),
+            ops::UPDATE => prefetcher
+                .add_written_key(user, GuardedPut::parse(payload).map(|update| update.put.key)),
             ops::EXPIRE => {
                 if let Some(lease) = payload.first_chunk() {
                     prefetcher.add_lease_keys(u64::from_le_bytes(*lease), &[], DELETES_PER_TURN);
                 }
             }
             ops::COMPACT_STEP => match self.store.compacted_tombstone() {
-                Some(tombstone) => prefetcher.add_records(tombstone.range(), self.cleanup_records()),
+                Some(tombstone) => {
+                    prefetcher.add_records(tombstone.range(), self.cleanup_records())
+                }
                 None => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
             },
             MOVE => {
@@ -247,7 +309,9 @@ impl Kv {
                         let changes = follow::parse_changes(&changes).unwrap_or_default();
                         changes.iter().for_each(|change| prefetcher.add_key(change.record.key));
                     }
-                    Some(MoveOp::Clear) => prefetcher.add_records(scan_range((&[0], &[0])), DELETES_PER_TURN),
+                    Some(MoveOp::Clear) => {
+                        prefetcher.add_records(scan_range((&[0], &[0])), DELETES_PER_TURN)
+                    }
                     _ => {}
                 }
                 return false;
@@ -258,7 +322,8 @@ impl Kv {
         prefetcher.is_exact && !prefetcher.leaves.is_full()
     }
 
-    /// Adds the leaves that a query needs to `prefetch`. Returns true if the query reads a single key.
+    /// Adds the leaves that a query needs to `prefetch`. Returns true if the query reads a single
+    /// key.
     pub(super) fn prefetch_query(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
         let mut prefetcher = Prefetcher::new(self, prefetch);
         match Query::open(ops::strip_view_prefix(query).unwrap_or(query)) {
@@ -270,19 +335,29 @@ impl Kv {
             Some(ArchivedQuery::Lease { lease, keys: true, from }) => {
                 prefetcher.add_lease_keys(lease.to_native(), from, VISITS_PER_TURN)
             }
-            // A history query also reads `KEYS`, because the newest version of each key is stored there.
+            // A history query also reads `KEYS`, because the newest version of each key is stored
+            // there.
             Some(ArchivedQuery::HistoryQuery(history))
-                if history.revision > 0 && self.store.has_resident_changes(history.revision.to_native()) =>
+                if history.revision > 0
+                    && self.store.has_resident_changes(history.revision.to_native()) =>
             {
-                let (first_change, position) =
-                    self.store.find_event(history.revision.to_native(), history.sub_revision.to_native());
+                let (first_change, position) = self
+                    .store
+                    .find_event(history.revision.to_native(), history.sub_revision.to_native());
                 if let Some(tombstone) = self.store.tombstones.get(first_change)
                     && let Some((_, from)) = tombstone.resume_point(history, position)
                 {
-                    prefetcher.add_records(ScanRange { from: &from, ..tombstone.range() }, VISITS_PER_TURN);
+                    prefetcher.add_records(
+                        ScanRange { from: &from, ..tombstone.range() },
+                        VISITS_PER_TURN,
+                    );
                     return false;
                 }
-                let keys = self.store.changes(first_change).take(VISITS_PER_TURN).map(|(_, change)| change.key);
+                let keys = self
+                    .store
+                    .changes(first_change)
+                    .take(VISITS_PER_TURN)
+                    .map(|(_, change)| change.key);
                 keys.filter(|key| ops::in_range(key, &history.key, &history.end))
                     .for_each(|key| prefetcher.add_key(key));
             }

@@ -11,13 +11,15 @@ use crate::reply::{self, Status};
 
 /// A reply is truncated after the record that brings it to this size.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// After this many records, a range read estimates the final size of its reply and reserves memory for it.
+/// After this many records, a range read estimates the final size of its reply and reserves memory
+/// for it.
 const SAMPLE_RECORDS: u32 = 16;
-/// The number of records that a range read without a limit is assumed to return, when memory is reserved for its reply.
+/// The number of records that a range read without a limit is assumed to return, when memory is
+/// reserved for its reply.
 const DEFAULT_PAGE_RECORDS: u32 = 1000;
 
-/// Returns the part of the range `key..end` that remains after a scan has stopped at the continuation key `next`. `next` replaces
-/// the start of the range, or its end if `reverse` is set.
+/// Returns the part of the range `key..end` that remains after a scan has stopped at the
+/// continuation key `next`. `next` replaces the start of the range, or its end if `reverse` is set.
 pub fn remaining_range<'a>(
     key: &'a [u8],
     end: &'a [u8],
@@ -31,12 +33,14 @@ pub fn remaining_range<'a>(
     }
 }
 
-/// Returns the continuation key with which a scan resumes at `key`. In a reverse scan this is the exclusive end just above `key`.
+/// Returns the continuation key with which a scan resumes at `key`. In a reverse scan this is the
+/// exclusive end just above `key`.
 pub fn continuation_key(key: &[u8], reverse: bool) -> Vec<u8> {
     if reverse { [key, &[0]].concat() } else { key.to_vec() }
 }
 
-/// Builds the reply to a range read. A query does this in one turn, and a step of a transaction may take several turns.
+/// Builds the reply to a range read. A query does this in one turn, and a step of a transaction may
+/// take several turns.
 #[derive(Clone, Default)]
 pub(super) struct RangeBuilder {
     /// The offset of the reply in the output.
@@ -46,7 +50,8 @@ pub(super) struct RangeBuilder {
     count: u64,
     record_count: u32,
     has_more: bool,
-    /// The number of record visits that the scan may not use. They remain available for counting keys after the scan.
+    /// The number of record visits that the scan may not use. They remain available for counting
+    /// keys after the scan.
     reserved_visits: usize,
 }
 
@@ -57,8 +62,8 @@ impl RangeBuilder {
         RangeBuilder { start, len_limit: start + RESPONSE_BYTES_MAX, ..RangeBuilder::default() }
     }
 
-    /// Adds the records that one turn can visit, starting at the continuation key `from`. Returns the next continuation key, and
-    /// whether the reply is full.
+    /// Adds the records that one turn can visit, starting at the continuation key `from`. Returns
+    /// the next continuation key, and whether the reply is full.
     pub fn scan_step(
         &mut self,
         store: &Store,
@@ -74,7 +79,8 @@ impl RangeBuilder {
         let reverse = is_sorted_by_key && flags & flag::DESCEND != 0;
         let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
         let needs_count = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
-        // `full_at_key` is the key at which the reply became full. `count_from` is the key from which on keys are only counted.
+        // `full_at_key` is the key at which the reply became full. `count_from` is the key from
+        // which on keys are only counted.
         let mut full_at_key = None;
         let mut count_from = None;
         let reserved_visits = self.reserved_visits;
@@ -101,12 +107,14 @@ impl RangeBuilder {
             self.has_more |= is_over_limit;
             if !is_over_limit && flags & flag::COUNT_ONLY == 0 {
                 // Sorting by value needs the values. `sort` removes them afterwards.
-                let with_value = flags & flag::KEYS_ONLY == 0 || request.sort == ArchivedSort::Value;
+                let with_value =
+                    flags & flag::KEYS_ONLY == 0 || request.sort == ArchivedSort::Value;
                 version.write_record(key, with_value, 0, out);
                 self.record_count += 1;
                 if self.record_count == SAMPLE_RECORDS {
                     let record_bytes = (out.len() - self.start) / SAMPLE_RECORDS as usize;
-                    let remaining_records = expected_records.saturating_sub(SAMPLE_RECORDS) as usize;
+                    let remaining_records =
+                        expected_records.saturating_sub(SAMPLE_RECORDS) as usize;
                     out.reserve((record_bytes * remaining_records).min(RESPONSE_BYTES_MAX));
                 }
             }
@@ -127,17 +135,25 @@ impl RangeBuilder {
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.
-    pub fn finish(mut self, request: &ArchivedRange, next_key: ResumeKey, revision: u64, out: &mut Vec<u8>) {
+    pub fn finish(
+        mut self,
+        request: &ArchivedRange,
+        next_key: ResumeKey,
+        revision: u64,
+        out: &mut Vec<u8>,
+    ) {
         if request.sort != ArchivedSort::Key {
             self.sort(request, out);
         }
-        let flags = u16::from(self.has_more) * reply_flag::MORE + u16::from(next_key.is_some()) * reply_flag::PARTIAL;
+        let flags = u16::from(self.has_more) * reply_flag::MORE
+            + u16::from(next_key.is_some()) * reply_flag::PARTIAL;
         let next_key = next_key.unwrap_or_default();
         out.extend_from_slice(&next_key);
         let body_offset = self.start + reply::HEADER_BYTES;
         out[body_offset..body_offset + 8].copy_from_slice(&self.count.to_le_bytes());
         out[body_offset + 8..body_offset + 12].copy_from_slice(&self.record_count.to_le_bytes());
-        out[body_offset + 12..body_offset + 16].copy_from_slice(&(next_key.len() as u32).to_le_bytes());
+        out[body_offset + 12..body_offset + 16]
+            .copy_from_slice(&(next_key.len() as u32).to_le_bytes());
         reply::finish(out, self.start, Status::Ok, flags, revision);
     }
 
@@ -168,18 +184,27 @@ impl RangeBuilder {
 }
 
 fn matches_filters(request: &ArchivedRange, version: &Version<'_>) -> bool {
-    let is_within = |revision: u64, min: u64, max: u64| revision >= min && (max == 0 || revision <= max);
+    let is_within =
+        |revision: u64, min: u64, max: u64| revision >= min && (max == 0 || revision <= max);
     is_within(version.mod_revision(), request.min_mod.to_native(), request.max_mod.to_native())
-        && is_within(version.create_revision(), request.min_create.to_native(), request.max_create.to_native())
+        && is_within(
+            version.create_revision(),
+            request.min_create.to_native(),
+            request.max_create.to_native(),
+        )
 }
 
 impl Kv {
-    /// Checks that the requested revision is readable, and returns the revision to read at. 0 stands for the current revision.
+    /// Checks that the requested revision is readable, and returns the revision to read at. 0
+    /// stands for the current revision.
     pub(super) fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
         match revision {
-            // etcd clients can send negative revisions. From feature level 2 on, they count as compacted, except that -1 reads
-            // the current revision until the first compaction. Level 1 treats them as future revisions.
-            u64::MAX if self.level > 1 && self.store.compact_revision == 0 => Ok(self.store.revision),
+            // etcd clients can send negative revisions. From feature level 2 on, they count as
+            // compacted, except that -1 reads the current revision until the first compaction.
+            // Level 1 treats them as future revisions.
+            u64::MAX if self.level > 1 && self.store.compact_revision == 0 => {
+                Ok(self.store.revision)
+            }
             _ if self.level > 1 && (revision as i64) < 0 => Err(Status::Compacted),
             _ => self.store.resolve_revision(revision),
         }
@@ -195,7 +220,9 @@ impl Kv {
             Some(ArchivedQuery::Lease { lease, keys, from }) => {
                 return self.query_lease(lease.to_native(), *keys, from, visits, out);
             }
-            Some(ArchivedQuery::Leases { after }) => return self.query_leases(after.to_native(), visits, out),
+            Some(ArchivedQuery::Leases { after }) => {
+                return self.query_leases(after.to_native(), visits, out);
+            }
             Some(ArchivedQuery::Totals) => return self.query_totals(out),
         };
         if let Err(status) = result {
@@ -204,7 +231,12 @@ impl Kv {
         }
     }
 
-    fn query_range(&self, request: &ArchivedRange, visits: &mut usize, out: &mut Vec<u8>) -> Result<(), Status> {
+    fn query_range(
+        &self,
+        request: &ArchivedRange,
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Status> {
         request.check()?;
         let revision = self.resolve_revision(request.revision.to_native())?;
         let mut builder = RangeBuilder::begin(out);
@@ -214,12 +246,20 @@ impl Kv {
         Ok(())
     }
 
-    fn query_lease(&self, id: u64, with_keys: bool, from: &[u8], visits: &mut usize, out: &mut Vec<u8>) {
+    fn query_lease(
+        &self,
+        id: u64,
+        with_keys: bool,
+        from: &[u8],
+        visits: &mut usize,
+        out: &mut Vec<u8>,
+    ) {
         let Some(ttl_s) = self.lease_ttl(id) else {
             return reply::write_status(out, Status::LeaseNotFound, self.store.revision);
         };
         let start = reply::begin(out);
-        let remaining_ms = self.timers.remaining(id, self.latest_time).map_or(0, |time| time.as_millis());
+        let remaining_ms =
+            self.timers.remaining(id, self.latest_time).map_or(0, |time| time.as_millis());
         for word in [id, ttl_s, remaining_ms, 0] {
             out.extend_from_slice(&word.to_le_bytes());
         }
@@ -232,7 +272,9 @@ impl Kv {
             let start_key = super::lease::attachment_key(id, from);
             let mut key = Vec::new();
             let attachments = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
-            for (stored_key, _) in attachments.take_while(|(stored_key, _)| stored_key.starts_with(&id.to_be_bytes())) {
+            for (stored_key, _) in
+                attachments.take_while(|(stored_key, _)| stored_key.starts_with(&id.to_be_bytes()))
+            {
                 stored_key.copy_to(&mut key);
                 if *visits == 0 || count > 0 && self.store.should_pause() {
                     next_key = key[8..].to_vec();
@@ -249,7 +291,8 @@ impl Kv {
         }
         let body_offset = start + reply::HEADER_BYTES;
         out[body_offset + 24..body_offset + 28].copy_from_slice(&count.to_le_bytes());
-        out[body_offset + 28..body_offset + 32].copy_from_slice(&(next_key.len() as u32).to_le_bytes());
+        out[body_offset + 28..body_offset + 32]
+            .copy_from_slice(&(next_key.len() as u32).to_le_bytes());
         out.extend_from_slice(&next_key);
         let flags = u16::from(!next_key.is_empty()) * reply_flag::PARTIAL;
         reply::finish(out, start, Status::Ok, flags, self.store.revision);
@@ -299,7 +342,8 @@ impl Kv {
             out.extend_from_slice(&word.to_le_bytes());
         }
         write_alarms(out, alarms.iter());
-        // Progress notifications use this revision, so it excludes an unfinished command, whose events are not sent yet.
+        // Progress notifications use this revision, so it excludes an unfinished command, whose
+        // events are not sent yet.
         let revision = self.command_start_revision.unwrap_or(self.store.revision);
         reply::finish(out, start, Status::Ok, 0, revision);
     }

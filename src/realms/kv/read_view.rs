@@ -1,5 +1,6 @@
-//! A copy-on-write view of the keys at one moment, for long reads. Any thread can read a view while writes continue. Creating a
-//! view is cheap, but later writes must copy the pages that they change.
+//! A copy-on-write view of the keys at one moment, for long reads. Any thread can read a view while
+//! writes continue. Creating a view is cheap, but later writes must copy the pages that they
+//! change.
 
 use std::fmt;
 use std::ops::Bound;
@@ -49,18 +50,21 @@ impl ReadView {
         self.store.compact_revision
     }
 
-    /// The number of keys that one step of a scan should visit, at most `max`. The number is lower if keys must be read from the
-    /// disk.
+    /// The number of keys that one step of a scan should visit, at most `max`. The number is lower
+    /// if keys must be read from the disk.
     pub fn visit_budget(&self, max: usize) -> usize {
         self.store.tables[KEYS].visit_limit(max)
     }
 
-    /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it ends.
+    /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it
+    /// ends.
     pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
         if !self.store.is_paged() || self.error().is_some() {
             return self.error().is_none().then(|| read(&self.store));
         }
-        loss::catch(OnDamage::Retry, || read(&self.store.view())).map_err(|error| self.error.set(error)).ok()
+        loss::catch(OnDamage::Retry, || read(&self.store.view()))
+            .map_err(|error| self.error.set(error))
+            .ok()
     }
 
     /// Set once a step has missed records. From then on, no scan, count or walk of this view ends.
@@ -89,21 +93,28 @@ impl ReadView {
         Some(LeaseRecord::decode(self.store.tables[LEASES].get(&lease.to_be_bytes())?)?.ttl_s)
     }
 
-    /// The lowest lease id above `after` to which a key is attached. During a move, the lease itself may not exist in this copy.
+    /// The lowest lease id above `after` to which a key is attached. During a move, the lease
+    /// itself may not exist in this copy.
     pub fn next_attached_lease(&self, after: u64) -> Option<u64> {
         let from = after.checked_add(1)?.to_be_bytes();
-        self.store.tables[LEASE_KEYS].ascend(Bound::Included(&from[..])).find_map(|(attachment, _)| {
-            let attachment = attachment.to_vec();
-            let (lease, key) = attachment.split_first_chunk()?;
-            (!self.store.is_covered(key)).then(|| u64::from_be_bytes(*lease))
-        })
+        self.store.tables[LEASE_KEYS].ascend(Bound::Included(&from[..])).find_map(
+            |(attachment, _)| {
+                let attachment = attachment.to_vec();
+                let (lease, key) = attachment.split_first_chunk()?;
+                (!self.store.is_covered(key)).then(|| u64::from_be_bytes(*lease))
+            },
+        )
     }
 
     /// The keys attached to a lease.
     pub fn lease_keys(&self, lease: u64) -> impl Iterator<Item = Vec<u8>> {
         let start = lease.to_be_bytes();
-        let keys = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start[..])).map(|(key, _)| key.to_vec());
-        let keys = keys.take_while(move |key| key.starts_with(&start)).map(|key| key[size_of::<u64>()..].to_vec());
+        let keys = self.store.tables[LEASE_KEYS]
+            .ascend(Bound::Included(&start[..]))
+            .map(|(key, _)| key.to_vec());
+        let keys = keys
+            .take_while(move |key| key.starts_with(&start))
+            .map(|key| key[size_of::<u64>()..].to_vec());
         keys.filter(|key| !self.store.is_covered(key))
     }
 
@@ -112,9 +123,10 @@ impl ReadView {
         self.store.get_at(key, self.store.revision).map(|version| version.record(key))
     }
 
-    /// Calls `visitor` for the readable versions of a key, newest first, until it returns false. `visitor` receives the change
-    /// number, the revision and the record (`None` for a deletion). If `before_change` is given, the first version is the one
-    /// that the change with that number replaced.
+    /// Calls `visitor` for the readable versions of a key, newest first, until it returns false.
+    /// `visitor` receives the change number, the revision and the record (`None` for a deletion).
+    /// If `before_change` is given, the first version is the one that the change with that number
+    /// replaced.
     pub fn for_each_version(
         &self,
         key: &[u8],
@@ -126,8 +138,11 @@ impl ReadView {
             if version.mod_revision() > revision {
                 return true; // Skip the version of an unfinished command.
             }
-            let should_continue =
-                visitor(change, version.mod_revision(), version.is_live().then(|| version.record(key)));
+            let should_continue = visitor(
+                change,
+                version.mod_revision(),
+                version.is_live().then(|| version.record(key)),
+            );
             should_continue && version.mod_revision() > compact_revision
         };
         let mut has_paused = true;
@@ -153,19 +168,26 @@ impl ReadView {
         self.store.resolve_revision(revision)
     }
 
-    /// Counts the keys of a range at the revision in `params`, usually without a scan. If `visits` runs out, also returns the key
-    /// at which to continue, as `scan` does.
-    pub fn count(&self, range: (&[u8], &[u8]), params: &RangeParams, visits: &mut usize) -> (u64, Option<Vec<u8>>) {
+    /// Counts the keys of a range at the revision in `params`, usually without a scan. If `visits`
+    /// runs out, also returns the key at which to continue, as `scan` does.
+    pub fn count(
+        &self,
+        range: (&[u8], &[u8]),
+        params: &RangeParams,
+        visits: &mut usize,
+    ) -> (u64, Option<Vec<u8>>) {
         let reverse = params.flags & flag::DESCEND != 0;
         let mut total_count = 0;
         let mut from = None::<Vec<u8>>;
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
             let step = self.with_store(|store| {
-                let is_ready = [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound));
+                let is_ready =
+                    [rest.0, rest.1].iter().all(|bound| store.tables[KEYS].cache_key(bound));
                 is_ready.then(|| store.count(rest, reverse, params.revision, visits))
             });
-            let (count, next_key) = step.flatten().unwrap_or_else(|| (0, retry_later(rest, reverse, visits)));
+            let (count, next_key) =
+                step.flatten().unwrap_or_else(|| (0, retry_later(rest, reverse, visits)));
             total_count += count;
             from = next_key;
             if from.is_none() || *visits == 0 {
@@ -174,9 +196,10 @@ impl ReadView {
         }
     }
 
-    /// Scans a range at the revision and in the direction that `params` gives, until `visitor` returns false. `visitor` receives
-    /// each record, and whether the record passes the filters in `params`. If `visits` runs out, returns the start of the
-    /// remaining range, or its end in a descending scan.
+    /// Scans a range at the revision and in the direction that `params` gives, until `visitor`
+    /// returns false. `visitor` receives each record, and whether the record passes the filters in
+    /// `params`. If `visits` runs out, returns the start of the remaining range, or its end in a
+    /// descending scan.
     pub fn scan(
         &self,
         (key, end): (&[u8], &[u8]),
@@ -185,7 +208,8 @@ impl ReadView {
         mut visitor: impl FnMut(&Record<'_>, bool) -> bool,
     ) -> Option<Vec<u8>> {
         let visit = |key: &[u8], version: Version<'_>| {
-            let is_match = params.matches_filters(version.mod_revision(), version.create_revision());
+            let is_match =
+                params.matches_filters(version.mod_revision(), version.create_revision());
             visitor(&version.record(key), is_match)
         };
         let reverse = params.flags & flag::DESCEND != 0;
@@ -193,19 +217,34 @@ impl ReadView {
             let keys = &store.tables[KEYS];
             let mut reserved_visits = 0;
             if keys.evicted_count() > 0 && !end.is_empty() {
-                let range = ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
+                let range =
+                    ScanRange { from: key, end: Some(end).filter(|end| *end != [0]), reverse };
                 // The scan skips covered records, so their leaves are not needed.
-                let range = match store.can_skip_covered(params.revision).then(|| store.tombstones.split(range)[0]) {
+                let range = match store
+                    .can_skip_covered(params.revision)
+                    .then(|| store.tombstones.split(range)[0])
+                {
                     Some((fragment, Some(tombstone))) => {
-                        if !store.indexed_keys(tombstone, fragment).take(2).all(|key| keys.cache_key(&key)) {
+                        if !store
+                            .indexed_keys(tombstone, fragment)
+                            .take(2)
+                            .all(|key| keys.cache_key(&key))
+                        {
                             return retry_later((key, end), reverse, visits);
                         }
-                        return store.scan_directed((key, end), reverse, params.revision, visits, visit);
+                        return store.scan_directed(
+                            (key, end),
+                            reverse,
+                            params.revision,
+                            visits,
+                            visit,
+                        );
                     }
                     _ => range,
                 };
-                reserved_visits =
-                    keys.record_limit(range, keys.visit_limit(*visits)).map_or(0, |max| visits.saturating_sub(max));
+                reserved_visits = keys
+                    .record_limit(range, keys.visit_limit(*visits))
+                    .map_or(0, |max| visits.saturating_sub(max));
                 *visits -= reserved_visits;
                 if !keys.cache_range(range, keys.visit_limit(*visits)) {
                     return retry_later((key, end), reverse, visits);
@@ -219,7 +258,8 @@ impl ReadView {
     }
 }
 
-/// Ends a step that needs a leaf which is being repaired. Returns the key at which the next step begins.
+/// Ends a step that needs a leaf which is being repaired. Returns the key at which the next step
+/// begins.
 fn retry_later((key, end): (&[u8], &[u8]), reverse: bool, visits: &mut usize) -> Option<Vec<u8>> {
     *visits = 0;
     Some(if reverse { end } else { key }.to_vec())

@@ -1,8 +1,9 @@
 //! Keeps compacted history readable for the watches that were up to date before the compaction.
 //!
-//! A large revision does not fit into the stream of changes, so each watch reads it from the history, page by page. A compaction
-//! that follows at once would cancel these watches, although their clients did nothing wrong. Each node therefore takes a read view
-//! before such a compaction, and serves the watches from it. These views are not replicated.
+//! A large revision does not fit into the stream of changes, so each watch reads it from the
+//! history, page by page. A compaction that follows at once would cancel these watches, although
+//! their clients did nothing wrong. Each node therefore takes a read view before such a compaction,
+//! and serves the watches from it. These views are not replicated.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -11,7 +12,8 @@ use quorate_base::Nanos;
 
 use super::{Kv, ReadView};
 
-/// A node assumes that watches read the history for this long after they had to start. It also keeps an unused view for this long.
+/// A node assumes that watches read the history for this long after they had to start. It also
+/// keeps an unused view for this long.
 const RETENTION: Nanos = Nanos(5_000_000_000);
 const VIEWS_MAX: usize = 16;
 
@@ -19,7 +21,8 @@ struct RetainedView {
     view: ReadView,
     /// The oldest revision whose events the view can serve.
     first_revision: u64,
-    /// The local time at which to release the view. A read resets it to `None`, and `release_history` then sets it again.
+    /// The local time at which to release the view. A read resets it to `None`, and
+    /// `release_history` then sets it again.
     release_at: Cell<Option<Nanos>>,
 }
 
@@ -36,8 +39,9 @@ pub(super) struct RetainedHistory {
 impl RetainedHistory {
     /// The newest view whose history includes this revision.
     pub fn view_for(&self, revision: u64) -> Option<&ReadView> {
-        let includes_revision =
-            |retained: &&RetainedView| (retained.first_revision..=retained.view.revision()).contains(&revision);
+        let includes_revision = |retained: &&RetainedView| {
+            (retained.first_revision..=retained.view.revision()).contains(&revision)
+        };
         let retained = self.views.iter().rfind(includes_revision)?;
 
         retained.release_at.set(None);
@@ -55,12 +59,15 @@ impl Kv {
         needed_until.set(self.latest_time.plus(RETENTION));
     }
 
-    /// Takes a view if watches may still need the history that a compaction to `revision` is about to drop.
+    /// Takes a view if watches may still need the history that a compaction to `revision` is about
+    /// to drop.
     pub(super) fn retain_history(&mut self, revision: u64) {
         let is_valid = revision > self.store.compact_revision && revision <= self.store.revision;
         let first_revision = self.retained.needed_revision.get().max(self.store.compact_revision);
-        let is_needed = self.latest_time < self.retained.needed_until.get() && first_revision < revision;
-        let is_retained = self.retained.views.back().is_some_and(|newest| newest.view.revision() + 1 >= revision);
+        let is_needed =
+            self.latest_time < self.retained.needed_until.get() && first_revision < revision;
+        let is_retained =
+            self.retained.views.back().is_some_and(|newest| newest.view.revision() + 1 >= revision);
         if !is_valid || !is_needed || is_retained {
             return;
         }
@@ -69,16 +76,22 @@ impl Kv {
             self.retained.views.pop_front();
         }
         let view = ReadView::for_watches(&self.store, first_revision);
-        self.retained.views.push_back(RetainedView { view, first_revision, release_at: Cell::new(None) });
+        self.retained.views.push_back(RetainedView {
+            view,
+            first_revision,
+            release_at: Cell::new(None),
+        });
     }
 
-    /// Whether the node holds compacted history. It must then call `release_history` from time to time.
+    /// Whether the node holds compacted history. It must then call `release_history` from time to
+    /// time.
     #[inline]
     pub fn has_retained_history(&self) -> bool {
         !self.retained.views.is_empty()
     }
 
-    /// Releases the compacted history that no watch has read lately. `now` is the node's local time.
+    /// Releases the compacted history that no watch has read lately. `now` is the node's local
+    /// time.
     pub fn release_history(&mut self, now: Nanos) {
         self.retained.views.retain(|retained| {
             let release_at = retained.release_at.get().unwrap_or(now.plus(RETENTION));

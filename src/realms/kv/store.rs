@@ -1,8 +1,9 @@
 //! The multi-version (MVCC) store on which all operations of the realm are built.
 //!
-//! The `KEYS` table holds the newest version of each key. A write overwrites that version and moves it into the history. History
-//! entry n holds the key and revision of the n-th change, and the version that this change superseded. Each record in the table
-//! holds the number of the change that wrote it.
+//! The `KEYS` table holds the newest version of each key. A write overwrites that version and moves
+//! it into the history. History entry n holds the key and revision of the n-th change, and the
+//! version that this change superseded. Each record in the table holds the number of the change
+//! that wrote it.
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use quorate_state::{History, Key, Table, TableKey};
 use super::ops::in_range;
 use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};
 use super::version::{
-    CHANGE_NUMBER_BYTES, Change, HAS_SUB_REVISION, Version, append_change, append_recreation, entry_revision,
-    split_record, version_header,
+    CHANGE_NUMBER_BYTES, Change, HAS_SUB_REVISION, Version, append_change, append_recreation,
+    entry_revision, split_record, version_header,
 };
 use crate::reply::Status;
 
@@ -29,25 +30,29 @@ pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
     TableKey::new(key).expect("a command's keys are checked before it runs")
 }
 
-/// If more keys than this were created or deleted since a revision, a count at that revision falls back to a scan.
+/// If more keys than this were created or deleted since a revision, a count at that revision falls
+/// back to a scan.
 const COUNT_CHANGES_MAX: usize = 4_096;
-/// When keys are counted, examining this many creations and deletions in the history costs as much as one record visit.
+/// When keys are counted, examining this many creations and deletions in the history costs as much
+/// as one record visit.
 const COUNT_CHANGES_PER_VISIT: usize = 8;
 
-/// A read at this revision sees the newest version, even one that an unfinished command has written.
+/// A read at this revision sees the newest version, even one that an unfinished command has
+/// written.
 pub const LATEST: u64 = u64::MAX;
 
 #[derive(Default)]
 pub struct Store {
-    /// - `KEYS` maps a key to its change number (u64) and its `Version`. Version number 0 marks a deletion that is not yet
-    ///   compacted.
+    /// - `KEYS` maps a key to its change number (u64) and its `Version`. Version number 0 marks a
+    ///   deletion that is not yet compacted.
     /// - `LEASES` maps a lease (u64 BE) to its `LeaseRecord`.
     /// - `LEASE_KEYS` has keys that consist of a lease (u64 BE) and a key, with empty values.
     /// - `META` holds the realm's counters, settings, users, roles and range tombstones.
     pub tables: [Table; TABLE_COUNT],
     /// One entry for each `Change`, linked to the previous change of the same key.
     pub history: History,
-    /// The set of keys whose record is a deletion. This derived index allows counting a range without a scan.
+    /// The set of keys whose record is a deletion. This derived index allows counting a range
+    /// without a scan.
     pub deleted_keys: Table,
     /// A decoded copy of the range tombstones.
     pub tombstones: Arc<Tombstones>,
@@ -55,15 +60,18 @@ pub struct Store {
     pub revision: u64,
     /// The oldest readable revision.
     pub compact_revision: u64,
-    /// The changes with numbers below this one have been freed. `history` may release their memory later.
+    /// The changes with numbers below this one have been freed. `history` may release their memory
+    /// later.
     pub first_unfreed_change: u64,
-    /// The number of keys that exist. `live_bytes` is the size of their records, and of the records that tombstones cover.
+    /// The number of keys that exist. `live_bytes` is the size of their records, and of the records
+    /// that tombstones cover.
     pub live_keys: u64,
     pub live_bytes: u64,
     /// The total size of the history entries that have not been freed.
     pub change_bytes: u64,
     record_buf: Vec<u8>,
-    /// The number of bytes that recent writes have copied. `Kv::take_copy_cost` converts it to record visits and resets it.
+    /// The number of bytes that recent writes have copied. `Kv::take_copy_cost` converts it to
+    /// record visits and resets it.
     pub copied_bytes: usize,
     pub activity: super::activity::Activity,
 }
@@ -124,7 +132,8 @@ impl Store {
         }
     }
 
-    /// The bytes that compaction could free: deletion records and history entries. See also `covered_bytes`.
+    /// The bytes that compaction could free: deletion records and history entries. See also
+    /// `covered_bytes`.
     pub fn history_bytes(&self) -> u64 {
         self.tables[KEYS].size_bytes() - self.live_bytes + self.change_bytes
     }
@@ -151,7 +160,8 @@ impl Store {
         self.version_at(key, record, &mut ReadPoint::at(revision), &mut 0)
     }
 
-    /// Like `get_at`, but starts from a record of the `KEYS` table. Adds the number of skipped versions to `steps`.
+    /// Like `get_at`, but starts from a record of the `KEYS` table. Adds the number of skipped
+    /// versions to `steps`.
     #[inline]
     fn version_at<'a>(
         &'a self,
@@ -168,16 +178,20 @@ impl Store {
                 .is_some_and(|tombstone| point.includes(tombstone.revision, tombstone.change));
             return (version.is_live() && !is_deleted).then_some(version);
         }
-        // The key's first change after the read revision holds the version that was current at that revision.
-        let limit = *point
-            .first_later_change
-            .get_or_insert_with(|| self.history.partition_point(|body| entry_revision(body) <= point.revision));
+        // The key's first change after the read revision holds the version that was current at that
+        // revision.
+        let limit = *point.first_later_change.get_or_insert_with(|| {
+            self.history.partition_point(|body| entry_revision(body) <= point.revision)
+        });
         let next_change = self.change(self.history.walk_back(change, limit, steps))?;
-        next_change.superseded().filter(|_| next_change.deleted_by.is_none_or(|tombstone| tombstone >= limit))
+        next_change
+            .superseded()
+            .filter(|_| next_change.deleted_by.is_none_or(|tombstone| tombstone >= limit))
     }
 
-    /// Writes a new version of a key, and returns a reference to the previous version if the key existed. The caller must update
-    /// the `LEASE_KEYS` table. Imports pass `metadata` to set the create revision and the version number.
+    /// Writes a new version of a key, and returns a reference to the previous version if the key
+    /// existed. The caller must update the `LEASE_KEYS` table. Imports pass `metadata` to set the
+    /// create revision and the version number.
     pub fn put(
         &mut self,
         (revision, sub_revision): Revision,
@@ -198,22 +212,30 @@ impl Store {
             let stored = old.map(split_record).filter(|(_, version)| version.is_live());
             let tombstone = stored.and_then(|(change, _)| tombstones.covering(key, change));
             let old_version = stored.map(|(_, version)| version).filter(|_| tombstone.is_none());
-            let next_metadata = old_version
-                .map_or((revision, 1), |old_version| (old_version.create_revision(), old_version.version() + 1));
+            let next_metadata = old_version.map_or((revision, 1), |old_version| {
+                (old_version.create_revision(), old_version.version() + 1)
+            });
             let (create_revision, version) = metadata.unwrap_or(next_metadata);
             let sub_revision_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
             was_deleted = old.is_some() && stored.is_none();
-            previous = old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
-            old_size_bytes = stored.map_or(0, |(_, version)| key.len() + CHANGE_NUMBER_BYTES + version.0.len());
+            previous =
+                old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
+            old_size_bytes =
+                stored.map_or(0, |(_, version)| key.len() + CHANGE_NUMBER_BYTES + version.0.len());
             record.clear();
             record.extend_from_slice(&change.to_le_bytes());
-            record.extend_from_slice(&version_header(revision, create_revision, version | sub_revision_flag, lease));
+            record.extend_from_slice(&version_header(
+                revision,
+                create_revision,
+                version | sub_revision_flag,
+                lease,
+            ));
             if sub_revision > 0 {
                 record.extend_from_slice(&sub_revision.to_le_bytes());
             }
             record.extend_from_slice(value);
-            // Write the history entry after the record. The record is read again soon, and its stores would otherwise queue
-            // behind the cache misses of the history.
+            // Write the history entry after the record. The record is read again soon, and its
+            // stores would otherwise queue behind the cache misses of the history.
             entry_bytes = match tombstone.zip(old) {
                 Some((tombstone, old)) => {
                     covered_lease = split_record(old).1.lease();
@@ -234,11 +256,13 @@ impl Store {
         self.live_keys += u64::from(previous.is_none());
         self.activity.puts += 1;
         self.activity.put_bytes += (key.len() + value.len()) as u64;
-        self.live_bytes = self.live_bytes + (key.len() + self.record_buf.len()) as u64 - old_size_bytes as u64;
+        self.live_bytes =
+            self.live_bytes + (key.len() + self.record_buf.len()) as u64 - old_size_bytes as u64;
         previous
     }
 
-    /// Marks a key as deleted and returns the previous version. Does nothing if the key does not exist.
+    /// Marks a key as deleted and returns the previous version. Does nothing if the key does not
+    /// exist.
     pub fn delete(&mut self, revision: u64, key: &[u8]) -> Option<PreviousRef> {
         let record = self.tables[KEYS].get(key)?;
         let version = self.current_version(key, record)?;
@@ -275,15 +299,17 @@ impl Store {
         self.change(previous.change)?.previous()
     }
 
-    /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest first, until it returns false.
-    /// If `before_change` is given, the first version is the one that the change with that number replaced.
+    /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest
+    /// first, until it returns false. If `before_change` is given, the first version is the one
+    /// that the change with that number replaced.
     pub fn for_each_version(
         &self,
         key: &[u8],
         before_change: Option<u64>,
         mut visitor: impl FnMut(u64, Version<'_>) -> bool,
     ) {
-        // These closures return a change number, its version, and the tombstone that has deleted that version.
+        // These closures return a change number, its version, and the tombstone that has deleted
+        // that version.
         let find_newest = || {
             let (change, version) = split_record(self.tables[KEYS].get(key)?);
             let tombstone = self.tombstones.covering(key, change).filter(|_| version.is_live());
@@ -292,11 +318,17 @@ impl Store {
         let find_predecessor = |change: u64| {
             let entry = self.history.entry(change)?;
             let change = Change::parse(entry);
-            Some((entry.previous.filter(|_| change.key == key)?, Version(change.previous), change.deleted_by))
+            Some((
+                entry.previous.filter(|_| change.key == key)?,
+                Version(change.previous),
+                change.deleted_by,
+            ))
         };
         let mut next_version = match before_change {
             Some(limit) if self.tombstones.get(limit).is_some() => match find_newest() {
-                Some((change, ..)) if change > limit => find_predecessor(self.history.walk_back(change, limit, &mut 0)),
+                Some((change, ..)) if change > limit => {
+                    find_predecessor(self.history.walk_back(change, limit, &mut 0))
+                }
                 newest => newest,
             },
             Some(change) => find_predecessor(change),
@@ -307,7 +339,8 @@ impl Store {
                 visitor(tombstone.change, Version(&version_header(tombstone.revision, 0, 0, 0)))
             };
             let deleted_by = deleted_by.filter(|_| deleted_by != before_change);
-            if deleted_by.is_some_and(|number| !self.tombstones.get(number).is_some_and(&mut visit_deletion))
+            if deleted_by
+                .is_some_and(|number| !self.tombstones.get(number).is_some_and(&mut visit_deletion))
                 || !visitor(change, version)
             {
                 return;
@@ -344,8 +377,9 @@ impl Store {
         }
     }
 
-    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited version decrements `visits`. If
-    /// `visits` reaches 0 or `should_yield` stops the scan earlier, returns the key at which to continue.
+    /// Scans a range at a revision in key order, until `visitor` returns false. Each visited
+    /// version decrements `visits`. If `visits` reaches 0 or `should_yield` stops the scan earlier,
+    /// returns the key at which to continue.
     pub fn scan(
         &self,
         range: (&[u8], &[u8]),
@@ -356,7 +390,8 @@ impl Store {
         self.scan_directed(range, false, revision, visits, visitor)
     }
 
-    /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is the end of the remaining range.
+    /// Like `scan`, but in descending order if `reverse` is set. In that case the returned key is
+    /// the end of the remaining range.
     pub fn scan_directed(
         &self,
         (from, end): (&[u8], &[u8]),
@@ -376,7 +411,9 @@ impl Store {
         let point = ReadPoint::at(revision);
         let mut key = match self.can_skip_covered(revision) {
             true => self.scan_records(self.uncovered_records(range), point, visits, visitor),
-            false => self.scan_records(records_in(&self.tables[KEYS], range), point, visits, visitor),
+            false => {
+                self.scan_records(records_in(&self.tables[KEYS], range), point, visits, visitor)
+            }
         }?;
         key.extend(reverse.then_some(0)); // The end is exclusive, and this key is still unvisited.
         Some(key)
@@ -390,7 +427,8 @@ impl Store {
         visits: &mut usize,
         visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> ResumeKey {
-        let point = ReadPoint { revision: tombstone.revision, first_later_change: Some(tombstone.change) };
+        let point =
+            ReadPoint { revision: tombstone.revision, first_later_change: Some(tombstone.change) };
         self.scan_records(
             records_in(&self.tables[KEYS], ScanRange { from, ..tombstone.range() }),
             point,
@@ -399,7 +437,8 @@ impl Store {
         )
     }
 
-    /// Visits the version of each record at `point`. Returns the first unvisited key if the scan must yield.
+    /// Visits the version of each record at `point`. Returns the first unvisited key if the scan
+    /// must yield.
     fn scan_records<'a>(
         &'a self,
         records: impl Iterator<Item = (Key<'a>, &'a [u8])>,
@@ -424,8 +463,15 @@ impl Store {
         None
     }
 
-    /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key at which to continue.
-    pub fn count(&self, range: (&[u8], &[u8]), reverse: bool, revision: u64, visits: &mut usize) -> (u64, ResumeKey) {
+    /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key
+    /// at which to continue.
+    pub fn count(
+        &self,
+        range: (&[u8], &[u8]),
+        reverse: bool,
+        revision: u64,
+        visits: &mut usize,
+    ) -> (u64, ResumeKey) {
         if let Some(count) = self.count_by_rank(range, revision, visits) {
             return (count, None);
         }
@@ -437,21 +483,32 @@ impl Store {
         (count, next_key)
     }
 
-    /// Counts without a scan: the current keys, minus those created after `revision`, plus those deleted after it. Returns `None`
-    /// if the caller must scan instead.
-    fn count_by_rank(&self, (from, end): (&[u8], &[u8]), revision: u64, visits: &mut usize) -> Option<u64> {
+    /// Counts without a scan: the current keys, minus those created after `revision`, plus those
+    /// deleted after it. Returns `None` if the caller must scan instead.
+    fn count_by_rank(
+        &self,
+        (from, end): (&[u8], &[u8]),
+        revision: u64,
+        visits: &mut usize,
+    ) -> Option<u64> {
         if end.is_empty() || !self.has_resident_changes(revision.saturating_add(1)) {
             return None;
         }
         let range = scan_range((from, end));
-        if self.tombstones.iter().any(|tombstone| tombstone.revision > revision && tombstone.overlaps(range)) {
+        if self
+            .tombstones
+            .iter()
+            .any(|tombstone| tombstone.revision > revision && tombstone.overlaps(range))
+        {
             return None;
         }
         let current_count = self.count_keys(range).live;
         let mut created_count = 0;
         let mut deleted_count = 0;
         let mut steps = 0;
-        for entry in self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1))) {
+        for entry in
+            self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1)))
+        {
             let change = Change::parse(entry);
             steps += 1;
             if steps > COUNT_CHANGES_MAX {
@@ -463,8 +520,10 @@ impl Store {
             deleted_count += u64::from(change.is_deletion);
             created_count += u64::from(!change.is_deletion && change.previous().is_none());
         }
-        *visits = visits.saturating_sub(1 + self.tombstones.len() + steps / COUNT_CHANGES_PER_VISIT);
-        Some((current_count + deleted_count).saturating_sub(created_count)) // An unreadable page appears empty.
+        *visits =
+            visits.saturating_sub(1 + self.tombstones.len() + steps / COUNT_CHANGES_PER_VISIT);
+        // An unreadable page appears empty.
+        Some((current_count + deleted_count).saturating_sub(created_count))
     }
 
     /// Rebuilds `deleted_keys` after the tables and the history have been loaded.

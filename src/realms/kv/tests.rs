@@ -36,7 +36,9 @@ fn apply(kv: &mut Kv, op: &Op) -> Effects {
 /// Applies a command as a replica without a waiting client does.
 fn apply_without_reply(kv: &mut Kv, kind: u8, payload: &[u8]) -> Effects {
     let mut effects = Effects::default();
-    while kv.apply(&ApplyContext::default(), &command(kind, payload), &mut effects) == Progress::Pending {}
+    while kv.apply(&ApplyContext::default(), &command(kind, payload), &mut effects)
+        == Progress::Pending
+    {}
     effects
 }
 
@@ -85,7 +87,13 @@ fn decode_range(reply: &Reply<'_>) -> OpResult {
 }
 
 fn op_generator<'a>(rng: &'a mut Rng, model: &Model) -> OpGenerator<'a> {
-    OpGenerator { rng, compacted: model.compacted, revision: model.revision, open_end: &[0], leases: &[0, 1, 2, 3, 4] }
+    OpGenerator {
+        rng,
+        compacted: model.compacted,
+        revision: model.revision,
+        open_end: &[0],
+        leases: &[0, 1, 2, 3, 4],
+    }
 }
 
 fn random_op(rng: &mut Rng, model: &Model) -> Op {
@@ -130,7 +138,8 @@ fn decode_events(bytes: &[u8]) -> (Vec<ModelRecord>, Vec<Option<ModelRecord>>) {
 }
 
 fn query_history(kv: &Kv, revision: u64) -> Vec<u8> {
-    let query = HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision: 0, flags: PREV_KV };
+    let query =
+        HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision: 0, flags: PREV_KV };
     read(kv, &Query::HistoryQuery(query))
 }
 
@@ -157,7 +166,8 @@ fn realm_matches_model() {
         let mut kv = Kv::new();
         let mut model = Model::new();
         query_history(&kv, 0);
-        // A second replica, which has no clients and is reloaded from snapshots. Its state must stay identical.
+        // A second replica, which has no clients and is reloaded from snapshots. Its state must
+        // stay identical.
         let mut replica = Kv::new();
         for step in 0..400 {
             let op = random_op(&mut rng, &model);
@@ -167,15 +177,25 @@ fn realm_matches_model() {
             let effects = apply(&mut kv, &op);
             let (result, reply_revision) = decode_result(&op, &effects.reply);
             assert_eq!(result, expected, "seed {seed}, step {step}: {op:?}");
-            assert_eq!((kv.revision(), reply_revision), (model.revision, model.revision), "seed {seed}, {op:?}");
+            assert_eq!(
+                (kv.revision(), reply_revision),
+                (model.revision, model.revision),
+                "seed {seed}, {op:?}"
+            );
             // The events for watchers must equal the changes that the model has recorded.
             let (events, previous_versions) = decode_events(&effects.changes);
             let expected_events = sort_by_revision(clone_records(model.events(revision + 1)));
             assert_eq!(sort_by_revision(events.clone()), expected_events, "seed {seed}");
             for (event, old) in events.iter().zip(previous_versions) {
-                assert_eq!(old.as_ref(), old_model.get_at(&event.key, revision).map(Rc::as_ref), "seed {seed}");
+                assert_eq!(
+                    old.as_ref(),
+                    old_model.get_at(&event.key, revision).map(Rc::as_ref),
+                    "seed {seed}"
+                );
             }
-            assert!(apply_without_reply(&mut replica, WRITE, &op.clone().encode()).changes.is_empty());
+            assert!(
+                apply_without_reply(&mut replica, WRITE, &op.clone().encode()).changes.is_empty()
+            );
             if rng.chance(0.02) {
                 replica = reload(&mut replica);
             }
@@ -187,8 +207,12 @@ fn realm_matches_model() {
             let bytes = read(&kv, &Query::Range(range.clone()));
             let reply = decode_reply(&bytes);
             match model.check_revision(range.revision) {
-                Ok(()) if range.sort == Sort::Mod => assert_eq_unordered(&decode_range(&reply), &model, &range),
-                Ok(()) => assert_eq!(decode_range(&reply), model.range(&range), "seed {seed}: {range:?}"),
+                Ok(()) if range.sort == Sort::Mod => {
+                    assert_eq_unordered(&decode_range(&reply), &model, &range)
+                }
+                Ok(()) => {
+                    assert_eq!(decode_range(&reply), model.range(&range), "seed {seed}: {range:?}")
+                }
                 Err(status) => assert_eq!(reply.status, status, "seed {seed}: {range:?}"),
             }
         }
@@ -199,12 +223,23 @@ fn realm_matches_model() {
             apply_kind(&mut kv, COMPACT_STEP, &[]);
         }
         let is_retained = |versions: &&Vec<Rc<ModelRecord>>| {
-            versions.last().is_some_and(|record| record.version > 0 || record.mod_revision >= model.compacted)
+            versions
+                .last()
+                .is_some_and(|record| record.version > 0 || record.mod_revision >= model.compacted)
         };
         let keys = model.keys.values().filter(is_retained).count();
         assert_eq!(kv.store.tables[store::KEYS].len(), keys as u64, "seed {seed}");
-        let changes = model.keys.values().flatten().filter(|record| record.mod_revision >= model.compacted).count();
-        assert_eq!(kv.store.history.end() - kv.store.first_unfreed_change, changes as u64, "seed {seed}");
+        let changes = model
+            .keys
+            .values()
+            .flatten()
+            .filter(|record| record.mod_revision >= model.compacted)
+            .count();
+        assert_eq!(
+            kv.store.history.end() - kv.store.first_unfreed_change,
+            changes as u64,
+            "seed {seed}"
+        );
         let live_records = model.records_in(b"\0", b"\0", u64::MAX);
         assert_eq!(kv.store.live_keys, live_records.len() as u64, "seed {seed}");
         let leased_count = live_records.iter().filter(|record| record.lease > 0).count();
@@ -229,17 +264,25 @@ fn assert_eq_unordered(result: &OpResult, model: &Model, range: &Range) {
 fn check_history(kv: &Kv, model: &Model) {
     walks::check_walk(kv, model);
     let first_revision = model.compacted.max(1);
-    for from in [first_revision, model.revision.max(first_revision), (first_revision + model.revision) / 2] {
+    for from in
+        [first_revision, model.revision.max(first_revision), (first_revision + model.revision) / 2]
+    {
         let bytes = query_history(kv, from);
         let reply = decode_reply(&bytes);
         assert_eq!((reply.status, reply.flags), (Status::Ok, 0));
         let next_revision = u64::from_le_bytes(reply.body[..8].try_into().unwrap());
         assert_eq!(next_revision, model.revision + 1);
         let (events, previous_versions) = decode_events(&reply.body[16..]);
-        assert_eq!(sort_by_revision(events.clone()), sort_by_revision(clone_records(model.events(from))));
+        assert_eq!(
+            sort_by_revision(events.clone()),
+            sort_by_revision(clone_records(model.events(from)))
+        );
         for (event, old) in events.iter().zip(previous_versions) {
             if event.mod_revision > model.compacted {
-                assert_eq!(old.as_ref(), model.get_at(&event.key, event.mod_revision - 1).map(Rc::as_ref));
+                assert_eq!(
+                    old.as_ref(),
+                    model.get_at(&event.key, event.mod_revision - 1).map(Rc::as_ref)
+                );
             }
         }
     }
@@ -258,8 +301,10 @@ fn each_op_in_a_command_is_a_separate_transaction() {
     let ops = vec![put("a", "1"), put("", "2"), put("a", "3"), Op::Revoke { lease: 9 }];
     let effects = apply_kind(&mut kv, WRITE, &Write { ops }.encode());
     let mut rest = &effects.reply[..];
-    let replies: Vec<_> = std::iter::from_fn(|| Reply::decode(&mut rest)).map(|r| (r.status, r.revision)).collect();
-    let expected = [(Status::Ok, 2), (Status::KeyLength, 2), (Status::Ok, 3), (Status::LeaseNotFound, 3)];
+    let replies: Vec<_> =
+        std::iter::from_fn(|| Reply::decode(&mut rest)).map(|r| (r.status, r.revision)).collect();
+    let expected =
+        [(Status::Ok, 2), (Status::KeyLength, 2), (Status::Ok, 3), (Status::LeaseNotFound, 3)];
     assert_eq!(replies, expected);
     assert_eq!(event_groups(&effects.changes), [(2, 1), (3, 1)]);
 }
@@ -288,7 +333,10 @@ fn lease_expiry_deletes_attached_keys() {
     let grant = |kv: &mut Kv, lease, ttl_s| {
         let reply = apply(kv, &Op::Grant(Grant { lease, ttl_s })).reply;
         let body = decode_reply(&reply).body.to_vec();
-        (u64::from_le_bytes(body[..8].try_into().unwrap()), u64::from_le_bytes(body[8..].try_into().unwrap()))
+        (
+            u64::from_le_bytes(body[..8].try_into().unwrap()),
+            u64::from_le_bytes(body[8..].try_into().unwrap()),
+        )
     };
     assert_eq!(grant(&mut kv, 7, 10), (7, 10));
     assert_eq!(grant(&mut kv, 8, 0), (8, TTL_S_MIN));
@@ -300,8 +348,12 @@ fn lease_expiry_deletes_attached_keys() {
     let one_second = Nanos::from_millis(1_000);
     kv.on_become_leader(one_second);
     assert!(kv.keep_alive(7, Nanos::from_millis(5_000)) && !kv.keep_alive(99, one_second));
-    let lease_of = |(_, payload): &(u8, Vec<u8>)| u64::from_le_bytes(payload[..8].try_into().unwrap());
-    assert_eq!(due_commands(&mut kv, 14_999).iter().map(lease_of).collect::<Vec<_>>(), [8, generated_id]);
+    let lease_of =
+        |(_, payload): &(u8, Vec<u8>)| u64::from_le_bytes(payload[..8].try_into().unwrap());
+    assert_eq!(
+        due_commands(&mut kv, 14_999).iter().map(lease_of).collect::<Vec<_>>(),
+        [8, generated_id]
+    );
     let expiry = due_commands(&mut kv, 15_000).remove(0);
     assert_eq!((expiry.0, lease_of(&expiry)), (EXPIRE, 7));
     assert!(!kv.keep_alive(7, Nanos::from_millis(15_000)), "too late");
@@ -313,8 +365,8 @@ fn lease_expiry_deletes_attached_keys() {
     assert_eq!(decode_reply(&bytes).body[..16], [2u64.to_le_bytes(), 8u64.to_le_bytes()].concat());
 }
 
-/// The leader proposes an expiry while a renewal is still in flight. The expiry follows the renewal in the log and must have no
-/// effect.
+/// The leader proposes an expiry while a renewal is still in flight. The expiry follows the renewal
+/// in the log and must have no effect.
 #[test]
 fn renewal_cancels_a_proposed_expiry() {
     let mut kv = Kv::new();
@@ -369,25 +421,30 @@ fn over_budget_realm_compacts_or_rejects_writes() {
     assert!(command_count > 10, "{command_count}");
 }
 
-/// From feature level 2 on, a few `COMPACT_STEP` commands free a long history of small writes. Slower freeing would let the
-/// history fill up, and writes would be rejected.
+/// From feature level 2 on, a few `COMPACT_STEP` commands free a long history of small writes.
+/// Slower freeing would let the history fill up, and writes would be rejected.
 #[test]
 fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
-    let apply_compact_step =
-        |level, kv: &mut Kv| apply_all_turns(kv, at_level(level), command(COMPACT_STEP, &[])).0.work;
+    let apply_compact_step = |level, kv: &mut Kv| {
+        apply_all_turns(kv, at_level(level), command(COMPACT_STEP, &[])).0.work
+    };
     let steps = [1, 2].map(|level| {
         let mut kv = Kv::new();
         (0..20_000).for_each(|n| drop(apply(&mut kv, &put(format!("{n:0100}"), "new"))));
         (0..500).for_each(|n| drop(apply(&mut kv, &Op::Delete(delete(format!("{n:0100}"))))));
         let revision = kv.revision();
         apply(&mut kv, &Op::Compact { revision });
-        // A reloaded replica does not know which history blocks it could skip. It must still free the same changes in each step.
+        // A reloaded replica does not know which history blocks it could skip. It must still free
+        // the same changes in each step.
         let mut replica = reload(&mut kv);
         let mut steps = 0;
         while kv.is_freeing_history {
             let work = apply_compact_step(level, &mut kv);
             assert_eq!(apply_compact_step(level, &mut replica), work);
-            assert!(work > 0 || !kv.is_freeing_history, "a full step counts towards the turn's budget");
+            assert!(
+                work > 0 || !kv.is_freeing_history,
+                "a full step counts towards the turn's budget"
+            );
             assert_eq!(digests(&mut kv), digests(&mut replica));
             steps += 1;
         }
@@ -396,7 +453,8 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     assert!(steps[0] >= 80 && steps[1] < 10, "{steps:?}");
 }
 
-/// A view must not show a lease that was granted later, even though a grant does not change the revision.
+/// A view must not show a lease that was granted later, even though a grant does not change the
+/// revision.
 #[test]
 fn read_view_shows_the_state_at_its_creation() {
     let mut kv = Kv::new();
@@ -424,22 +482,32 @@ fn a_guarded_put_equals_its_transaction() {
             _ => None,
         };
         if let Some(op) = extra_op {
-            assert_eq!(run(&mut update_kv, WRITE, &op.clone().encode()), run(&mut txn_kv, WRITE, &op.encode()));
+            assert_eq!(
+                run(&mut update_kv, WRITE, &op.clone().encode()),
+                run(&mut txn_kv, WRITE, &op.encode())
+            );
         }
         if step == 1_000 {
-            assert_eq!(query_history(&update_kv, 0), query_history(&txn_kv, 0)); // The history query enables watch events.
+            // The history query enables watch events.
+            assert_eq!(query_history(&update_kv, 0), query_history(&txn_kv, 0));
         }
         let value = vec![7; rng.below(3) as usize * 50];
         let flags = *rng.pick(&[0, 0, flag::PREV_KV, flag::KEEP_VALUE, flag::KEEP_LEASE]);
         let put = PutRef { key, value: &value, lease: *rng.pick(&[0, 0, 0, 1, 9]), flags };
-        let mod_revision = update_kv.store.get_at(key, store::LATEST).map_or(0, |version| version.mod_revision());
+        let mod_revision =
+            update_kv.store.get_at(key, store::LATEST).map_or(0, |version| version.mod_revision());
         let revision = if rng.chance(0.7) { mod_revision } else { rng.below(9) };
         let guarded_put = GuardedPut { put, revision, get_on_failure: rng.chance(0.5) };
         let mut update = Vec::new();
         guarded_put.write(&mut update);
         let output = run(&mut update_kv, UPDATE, &update);
-        assert_eq!(output, run(&mut txn_kv, WRITE, &guarded_put.to_op().encode()), "step {step}: {guarded_put:?}");
-        outcome_counts[usize::from(decode_reply(&output.0).flags & reply_flag::SUCCEEDED != 0)] += 1;
+        assert_eq!(
+            output,
+            run(&mut txn_kv, WRITE, &guarded_put.to_op().encode()),
+            "step {step}: {guarded_put:?}"
+        );
+        outcome_counts[usize::from(decode_reply(&output.0).flags & reply_flag::SUCCEEDED != 0)] +=
+            1;
     }
     assert_eq!(digests(&mut update_kv), digests(&mut txn_kv));
     assert!(outcome_counts.iter().all(|count| *count > 500), "{outcome_counts:?}");
@@ -451,8 +519,9 @@ fn a_renewal_needs_the_log_while_any_expiry_is_proposed() {
     let now = Nanos::from_millis(30_000);
     let request = [&[lease_requests::RENEW][..], &7u64.to_le_bytes(), &[0; 8]].concat();
     let renew = |kv: &mut Kv| decode_reply(&kv.serve_lease_request(&request, now, &mut 0)).status;
-    let log_renewal =
-        |kv: &mut Kv, ticks| apply_all_turns(kv, ApplyContext { ticks, ..at_level(2) }, command(RENEW, &request[1..]));
+    let log_renewal = |kv: &mut Kv, ticks| {
+        apply_all_turns(kv, ApplyContext { ticks, ..at_level(2) }, command(RENEW, &request[1..]))
+    };
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
     let first_expiry = due_commands(&mut kv, 30_000).remove(0).1;
     log_renewal(&mut kv, Nanos(1));

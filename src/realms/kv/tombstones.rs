@@ -1,11 +1,13 @@
 //! Range tombstones, which delete many keys without visiting them.
 //!
-//! A tombstone is one change in the history. It *covers* the records in its range that earlier changes wrote. These records stay in
-//! the `KEYS` table, where reads of older revisions and watches find them. Once a compaction has passed the tombstone, `COMPACT_STEP`
-//! commands remove the records, and then the tombstone.
+//! A tombstone is one change in the history. It *covers* the records in its range that earlier
+//! changes wrote. These records stay in the `KEYS` table, where reads of older revisions and
+//! watches find them. Once a compaction has passed the tombstone, `COMPACT_STEP` commands remove
+//! the records, and then the tombstone.
 //!
-//! Each tombstone has an *index* of the keys that exist in its range, because they were created after it. Where ranges overlap, only
-//! the index of the newest tombstone is valid. Counts and scans use the index, so they need not visit covered records.
+//! Each tombstone has an *index* of the keys that exist in its range, because they were created
+//! after it. Where ranges overlap, only the index of the newest tombstone is valid. Counts and
+//! scans use the index, so they need not visit covered records.
 
 mod index;
 
@@ -24,10 +26,11 @@ use crate::BYTES_PER_VISIT;
 /// While this many tombstones exist, large deletions proceed key by key.
 pub const TOMBSTONES_MAX: usize = u128::BITS as usize;
 
-/// A tombstone's key in the `META` table is this byte and its change number (u64 BE). The value is `revision u64 | key count u64 |
-/// start length u64 | start | end`.
+/// A tombstone's key in the `META` table is this byte and its change number (u64 BE). The value is
+/// `revision u64 | key count u64 | start length u64 | start | end`.
 const TOMBSTONE_TAG: u8 = b'0';
-/// An index entry's key in the `META` table is this byte, the tombstone's change number (u64 BE) and the key.
+/// An index entry's key in the `META` table is this byte, the tombstone's change number (u64 BE)
+/// and the key.
 const INDEX_TAG: u8 = b'1';
 
 #[derive(Clone)]
@@ -48,7 +51,8 @@ pub struct Tombstone {
 #[derive(Default)]
 pub struct Tombstones {
     list: Vec<Tombstone>,
-    /// Splits the key space at every start and end. Each fragment has its first key, and a bit for each tombstone that contains it.
+    /// Splits the key space at every start and end. Each fragment has its first key, and a bit for
+    /// each tombstone that contains it.
     fragments: Vec<(Arc<[u8]>, u128)>,
 }
 
@@ -59,13 +63,18 @@ pub fn scan_range<'a>((from, end): (&'a [u8], &'a [u8])) -> ScanRange<'a> {
 
 /// The records of a range, without the key at its end.
 #[inline]
-pub fn records_in<'a>(table: &'a Table, range: ScanRange<'a>) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
+pub fn records_in<'a>(
+    table: &'a Table,
+    range: ScanRange<'a>,
+) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
     let ScanRange { from, end, reverse } = range;
     let mut ascending = (!reverse).then(|| table.ascend(Bound::Included(from)).within(end));
-    let mut descending =
-        reverse.then(|| table.descend(end.map_or(Bound::Unbounded, Bound::Excluded)).within(Some(from)));
+    let mut descending = reverse
+        .then(|| table.descend(end.map_or(Bound::Unbounded, Bound::Excluded)).within(Some(from)));
     std::iter::from_fn(move || match &mut ascending {
-        Some(records) => records.next().filter(|(key, _)| end.is_none_or(|end| key.compare(end).is_lt())),
+        Some(records) => {
+            records.next().filter(|(key, _)| end.is_none_or(|end| key.compare(end).is_lt()))
+        }
         None => descending.as_mut()?.next().filter(|(key, _)| key.compare(from).is_ge()),
     })
 }
@@ -80,18 +89,21 @@ impl Tombstone {
     }
 
     pub fn overlaps(&self, range: ScanRange<'_>) -> bool {
-        range.end.is_none_or(|end| *self.start < *end) && self.end.as_deref().is_none_or(|end| range.from < end)
+        range.end.is_none_or(|end| *self.start < *end)
+            && self.end.as_deref().is_none_or(|end| range.from < end)
     }
 
     fn save(&self, table: &mut Table) {
         let header = [self.revision, self.key_count, self.start.len() as u64].map(u64::to_le_bytes);
-        let record = [header.as_flattened(), &self.start, self.end.as_deref().unwrap_or_default()].concat();
+        let record =
+            [header.as_flattened(), &self.start, self.end.as_deref().unwrap_or_default()].concat();
         table.put(table_key(&meta_key(TOMBSTONE_TAG, self.change, &[])), &record);
     }
 
     fn decode((key, record): (Key<'_>, &[u8])) -> Option<Tombstone> {
         let change = u64::from_be_bytes(*key.to_vec().last_chunk()?);
-        let [revision, key_count, start_len] = record.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        let [revision, key_count, start_len] =
+            record.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
         let (start, end) = record[3 * size_of::<u64>()..].split_at_checked(start_len as usize)?;
         let end = (!end.is_empty()).then(|| end.into());
         Some(Tombstone {
@@ -118,7 +130,13 @@ impl Tombstones {
     fn new(list: Vec<Tombstone>) -> Arc<Tombstones> {
         let mut bounds = Vec::new();
         for (position, tombstone) in list.iter().enumerate() {
-            bounds.extend(tombstone.end.iter().chain([&tombstone.start]).map(|key| (key.clone(), 1u128 << position)));
+            bounds.extend(
+                tombstone
+                    .end
+                    .iter()
+                    .chain([&tombstone.start])
+                    .map(|key| (key.clone(), 1u128 << position)),
+            );
         }
         bounds.sort();
         let mut fragments = Vec::new();
@@ -132,17 +150,22 @@ impl Tombstones {
 
     /// Decodes the tombstones of the `META` table.
     pub fn load(table: &Table) -> Option<Arc<Tombstones>> {
-        let list: Vec<_> = table.scan_prefix(&[TOMBSTONE_TAG]).map(Tombstone::decode).collect::<Option<_>>()?;
+        let list: Vec<_> =
+            table.scan_prefix(&[TOMBSTONE_TAG]).map(Tombstone::decode).collect::<Option<_>>()?;
         (list.len() <= TOMBSTONES_MAX).then(|| Tombstones::new(list))
     }
 
     pub fn get(&self, change: u64) -> Option<&Tombstone> {
-        Some(&self.list[self.list.binary_search_by_key(&change, |tombstone| tombstone.change).ok()?])
+        Some(
+            &self.list
+                [self.list.binary_search_by_key(&change, |tombstone| tombstone.change).ok()?],
+        )
     }
 
     /// The bits and the end of the fragment that contains `key`.
     fn fragment(&self, key: &[u8]) -> (u128, Option<&[u8]>) {
-        let (before, after) = self.fragments.split_at(self.fragments.partition_point(|(start, _)| **start <= *key));
+        let (before, after) =
+            self.fragments.split_at(self.fragments.partition_point(|(start, _)| **start <= *key));
         (before.last().map_or(0, |(_, mask)| *mask), after.first().map(|(start, _)| &**start))
     }
 
@@ -158,14 +181,21 @@ impl Tombstones {
         self.list.get(older_count + (self.fragment(key).0 >> older_count).trailing_zeros() as usize)
     }
 
-    /// Splits a range into fragments, in the order of its scan. Returns each with the newest tombstone that contains it.
-    pub fn split<'a>(&'a self, range: ScanRange<'a>) -> Vec<(ScanRange<'a>, Option<&'a Tombstone>)> {
+    /// Splits a range into fragments, in the order of its scan. Returns each with the newest
+    /// tombstone that contains it.
+    pub fn split<'a>(
+        &'a self,
+        range: ScanRange<'a>,
+    ) -> Vec<(ScanRange<'a>, Option<&'a Tombstone>)> {
         let mut parts = Vec::new();
         let mut next_start = Some(range.from);
         while let Some(from) = next_start {
             let (mask, end) = self.fragment(from);
             next_start = end.filter(|end| range.end.is_none_or(|range_end| *end < range_end));
-            parts.push((ScanRange { from, end: next_start.or(range.end), ..range }, self.newest(mask)));
+            parts.push((
+                ScanRange { from, end: next_start.or(range.end), ..range },
+                self.newest(mask),
+            ));
         }
         if range.reverse {
             parts.reverse();
@@ -176,11 +206,25 @@ impl Tombstones {
 
 impl Store {
     /// Deletes a range, in which `key_count` keys exist.
-    pub fn add_tombstone(&mut self, revision: u64, range: ScanRange<'_>, key_count: u64, now: Nanos) {
+    pub fn add_tombstone(
+        &mut self,
+        revision: u64,
+        range: ScanRange<'_>,
+        key_count: u64,
+        now: Nanos,
+    ) {
         let change = self.history.end();
         let start = range.from.into();
         let end = range.end.map(Arc::from);
-        let tombstone = Tombstone { change, revision, key_count, start, end, added_at: now, bookmarks: Arc::default() };
+        let tombstone = Tombstone {
+            change,
+            revision,
+            key_count,
+            start,
+            end,
+            added_at: now,
+            bookmarks: Arc::default(),
+        };
         tombstone.save(&mut self.tables[META]);
         self.tombstones = Tombstones::new([&self.tombstones[..], &[tombstone]].concat());
         self.change_bytes += append_tombstone(&mut self.history, revision);
@@ -195,7 +239,11 @@ impl Store {
 
     /// Estimates the part of `live_bytes` that tombstones cover.
     pub fn covered_bytes(&self) -> u64 {
-        if self.tombstones.is_empty() { 0 } else { self.live_bytes - self.live_keys * self.average_record_bytes() }
+        if self.tombstones.is_empty() {
+            0
+        } else {
+            self.live_bytes - self.live_keys * self.average_record_bytes()
+        }
     }
 
     /// The tombstone that `clean_up` works on.
@@ -205,8 +253,14 @@ impl Store {
 
     /// The first index entry whose tombstone no longer exists.
     fn first_orphan(&self) -> Option<Vec<u8>> {
-        let (key, _) = self.tables[META].first_from(&[INDEX_TAG]).filter(|(key, _)| key.starts_with(&[INDEX_TAG]))?;
-        let end = meta_key(INDEX_TAG, self.tombstones.first().map_or(u64::MAX, |tombstone| tombstone.change), &[]);
+        let (key, _) = self.tables[META]
+            .first_from(&[INDEX_TAG])
+            .filter(|(key, _)| key.starts_with(&[INDEX_TAG]))?;
+        let end = meta_key(
+            INDEX_TAG,
+            self.tombstones.first().map_or(u64::MAX, |tombstone| tombstone.change),
+            &[],
+        );
         key.compare(&end).is_lt().then(|| key.to_vec())
     }
 
@@ -214,7 +268,8 @@ impl Store {
         self.compacted_tombstone().is_some() || self.first_orphan().is_some()
     }
 
-    /// Removes up to `max_records` records that a compacted tombstone covers, or that belong to its index.
+    /// Removes up to `max_records` records that a compacted tombstone covers, or that belong to its
+    /// index.
     pub fn clean_up(&mut self, max_records: usize) {
         let Some(tombstone) = self.compacted_tombstone() else {
             for _ in 0..max_records {
@@ -226,7 +281,8 @@ impl Store {
         let mut covered_keys = Vec::new();
         let mut next_key = None;
         let mut bytes = 0;
-        for (count, (key, record)) in records_in(&self.tables[KEYS], tombstone.range()).enumerate() {
+        for (count, (key, record)) in records_in(&self.tables[KEYS], tombstone.range()).enumerate()
+        {
             if count == max_records || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 next_key = Some(key.to_vec());
                 break;
@@ -248,7 +304,9 @@ impl Store {
                 list[0].start = key.into();
                 list[0].save(&mut self.tables[META]);
             }
-            None => _ = self.tables[META].remove(&meta_key(TOMBSTONE_TAG, list.remove(0).change, &[])),
+            None => {
+                _ = self.tables[META].remove(&meta_key(TOMBSTONE_TAG, list.remove(0).change, &[]))
+            }
         }
         self.tombstones = Tombstones::new(list);
     }

@@ -1,4 +1,5 @@
-//! Yields the same changes as `changes`, in the order in which they are stored. That order needs no random reads from the disk.
+//! Yields the same changes as `changes`, in the order in which they are stored. That order needs no
+//! random reads from the disk.
 
 use quorate_state::table::{ScanRange, UnorderedScan};
 
@@ -26,9 +27,14 @@ impl Default for UnorderedCursor {
 }
 
 impl ReadView {
-    /// Passes the next changes to `visitor`, each with its change number. Returns true when the walk is complete. A sub-revision may
-    /// be too low, but sorting by change number and sub-revision restores the order.
-    pub fn walk_unordered(&self, cursor: &mut UnorderedCursor, mut visitor: impl FnMut(u64, &KeyChange<'_>)) -> bool {
+    /// Passes the next changes to `visitor`, each with its change number. Returns true when the
+    /// walk is complete. A sub-revision may be too low, but sorting by change number and
+    /// sub-revision restores the order.
+    pub fn walk_unordered(
+        &self,
+        cursor: &mut UnorderedCursor,
+        mut visitor: impl FnMut(u64, &KeyChange<'_>),
+    ) -> bool {
         let step = |store: &Store| {
             store.walk_unordered(cursor, |number, change| {
                 if change.revision.0 <= store.revision && store.is_retained(change.replaced_at) {
@@ -41,20 +47,28 @@ impl ReadView {
 }
 
 fn put<'a>(key: &'a [u8], version: Version<'a>, replaced_at: Option<u64>) -> KeyChange<'a> {
-    KeyChange { replaced_at, ..KeyChange::new((version.mod_revision(), version.sub_revision()), version.record(key)) }
+    KeyChange {
+        replaced_at,
+        ..KeyChange::new((version.mod_revision(), version.sub_revision()), version.record(key))
+    }
 }
 
 impl Store {
-    fn walk_unordered(&self, cursor: &mut UnorderedCursor, mut visitor: impl FnMut(u64, KeyChange<'_>)) -> bool {
+    fn walk_unordered(
+        &self,
+        cursor: &mut UnorderedCursor,
+        mut visitor: impl FnMut(u64, KeyChange<'_>),
+    ) -> bool {
         let keys = &self.tables[KEYS];
         match cursor {
             UnorderedCursor::Keys(scan) => {
-                let is_done = scan.step(keys, STEP_BYTES, |key, record| match split_record(record) {
-                    (number, version) if version.is_live() => {
-                        visitor(number, put(key, version, self.covered_at(key, number)))
-                    }
-                    _ => {}
-                });
+                let is_done =
+                    scan.step(keys, STEP_BYTES, |key, record| match split_record(record) {
+                        (number, version) if version.is_live() => {
+                            visitor(number, put(key, version, self.covered_at(key, number)))
+                        }
+                        _ => {}
+                    });
                 if is_done {
                     *cursor = UnorderedCursor::History(self.first_unfreed_change);
                 }
@@ -70,21 +84,32 @@ impl Store {
                         continue;
                     }
                     if let Some(tombstone) = self.tombstones.get(entry.number) {
-                        *cursor = UnorderedCursor::Tombstone(entry.number, 0, tombstone.start.to_vec());
+                        *cursor =
+                            UnorderedCursor::Tombstone(entry.number, 0, tombstone.start.to_vec());
                         break;
                     }
-                    if let Some((version, previous_number)) = change.superseded().zip(entry.previous) {
-                        visitor(previous_number, put(change.key, version, Some(self.superseded_at(&change))));
+                    if let Some((version, previous_number)) =
+                        change.superseded().zip(entry.previous)
+                    {
+                        visitor(
+                            previous_number,
+                            put(change.key, version, Some(self.superseded_at(&change))),
+                        );
                     }
                     if change.is_deletion {
-                        visitor(entry.number, KeyChange::deletion((change.revision, 0), change.key, None));
+                        visitor(
+                            entry.number,
+                            KeyChange::deletion((change.revision, 0), change.key, None),
+                        );
                     }
                 }
             }
             UnorderedCursor::Tombstone(number, count, from) => {
-                let tombstone = self.tombstones.get(*number).expect("the previous step has found it");
+                let tombstone =
+                    self.tombstones.get(*number).expect("the previous step has found it");
                 let range = ScanRange { from, ..tombstone.range() };
-                let mut visits = keys.record_limit(range, VISITS_PER_TURN).unwrap_or(VISITS_PER_TURN);
+                let mut visits =
+                    keys.record_limit(range, VISITS_PER_TURN).unwrap_or(VISITS_PER_TURN);
                 if !keys.cache_range(range, visits) {
                     return false;
                 }

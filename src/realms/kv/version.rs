@@ -7,19 +7,22 @@ use super::ops::{KEY_MAX, RECORD_HEADER_BYTES, Record};
 
 /// The size of the change number that precedes the version in a record of `KEYS`.
 pub const CHANGE_NUMBER_BYTES: usize = 8;
-/// The size of a version's header: `mod_revision u64 | create_revision u64 | version u64 | lease u64`. A record in a reply starts
-/// with the same fields.
+/// The size of a version's header: `mod_revision u64 | create_revision u64 | version u64 | lease
+/// u64`. A record in a reply starts with the same fields.
 const VERSION_HEADER_BYTES: usize = 32;
-/// This flag in a header's `version` field means that a u32 sub-revision follows the header. A sub-revision of 0 is not stored.
+/// This flag in a header's `version` field means that a u32 sub-revision follows the header. A
+/// sub-revision of 0 is not stored.
 pub const HAS_SUB_REVISION: u64 = 1 << 63;
 const SUB_REVISION_BYTES: usize = 4;
-/// The size of a history entry's header: revision u64 | key length u16. The length may include the next two flags.
+/// The size of a history entry's header: revision u64 | key length u16. The length may include the
+/// next two flags.
 const ENTRY_HEADER_BYTES: usize = 10;
 /// Set in the key length of a history entry if the change was a deletion.
 const DELETION_FLAG: u16 = 1 << 15;
 
-/// Together with `DELETION_FLAG`, marks the entry of a range tombstone, which has no key. Alone, it means that a tombstone had deleted
-/// the previous version. The tombstone's change number (u64) then precedes that version.
+/// Together with `DELETION_FLAG`, marks the entry of a range tombstone, which has no key. Alone, it
+/// means that a tombstone had deleted the previous version. The tombstone's change number (u64)
+/// then precedes that version.
 const TOMBSTONE_FLAG: u16 = 1 << 14;
 
 const _: () = assert!(9 + KEY_MAX <= table::KEY_MAX && KEY_MAX < TOMBSTONE_FLAG as usize);
@@ -45,15 +48,25 @@ impl<'a> Change<'a> {
     pub fn parse(entry: Entry<'a>) -> Change<'a> {
         let (header, rest) = entry.body.split_at(ENTRY_HEADER_BYTES);
         let key_len_field = u16::from_le_bytes([header[8], header[9]]);
-        let (key, rest) = rest.split_at(usize::from(key_len_field & !(DELETION_FLAG | TOMBSTONE_FLAG)));
+        let (key, rest) =
+            rest.split_at(usize::from(key_len_field & !(DELETION_FLAG | TOMBSTONE_FLAG)));
         let is_deletion = key_len_field & DELETION_FLAG != 0;
         let has_tombstone = key_len_field & TOMBSTONE_FLAG != 0;
         let (deleted_by, previous) = match rest.split_first_chunk() {
-            Some((number, previous)) if has_tombstone => (Some(u64::from_le_bytes(*number)), previous),
+            Some((number, previous)) if has_tombstone => {
+                (Some(u64::from_le_bytes(*number)), previous)
+            }
             _ => (None, rest),
         };
         let is_tombstone = is_deletion && has_tombstone;
-        Change { revision: entry_revision(entry.body), key, is_deletion, is_tombstone, deleted_by, previous }
+        Change {
+            revision: entry_revision(entry.body),
+            key,
+            is_deletion,
+            is_tombstone,
+            deleted_by,
+            previous,
+        }
     }
 
     /// The previous version, if the key existed.
@@ -91,7 +104,8 @@ impl<'a> Version<'a> {
 
     /// The sub-revision: the position of this change within its revision.
     pub fn sub_revision(&self) -> u32 {
-        let bytes = self.0[VERSION_HEADER_BYTES..].first_chunk().filter(|_| self.has_sub_revision());
+        let bytes =
+            self.0[VERSION_HEADER_BYTES..].first_chunk().filter(|_| self.has_sub_revision());
         bytes.map_or(0, |bytes| u32::from_le_bytes(*bytes))
     }
 
@@ -112,7 +126,15 @@ impl<'a> Version<'a> {
         let mod_revision = self.mod_revision();
         let create_revision = self.create_revision();
         let version = self.version();
-        Record { key, value: self.value(), mod_revision, create_revision, version, lease: self.lease(), flags: 0 }
+        Record {
+            key,
+            value: self.value(),
+            mod_revision,
+            create_revision,
+            version,
+            lease: self.lease(),
+            flags: 0,
+        }
     }
 
     /// Appends this version in the record format of replies, padded to a multiple of 8 bytes.
@@ -138,7 +160,12 @@ pub fn write_deletion(key: &[u8], revision: u64, out: &mut Vec<u8>) {
     Version(&version_header(revision, 0, 0, 0)).write_record(key, true, 0, out);
 }
 
-pub fn version_header(mod_revision: u64, create_revision: u64, version: u64, lease: u64) -> [u8; VERSION_HEADER_BYTES] {
+pub fn version_header(
+    mod_revision: u64,
+    create_revision: u64,
+    version: u64,
+    lease: u64,
+) -> [u8; VERSION_HEADER_BYTES] {
     let words = [mod_revision, create_revision, version, lease].map(u64::to_le_bytes);
     let mut header = [0; VERSION_HEADER_BYTES];
     header.copy_from_slice(words.as_flattened());
@@ -166,14 +193,28 @@ fn entry_header(revision: u64, key_len_field: u16) -> [u8; ENTRY_HEADER_BYTES] {
 
 /// Like `append_change`, for a range tombstone.
 pub fn append_tombstone(history: &mut History, revision: u64) -> u64 {
-    history.push(None, ChangeKind::Deleted, &[&entry_header(revision, DELETION_FLAG | TOMBSTONE_FLAG)]) as u64
+    history.push(
+        None,
+        ChangeKind::Deleted,
+        &[&entry_header(revision, DELETION_FLAG | TOMBSTONE_FLAG)],
+    ) as u64
 }
 
 /// Like `append_change`, for a put that replaces a record which the tombstone `deleted_by` covers.
-pub fn append_recreation(history: &mut History, revision: u64, key: &[u8], deleted_by: u64, record: &[u8]) -> u64 {
+pub fn append_recreation(
+    history: &mut History,
+    revision: u64,
+    key: &[u8],
+    deleted_by: u64,
+    record: &[u8],
+) -> u64 {
     let header = entry_header(revision, key.len() as u16 | TOMBSTONE_FLAG);
     let (change, version) = split_record(record);
-    history.push(Some(change), ChangeKind::Created, &[&header, key, &deleted_by.to_le_bytes(), version.0]) as u64
+    history.push(
+        Some(change),
+        ChangeKind::Created,
+        &[&header, key, &deleted_by.to_le_bytes(), version.0],
+    ) as u64
 }
 
 /// Appends a change to the history and returns the entry's size in bytes.
@@ -185,9 +226,11 @@ pub fn append_change(
     is_deletion: bool,
     previous: Option<&[u8]>,
 ) -> u64 {
-    let header = entry_header(revision, key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 });
+    let header =
+        entry_header(revision, key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 });
     let previous = previous.map(split_record);
-    let (predecessor, bytes) = previous.map_or((None, &[][..]), |(change, version)| (Some(change), version.0));
+    let (predecessor, bytes) =
+        previous.map_or((None, &[][..]), |(change, version)| (Some(change), version.0));
     let kind = match previous {
         _ if is_deletion => ChangeKind::Deleted,
         Some((_, version)) if version.is_live() => ChangeKind::Updated,

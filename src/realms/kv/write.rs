@@ -1,14 +1,19 @@
-//! Executes write operations. An operation advances the revision by at most one, and may take several turns.
+//! Executes write operations. An operation advances the revision by at most one, and may take
+//! several turns.
 //!
-//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when the turn has visited its
-//! maximum number of records. Readers do not see partial results, because the store's revision advances only at the end.
+//! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses
+//! when the turn has visited its maximum number of records. Readers do not see partial results,
+//! because the store's revision advances only at the end.
 
 use quorate_state::Command;
 
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
 use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
-use super::ops::{ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag, reply_flag};
+use super::ops::{
+    ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, PREV_KV, PutRef, Write, flag,
+    reply_flag,
+};
 use super::read::RangeBuilder;
 use super::store::{LATEST, PreviousRef};
 use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
@@ -17,9 +22,15 @@ use crate::reply::{self, Status};
 use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
 impl Kv {
-    /// Starts or continues a `WRITE`. Each operation is authorized, planned, executed and committed before the next one starts.
-    /// If the turn's budget runs out, `self.execution` keeps the progress for the next call.
-    pub(super) fn apply_write(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    /// Starts or continues a `WRITE`. Each operation is authorized, planned, executed and committed
+    /// before the next one starts. If the turn's budget runs out, `self.execution` keeps the
+    /// progress for the next call.
+    pub(super) fn apply_write(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         let Some(write) = Write::open(command.payload) else {
             reply::write_status(&mut effects.reply, Status::Malformed, self.store.revision);
             return Progress::Done;
@@ -34,18 +45,27 @@ impl Kv {
             }
             let result = match has_started {
                 true => Ok(Progress::Done),
-                false => match self.authorize(command.envelope.principal, op, &mut execution.lease_checks, &mut visits)
-                {
-                    Ok(Progress::Done) => self.start_op(ctx, op, &mut execution, &mut visits, effects),
+                false => match self.authorize(
+                    command.envelope.principal,
+                    op,
+                    &mut execution.lease_checks,
+                    &mut visits,
+                ) {
+                    Ok(Progress::Done) => {
+                        self.start_op(ctx, op, &mut execution, &mut visits, effects)
+                    }
                     other => other,
                 },
             };
             match result {
-                Err(status) if write.ops.len() == 1 => self.reject_command(command, status, effects),
+                Err(status) if write.ops.len() == 1 => {
+                    self.reject_command(command, status, effects)
+                }
                 Err(status) => reply::write_status(&mut effects.reply, status, self.store.revision),
                 Ok(progress) => {
                     if progress == Progress::Pending
-                        || self.execute_plan(op, &mut execution, &mut visits, effects) == Progress::Pending
+                        || self.execute_plan(op, &mut execution, &mut visits, effects)
+                            == Progress::Pending
                     {
                         self.execution = Some(execution);
                         return Progress::Pending;
@@ -63,7 +83,8 @@ impl Kv {
         Progress::Done
     }
 
-    /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it back there when it ends.
+    /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it
+    /// back there when it ends.
     pub(super) fn begin_execution(&mut self) -> Box<Execution> {
         let mut execution = self.spare_execution.take().unwrap_or_default();
         execution.reset(0);
@@ -122,9 +143,12 @@ impl Kv {
                 }
             }
             ArchivedOp::Grant(grant) => {
-                let (lease, ttl_s) = self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
+                let (lease, ttl_s) =
+                    self.grant(grant.lease.to_native(), grant.ttl_s.to_native(), ctx.ticks)?;
                 let start = reply::begin(&mut effects.reply);
-                effects.reply.extend_from_slice([lease, ttl_s].map(u64::to_le_bytes).as_flattened());
+                effects
+                    .reply
+                    .extend_from_slice([lease, ttl_s].map(u64::to_le_bytes).as_flattened());
                 reply::finish(&mut effects.reply, start, Status::Ok, 0, self.store.revision);
             }
             ArchivedOp::Revoke { lease } => {
@@ -148,7 +172,9 @@ impl Kv {
         if put.lease != 0 && self.is_lease_full(put.lease, put.key) {
             return Err(Status::TooManyRecords);
         }
-        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0 && self.current_value_len(put.key).is_none() {
+        if put.flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) != 0
+            && self.current_value_len(put.key).is_none()
+        {
             return Err(Status::KeyNotFound);
         }
         Ok(())
@@ -174,11 +200,19 @@ impl Kv {
                 (PlanItem::EndTxn, _) => {
                     if let Some((start, succeeded)) = execution.open_replies.pop() {
                         let flags = u16::from(succeeded) * reply_flag::SUCCEEDED;
-                        reply::finish(&mut effects.reply, start, Status::Ok, flags, self.pending_revision(execution));
+                        reply::finish(
+                            &mut effects.reply,
+                            start,
+                            Status::Ok,
+                            flags,
+                            self.pending_revision(execution),
+                        );
                     }
                     Progress::Done
                 }
-                (PlanItem::Delete, ArchivedOp::Delete(delete)) => self.delete(delete, execution, visits, effects),
+                (PlanItem::Delete, ArchivedOp::Delete(delete)) => {
+                    self.delete(delete, execution, visits, effects)
+                }
                 (PlanItem::Revoke { lease }, _) => self.revoke(*lease, execution, visits, effects),
                 (PlanItem::Step { node, is_then, index }, ArchivedOp::Txn(txn)) => {
                     let node = &txn.nodes[*node];
@@ -188,9 +222,14 @@ impl Kv {
                             *visits = visits.saturating_sub(4 + self.take_copy_cost());
                             Progress::Done
                         }
-                        ArchivedStep::Delete(delete) => self.delete(delete, execution, visits, effects),
-                        ArchivedStep::Range(range) => self.range_step(range, execution, visits, effects),
-                        ArchivedStep::Node(_) => Progress::Done, // A nested node has its own plan items.
+                        ArchivedStep::Delete(delete) => {
+                            self.delete(delete, execution, visits, effects)
+                        }
+                        ArchivedStep::Range(range) => {
+                            self.range_step(range, execution, visits, effects)
+                        }
+                        // A nested node has its own plan items.
+                        ArchivedStep::Node(_) => Progress::Done,
                     }
                 }
                 _ => unreachable!("a plan is made for its operation"),
@@ -208,7 +247,8 @@ impl Kv {
         std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
     }
 
-    /// The revision as the current operation sees it. Once the operation has changed a key, this is the store's next revision.
+    /// The revision as the current operation sees it. Once the operation has changed a key, this is
+    /// the store's next revision.
     pub(super) fn pending_revision(&self, execution: &Execution) -> u64 {
         self.store.revision + u64::from(execution.sub_revision > 0)
     }
@@ -219,8 +259,8 @@ impl Kv {
             return;
         }
         self.store.revision += 1;
-        // A watch that started during this operation needs more detail than was recorded, so make watchers read the history
-        // instead.
+        // A watch that started during this operation needs more detail than was recorded, so make
+        // watchers read the history instead.
         if execution.watch_detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
             begin_group(execution, effects);
             execution.has_omitted_events = true;
@@ -236,7 +276,12 @@ impl Kv {
         }
     }
 
-    pub(super) fn put(&mut self, put: &PutRef<'_>, execution: &mut Execution, effects: &mut Effects) {
+    pub(super) fn put(
+        &mut self,
+        put: &PutRef<'_>,
+        execution: &mut Execution,
+        effects: &mut Effects,
+    ) {
         let PutRef { key, value, mut lease, flags } = *put;
         let revision = self.store.revision + 1;
         // Feature level 1 does not store sub-revisions.
@@ -244,7 +289,8 @@ impl Kv {
         let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
             self.store.put(position, key, value, lease, None)
         } else {
-            let current_version = self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
+            let current_version =
+                self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
             let (old_value, old_lease) = current_version.unwrap_or_default();
             if flags & flag::KEEP_LEASE != 0 {
                 lease = old_lease;
@@ -271,9 +317,16 @@ impl Kv {
         }
     }
 
-    /// Appends the previous version of a key, if any. In an event for watchers (`flags` is `PREV_KV`), this is the version from
-    /// before the current revision, even if the key changed twice in that revision.
-    pub(super) fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
+    /// Appends the previous version of a key, if any. In an event for watchers (`flags` is
+    /// `PREV_KV`), this is the version from before the current revision, even if the key changed
+    /// twice in that revision.
+    pub(super) fn write_previous(
+        &self,
+        key: &[u8],
+        previous: Option<PreviousRef>,
+        flags: u16,
+        out: &mut Vec<u8>,
+    ) {
         let revision = self.store.revision;
         let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
         let old_version = match replaced_version {
@@ -287,8 +340,13 @@ impl Kv {
         }
     }
 
-    /// Whether the caller should append an event to `effects.changes`. Starts the event group if necessary.
-    pub(super) fn should_emit_event(&self, execution: &mut Execution, effects: &mut Effects) -> bool {
+    /// Whether the caller should append an event to `effects.changes`. Starts the event group if
+    /// necessary.
+    pub(super) fn should_emit_event(
+        &self,
+        execution: &mut Execution,
+        effects: &mut Effects,
+    ) -> bool {
         let detail = self.watch_detail.get();
         let is_same_detail = *execution.watch_detail.get_or_insert(detail) == detail;
         if detail == WatchDetail::Off || execution.has_omitted_events || !is_same_detail {
@@ -310,12 +368,21 @@ impl Kv {
             *visits = visits.saturating_sub(1);
             return Progress::Done;
         }
-        if execution.scan.is_none() && !range.end.is_empty() && self.level >= crate::level::LIMITS_LEVEL {
+        if execution.scan.is_none()
+            && !range.end.is_empty()
+            && self.level >= crate::level::LIMITS_LEVEL
+        {
             if execution.scanned_records >= SCANNED_RECORDS_MAX {
-                let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
+                let reverse =
+                    range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
                 let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
                 let builder = RangeBuilder::begin(&mut effects.reply);
-                builder.finish(range, Some(next_key), self.pending_revision(execution), &mut effects.reply);
+                builder.finish(
+                    range,
+                    Some(next_key),
+                    self.pending_revision(execution),
+                    &mut effects.reply,
+                );
                 return Progress::Done;
             }
             execution.scanned_records += self.scan_cost(range);
@@ -328,8 +395,9 @@ impl Kv {
         let mut scan = execution.scan.take().unwrap_or_default();
         let from = scan.next_key.take();
         let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(&mut effects.reply));
-        // Older feature levels must keep their original size limit, or replicas could diverge. Sorting can shrink a truncated
-        // reply so much that an exactly-once session stores it, and stored replies are replicated state.
+        // Older feature levels must keep their original size limit, or replicas could diverge.
+        // Sorting can shrink a truncated reply so much that an exactly-once session stores it, and
+        // stored replies are replicated state.
         builder.len_limit = match self.level >= crate::level::LIMITS_LEVEL {
             true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
@@ -341,7 +409,14 @@ impl Kv {
             *builder = initial_builder.clone();
             *visits = initial_visits;
             effects.reply.truncate(initial_len);
-            builder.scan_step(&self.store, range, from.as_deref(), revision, visits, &mut effects.reply)
+            builder.scan_step(
+                &self.store,
+                range,
+                from.as_deref(),
+                revision,
+                visits,
+                &mut effects.reply,
+            )
         };
         // The history is not prefetched, so this read may be the first to find damage.
         let (next_key, is_full) = match loss::catch(OnDamage::Retry, &mut scan_step) {
@@ -349,7 +424,8 @@ impl Kv {
             Err(Unreadable::Lost(_)) => scan_step(),
             Err(Unreadable::Repairing) => {
                 effects.reply.truncate(initial_len);
-                execution.scan = Some(ScanState { builder: Some(initial_builder), next_key: from, ..scan });
+                execution.scan =
+                    Some(ScanState { builder: Some(initial_builder), next_key: from, ..scan });
                 return Progress::Pending;
             }
         };

@@ -25,46 +25,63 @@ impl Machine {
             table: [RealmId::Kv as u8, HISTORY_TABLE],
             keys: KeyRange::default(),
             first_key: Vec::new(),
-            // The members' copies of the last block differ in length, but begin with the same entry.
+            // The members' copies of the last block differ in length, but begin with the same
+            // entry.
             checksum: self.history().last_lost_block()?,
             record_count: 0,
         })
     }
 
-    /// Completes a result of `lost_range`. Finding its owners is slow, so they are taken from `earlier_losses` if possible.
+    /// Completes a result of `lost_range`. Finding its owners is slow, so they are taken from
+    /// `earlier_losses` if possible.
     pub fn describe_loss(&self, range: LostRange, earlier_losses: &[Loss]) -> Loss {
         if range.is_history() {
-            return Loss { range, neighbourhood: KeyRange::default(), owners: Vec::new(), blocks_cleanup: true };
+            return Loss {
+                range,
+                neighbourhood: KeyRange::default(),
+                owners: Vec::new(),
+                blocks_cleanup: true,
+            };
         }
         let earlier_loss = earlier_losses.iter().find(|loss| loss.range == range);
         let keys = &range.keys;
         let (owners, blocks_cleanup) = match (earlier_loss, RealmId::from_byte(range.table[0])) {
             (Some(loss), _) => (loss.owners.clone(), loss.blocks_cleanup),
-            (_, Some(RealmId::Kv)) => {
-                (self.kv.attachments_in(keys).map(|(lease, _)| lease).collect(), self.kv.has_tombstone_in(keys))
-            }
+            (_, Some(RealmId::Kv)) => (
+                self.kv.attachments_in(keys).map(|(lease, _)| lease).collect(),
+                self.kv.has_tombstone_in(keys),
+            ),
             (_, Some(RealmId::Tree)) => (self.tree.sessions_in(keys), false),
-            (_, Some(RealmId::Catalog)) => (self.catalog.sessions_in(keys), self.catalog.has_ttl_in(keys)),
+            (_, Some(RealmId::Catalog)) => {
+                (self.catalog.sessions_in(keys), self.catalog.has_ttl_in(keys))
+            }
             _ => (Vec::new(), false),
         };
-        let neighbourhood =
-            self.evictable_table(range.table).expect("the leaf is evicted").with_neighbours(&range.keys);
-        let blocks_cleanup =
-            blocks_cleanup || range.table[0] == RealmId::Kv as u8 && self.kv.has_range_tombstone_in(&neighbourhood);
+        let neighbourhood = self
+            .evictable_table(range.table)
+            .expect("the leaf is evicted")
+            .with_neighbours(&range.keys);
+        let blocks_cleanup = blocks_cleanup
+            || range.table[0] == RealmId::Kv as u8
+                && self.kv.has_range_tombstone_in(&neighbourhood);
         Loss { range, neighbourhood, owners, blocks_cleanup }
     }
 
     /// Whether `drop_ranges` has yet to remove this range.
     pub fn needs_drop(&self, range: &LostRange) -> bool {
-        !self.core.has_dropped(range.checksum) && (range.is_history() || self.evictable_table(range.table).is_some())
+        !self.core.has_dropped(range.checksum)
+            && (range.is_history() || self.evictable_table(range.table).is_some())
     }
 
-    /// Removes the records in these ranges, between two commands. Changes nothing if another leaf of their tables is unreadable.
+    /// Removes the records in these ranges, between two commands. Changes nothing if another leaf
+    /// of their tables is unreadable.
     pub fn drop_ranges(&mut self, ranges: &[LostRange]) -> Result<(), Unreadable> {
         assert!(!self.is_mid_command, "records are dropped within a command");
-        let mut ranges = Vec::from_iter(ranges.iter().filter(|range| self.needs_drop(range)).cloned());
+        let mut ranges =
+            Vec::from_iter(ranges.iter().filter(|range| self.needs_drop(range)).cloned());
         ranges.sort();
-        let by_table = || ranges.chunk_by(|a, b| a.table == b.table).filter(|ranges| !ranges[0].is_history());
+        let by_table =
+            || ranges.chunk_by(|a, b| a.table == b.table).filter(|ranges| !ranges[0].is_history());
         catch(OnDamage::Retry, || {
             by_table().for_each(|ranges| self.table(ranges[0].table).view().drop_ranges(ranges))
         })?;
@@ -90,8 +107,8 @@ impl Machine {
         }
     }
 
-    /// Like `read_step`, but responds with an error if the query needs lost records. Returns `None` if the query must start again
-    /// after a repair.
+    /// Like `read_step`, but responds with an error if the query needs lost records. Returns `None`
+    /// if the query must start again after a repair.
     pub fn try_read_step(
         &self,
         realm: u8,
@@ -111,7 +128,9 @@ impl Machine {
             Unreadable::Lost(_) if realm == RealmId::Tree as u8 => self.tree.write_loss_error(out),
             Unreadable::Lost(_) => {
                 reply::begin(out);
-                out.extend_from_slice(error.for_client(self.kv.is_auth_enabled()).to_string().as_bytes());
+                out.extend_from_slice(
+                    error.for_client(self.kv.is_auth_enabled()).to_string().as_bytes(),
+                );
                 reply::finish(out, start, Status::Lost, 0, self.kv.revision());
             }
         }

@@ -1,4 +1,5 @@
-//! The machine's interface for checkpoints, and for prefetching the leaves that commands and queries need.
+//! The machine's interface for checkpoints, and for prefetching the leaves that commands and
+//! queries need.
 
 use quorate_state::checkpoint::{PartId, StateParts, SummaryFn};
 use quorate_state::snapshot::HISTORY_TABLE;
@@ -18,7 +19,8 @@ impl Machine {
 
     /// The number and size of the changed leaves, which the next checkpoint has to write.
     pub fn dirty_stats(&self) -> DirtyStats {
-        let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables()).map(Table::dirty_stats);
+        let tables =
+            self.realms().into_iter().flat_map(|(_, realm)| realm.tables()).map(Table::dirty_stats);
         tables.fold(DirtyStats::default(), |total, stats| DirtyStats {
             leaves: total.leaves + stats.leaves,
             bytes: total.bytes + stats.bytes,
@@ -33,14 +35,23 @@ impl Machine {
 
     /// See `Realm::request_leaves`.
     pub fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.realm(command.envelope.realm)
-            .is_none_or(|realm| command.envelope.rejected_replies == 0 && realm.request_leaves(command, prefetch))
+        self.realm(command.envelope.realm).is_none_or(|realm| {
+            command.envelope.rejected_replies == 0 && realm.request_leaves(command, prefetch)
+        })
     }
 
-    /// See `Realm::request_query_leaves`. Requests no leaves if `user` lacks permission for the query.
-    pub fn request_query_leaves(&self, realm: u8, user: u32, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
+    /// See `Realm::request_query_leaves`. Requests no leaves if `user` lacks permission for the
+    /// query.
+    pub fn request_query_leaves(
+        &self,
+        realm: u8,
+        user: u32,
+        query: &[u8],
+        prefetch: &mut PrefetchSet,
+    ) -> bool {
         let start_len = prefetch.len();
-        let reads_single_leaf = self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
+        let reads_single_leaf =
+            self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
         if prefetch.len() > start_len && self.authorize_query(realm, user, query, &mut 0).is_err() {
             prefetch.truncate(start_len);
         }
@@ -60,7 +71,8 @@ impl Machine {
         &self.registers
     }
 
-    /// Whether an unfinished command may undo changes to leaves, even those that the storage stage has requested.
+    /// Whether an unfinished command may undo changes to leaves, even those that the storage stage
+    /// has requested.
     pub fn may_roll_back(&self) -> bool {
         self.catalog.may_roll_back()
     }
@@ -89,7 +101,12 @@ impl Machine {
     /// See `Table::superseded_bytes`.
     pub fn superseded_bytes(&self, realm: u8) -> u64 {
         let Some(realm) = self.realm(realm) else { return 0 };
-        realm.tables().iter().map(Table::superseded_bytes).chain(realm.history().map(History::superseded_bytes)).sum()
+        realm
+            .tables()
+            .iter()
+            .map(Table::superseded_bytes)
+            .chain(realm.history().map(History::superseded_bytes))
+            .sum()
     }
 
     /// See `Table::cached_pages`.
@@ -114,10 +131,12 @@ impl Machine {
     /// Like `StateParts::tables`, for a cluster at this feature level.
     pub fn tables_at(&self, level: u16) -> Vec<(PartId, Option<SummaryFn>)> {
         let tables = self.realms().into_iter().flat_map(|(id, realm)| {
-            // An older release may open this checkpoint, and cannot handle Consul keys that stay on disk.
+            // An older release may open this checkpoint, and cannot handle Consul keys that stay on
+            // disk.
             let may_evict = id != quorate_state::RealmId::Catalog || level >= super::STORAGE_LEVEL;
-            (0..realm.tables().len())
-                .map(move |index| ([id as u8, index as u8], realm.summary_fn(index).filter(|_| may_evict)))
+            (0..realm.tables().len()).map(move |index| {
+                ([id as u8, index as u8], realm.summary_fn(index).filter(|_| may_evict))
+            })
         });
         tables.collect()
     }
@@ -129,12 +148,15 @@ impl StateParts for Machine {
     }
 
     fn table(&mut self, [realm, index]: PartId) -> &mut Table {
-        &mut self.realm_mut(realm).expect("the id is one of `tables`").tables_mut()[usize::from(index)]
+        &mut self.realm_mut(realm).expect("the id is one of `tables`").tables_mut()
+            [usize::from(index)]
     }
 
     fn histories(&self) -> Vec<(PartId, &History)> {
         let realms = self.realms().into_iter();
-        realms.filter_map(|(id, realm)| Some(([id as u8, HISTORY_TABLE], realm.history()?))).collect()
+        realms
+            .filter_map(|(id, realm)| Some(([id as u8, HISTORY_TABLE], realm.history()?)))
+            .collect()
     }
 
     fn is_busy(&self) -> bool {

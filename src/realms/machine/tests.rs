@@ -13,9 +13,18 @@ fn envelope(realm: RealmId, kind: u8) -> Envelope {
 }
 
 /// Applies one command and returns its reply.
-fn apply(machine: &mut Machine, envelope: Envelope, payload: &[u8]) -> Result<(ApplyResult, Vec<u8>), HaltError> {
+fn apply(
+    machine: &mut Machine,
+    envelope: Envelope,
+    payload: &[u8],
+) -> Result<(ApplyResult, Vec<u8>), HaltError> {
     let mut effects = Effects::new(true);
-    let result = machine.apply(&ApplyContext::default(), &Command { envelope, payload }, true, &mut effects)?;
+    let result = machine.apply(
+        &ApplyContext::default(),
+        &Command { envelope, payload },
+        true,
+        &mut effects,
+    )?;
     Ok((result, effects.reply))
 }
 
@@ -62,12 +71,16 @@ fn reload(machine: &mut Machine) -> Machine {
 #[test]
 fn an_unknown_command_halts_the_machine() {
     let mut machine = Machine::new();
-    let future_envelope = Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
+    let future_envelope =
+        Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
     let error = HaltError::UnsupportedLevel { needed: FEATURE_LEVEL + 1, max_level: FEATURE_LEVEL };
     assert_eq!(apply(&mut machine, future_envelope, &[]), Err(error));
     for (realm, kind) in [(RealmId::Register as u8, 99), (9, 1), (RealmId::Catalog as u8, 99)] {
         let unknown_envelope = Envelope { realm, kind, ..Envelope::default() };
-        assert_eq!(apply(&mut machine, unknown_envelope, &[]), Err(HaltError::UnknownCommand { realm, kind }));
+        assert_eq!(
+            apply(&mut machine, unknown_envelope, &[]),
+            Err(HaltError::UnknownCommand { realm, kind })
+        );
     }
 }
 
@@ -80,7 +93,11 @@ fn write_from_origin(machine: &mut Machine, boot: u64, sequence: u64) -> ApplyRe
 fn commands_of_an_origin_apply_in_sequence() {
     let mut machine = Machine::new();
     let assert_result = |machine: &mut Machine, boot, sequence, expected| {
-        assert_eq!(write_from_origin(machine, boot, sequence), expected, "boot {boot}, sequence {sequence}");
+        assert_eq!(
+            write_from_origin(machine, boot, sequence),
+            expected,
+            "boot {boot}, sequence {sequence}"
+        );
     };
     assert_result(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
     assert_result(&mut machine, 1, 1, ApplyResult::Done);
@@ -96,8 +113,8 @@ fn commands_of_an_origin_apply_in_sequence() {
     assert_result(&mut machine, 2, 2, ApplyResult::Done);
 }
 
-/// Boot counts start from the wall clock, so a disk that was formatted while the clock was behind has a lower count than the old
-/// disk. The node's commands must still be applied.
+/// Boot counts start from the wall clock, so a disk that was formatted while the clock was behind
+/// has a lower count than the old disk. The node's commands must still be applied.
 #[test]
 fn a_new_disk_may_have_a_lower_boot_count() {
     let mut machine = Machine::new();
@@ -112,7 +129,8 @@ fn a_new_disk_may_have_a_lower_boot_count() {
 fn a_retried_request_gets_its_first_result() {
     let mut machine = Machine::new();
     let session = open_session(&mut machine, 2);
-    let request_envelope = |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
+    let request_envelope =
+        |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
     let first_reply = write(&mut machine, request_envelope(1), 10).1;
     let second_reply = write(&mut machine, request_envelope(2), 20).1;
     assert_eq!(write(&mut machine, request_envelope(1), 10).1, first_reply);
@@ -123,8 +141,12 @@ fn a_retried_request_gets_its_first_result() {
     assert_eq!(decode_reply(&write(&mut machine, request_envelope(3), 30).1).revision, 4);
     assert_eq!(decode_reply(&write(&mut machine, request_envelope(1), 10).1).status, Status::Stale);
     // A retry after the session's expiry is not executed again.
-    let _ = apply(&mut machine, envelope(RealmId::Core, core::EXPIRE), &session.to_le_bytes()).unwrap();
-    assert_eq!(decode_reply(&write(&mut machine, request_envelope(3), 30).1).status, Status::SessionExpired);
+    let _ =
+        apply(&mut machine, envelope(RealmId::Core, core::EXPIRE), &session.to_le_bytes()).unwrap();
+    assert_eq!(
+        decode_reply(&write(&mut machine, request_envelope(3), 30).1).status,
+        Status::SessionExpired
+    );
     assert_eq!(value(&machine), (30, 4));
 }
 
@@ -139,17 +161,24 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
         let mut last_acknowledged = 0;
         let mut max_request = 0;
         for _ in 0..400 {
-            // A client never sends beyond its window, but delayed copies of old requests may arrive.
-            let request = rng.between(1.max(last_acknowledged.max(20u64) - 20), last_acknowledged + window);
+            // A client never sends beyond its window, but delayed copies of old requests may
+            // arrive.
+            let request =
+                rng.between(1.max(last_acknowledged.max(20u64) - 20), last_acknowledged + window);
             let envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
             let reply = write(&mut machine, envelope, request).1;
             match decode_reply(&reply).status {
                 Status::Ok => {
                     let revision = decode_reply(&reply).revision;
                     let first_revision = *revisions_by_request.entry(request).or_insert(revision);
-                    assert_eq!(first_revision, revision, "seed {seed}: request {request} was executed twice");
+                    assert_eq!(
+                        first_revision, revision,
+                        "seed {seed}: request {request} was executed twice"
+                    );
                 }
-                Status::Stale => assert!(request + window <= max_request.max(request), "seed {seed}"),
+                Status::Stale => {
+                    assert!(request + window <= max_request.max(request), "seed {seed}")
+                }
                 other => panic!("seed {seed}: {other}"),
             }
             max_request = max_request.max(request);
@@ -173,7 +202,12 @@ fn results_are_stored_on_replicas_without_a_waiting_client() {
         let payload = Op::Put(Put { key: request.to_be_bytes().into(), ..Put::default() }).encode();
         for (index, machine) in replicas.iter_mut().enumerate() {
             let command = Command { envelope: request_envelope, payload: &payload };
-            let result = machine.apply(&ApplyContext::default(), &command, index == 0, &mut Effects::default());
+            let result = machine.apply(
+                &ApplyContext::default(),
+                &command,
+                index == 0,
+                &mut Effects::default(),
+            );
             assert_eq!(result, Ok(ApplyResult::Done));
             // The digest must not depend on batch sizes.
             if request % (3 + index as u64) == 0 {
@@ -201,12 +235,14 @@ fn expiry_is_proposed_for_a_silent_session() {
     assert_eq!(machine.next_deadline(), Nanos::MAX);
 }
 
-/// The leader must propose compactions as the internal user. An anonymous user would be denied while authentication is enabled.
+/// The leader must propose compactions as the internal user. An anonymous user would be denied
+/// while authentication is enabled.
 #[test]
 fn the_leader_compacts_although_authentication_is_on() {
     let mut machine = Machine::new();
     machine.core.raise_level(FEATURE_LEVEL);
-    let _ = apply(&mut machine, envelope(RealmId::Kv, ops::SET_BUDGET), &10_000u64.to_le_bytes()).unwrap();
+    let _ = apply(&mut machine, envelope(RealmId::Kv, ops::SET_BUDGET), &10_000u64.to_le_bytes())
+        .unwrap();
     while machine.kv().history_bytes().0 < 8_000 {
         let _ = write(&mut machine, envelope(RealmId::Kv, ops::WRITE), 1);
     }
@@ -216,9 +252,12 @@ fn the_leader_compacts_although_authentication_is_on() {
         ops::AuthOp::UserGrant { name: root(), role: root() },
         ops::AuthOp::Enable { secret: [1; 32] },
     ];
-    auth_ops.iter().for_each(|op| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &op.encode())));
+    auth_ops
+        .iter()
+        .for_each(|op| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &op.encode())));
     let mut commands = Vec::new();
     machine.poll_due_commands(Nanos(1), 10, &mut commands);
-    Command::decode_all(&commands).for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
+    Command::decode_all(&commands)
+        .for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
     assert!(machine.kv().is_auth_enabled() && machine.kv().compact_revision() > 0);
 }

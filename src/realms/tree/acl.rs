@@ -1,7 +1,7 @@
 //! Access control: a connection's authenticated ids, a znode's ACL, and the permission checks.
 //!
-//! An ACL is stored as the jute vector that clients read. Every command and query carries its connection's ids in a compact
-//! encoding, because the realm checks permissions during execution.
+//! An ACL is stored as the jute vector that clients read. Every command and query carries its
+//! connection's ids in a compact encoding, because the realm checks permissions during execution.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -47,15 +47,15 @@ impl Scheme {
         }
     }
 
-    /// Whether ids of this scheme count as authenticated. An `auth` entry in an ACL expands to the connection's ids of such
-    /// schemes.
+    /// Whether ids of this scheme count as authenticated. An `auth` entry in an ACL expands to the
+    /// connection's ids of such schemes.
     fn is_authenticated(self) -> bool {
         matches!(self, Scheme::Digest | Scheme::X509 | Scheme::Sasl)
     }
 }
 
-/// A connection's encoded ids. Each id is a scheme byte, a two-byte length and the text. In a payload, a two-byte total length
-/// precedes the ids.
+/// A connection's encoded ids. Each id is a scheme byte, a two-byte length and the text. In a
+/// payload, a two-byte total length precedes the ids.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthIds<'a>(&'a [u8]);
 
@@ -71,7 +71,8 @@ impl<'a> AuthIds<'a> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
             let (header, tail) = rest.split_first_chunk::<3>()?;
-            let (id, tail) = tail.split_at_checked(usize::from(u16::from_be_bytes([header[1], header[2]])))?;
+            let (id, tail) =
+                tail.split_at_checked(usize::from(u16::from_be_bytes([header[1], header[2]])))?;
             rest = tail;
             Some((Scheme::from_byte(header[0])?, id))
         })
@@ -124,14 +125,19 @@ pub const OPEN: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 /// The ACL `world:anyone` with only the `READ` permission, in wire format.
 pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
 
-/// The maximum size of an ACL after its `auth` entries are expanded. Every access to a znode scans its ACL. The door enforces
-/// this limit, and commands in the log are not checked again.
+/// The maximum size of an ACL after its `auth` entries are expanded. Every access to a znode scans
+/// its ACL. The door enforces this limit, and commands in the log are not checked again.
 const ACL_BYTES_MAX: usize = 16 << 10;
 
-/// The size of this ACL after its `auth` entries are expanded to `ids`. Returns `None` if it exceeds `ACL_BYTES_MAX`.
+/// The size of this ACL after its `auth` entries are expanded to `ids`. Returns `None` if it
+/// exceeds `ACL_BYTES_MAX`.
 pub fn expanded_len(acl: &[u8], ids: AuthIds<'_>) -> Option<usize> {
     let needs_scan = acl != OPEN && acl.len() <= ACL_BYTES_MAX;
-    let auth_count = if needs_scan { entries(acl).filter(|entry| entry.scheme == Some(b"auth")).count() } else { 0 };
+    let auth_count = if needs_scan {
+        entries(acl).filter(|entry| entry.scheme == Some(b"auth")).count()
+    } else {
+        0
+    };
     Some(acl.len() + auth_count * ids.0.len()).filter(|len| *len <= ACL_BYTES_MAX)
 }
 
@@ -173,8 +179,14 @@ fn ids_match(entry: &AclEntry<'_>, ids: AuthIds<'_>) -> bool {
     })
 }
 
-/// Validates a client's ACL and normalizes it for storage: removes duplicates and expands `auth` entries.
-pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec<u8>) -> Result<(), i32> {
+/// Validates a client's ACL and normalizes it for storage: removes duplicates and expands `auth`
+/// entries.
+pub fn normalize(
+    acl: Option<&[u8]>,
+    ids: AuthIds<'_>,
+    level: u16,
+    out: &mut Vec<u8>,
+) -> Result<(), i32> {
     out.clear();
     let acl = acl.ok_or(code::INVALID_ACL)?;
     if acl == OPEN {
@@ -192,7 +204,8 @@ pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec
         let scheme = entry.scheme.ok_or(code::INVALID_ACL)?;
         if scheme == b"auth" {
             let start_count = count;
-            for (id_scheme, id) in ids.iter().filter(|(id_scheme, _)| id_scheme.is_authenticated()) {
+            for (id_scheme, id) in ids.iter().filter(|(id_scheme, _)| id_scheme.is_authenticated())
+            {
                 write_entry(out, entry.perms, id_scheme.name(), id);
                 count += 1;
             }
@@ -220,8 +233,8 @@ pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec
     Ok(())
 }
 
-/// Appends an ACL with the password hashes in its `digest` ids replaced by `x`. Clients without the `ADMIN` permission see this
-/// form.
+/// Appends an ACL with the password hashes in its `digest` ids replaced by `x`. Clients without the
+/// `ADMIN` permission see this form.
 pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&acl[..4]);
     for entry in entries(acl) {
@@ -239,8 +252,8 @@ pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
 /// The maximum number of bytes of a path that `append_denied_path` records.
 const DENIED_PATH_BYTES_MAX: usize = 256;
 
-/// Appends a trailer to a reply: the path to which access was denied, its two-byte length, and a zero byte. The door logs the
-/// path and removes the trailer before it responds.
+/// Appends a trailer to a reply: the path to which access was denied, its two-byte length, and a
+/// zero byte. The door logs the path and removes the trailer before it responds.
 pub fn append_denied_path(path: &[u8], reply: &mut Vec<u8>) {
     let path = &path[..path.len().min(DENIED_PATH_BYTES_MAX)];
     reply.extend_from_slice(path);
@@ -248,11 +261,13 @@ pub fn append_denied_path(path: &[u8], reply: &mut Vec<u8>) {
     reply.push(0);
 }
 
-/// Splits off the trailer written by `append_denied_path`, if any. Use this only on replies that end with a nonzero error code or
-/// with a multi's end marker. Without a trailer, such a reply never ends in a zero byte.
+/// Splits off the trailer written by `append_denied_path`, if any. Use this only on replies that
+/// end with a nonzero error code or with a multi's end marker. Without a trailer, such a reply
+/// never ends in a zero byte.
 pub fn split_denied_path(reply: &[u8]) -> (&[u8], Option<&[u8]>) {
     let parts = reply.split_last_chunk::<3>().and_then(|(rest, end)| match end {
-        [high, low, 0] => rest.split_at_checked(rest.len().checked_sub(usize::from(*high) << 8 | usize::from(*low))?),
+        [high, low, 0] => rest
+            .split_at_checked(rest.len().checked_sub(usize::from(*high) << 8 | usize::from(*low))?),
         _ => None,
     });
     parts.map_or((reply, None), |(reply, path)| (reply, Some(path)))
@@ -274,7 +289,9 @@ fn is_valid(scheme: &[u8], id: &[u8]) -> bool {
         }
         b"ip" => {
             let (address, bits) = split_cidr(id);
-            parse_ip(address).is_some_and(|ip| bits.is_none_or(|bits| parse_prefix_len(bits, ip.len()).is_some()))
+            parse_ip(address).is_some_and(|ip| {
+                bits.is_none_or(|bits| parse_prefix_len(bits, ip.len()).is_some())
+            })
         }
         b"x509" => id.contains(&b'='),
         _ => false,
@@ -286,8 +303,9 @@ fn is_principal(id: &[u8]) -> bool {
     let mut parts = id.split(|&b| b == b'@');
     let name = parts.next().unwrap_or_default();
     let realm = parts.next();
-    realm.is_none_or(|realm| !realm.contains(&b'/') && name.iter().filter(|&&b| b == b'/').count() < 2)
-        && parts.next().is_none()
+    realm.is_none_or(|realm| {
+        !realm.contains(&b'/') && name.iter().filter(|&&b| b == b'/').count() < 2
+    }) && parts.next().is_none()
 }
 
 fn split_cidr(expression: &[u8]) -> (&[u8], Option<&[u8]>) {
@@ -326,7 +344,9 @@ mod tests {
     fn encode_acl(entries: &[(i32, &str, &str)]) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_i32(entries.len() as i32);
-        entries.iter().for_each(|(perms, scheme, id)| write_entry(&mut out, *perms, scheme.as_bytes(), id.as_bytes()));
+        entries.iter().for_each(|(perms, scheme, id)| {
+            write_entry(&mut out, *perms, scheme.as_bytes(), id.as_bytes())
+        });
         out
     }
 
@@ -349,10 +369,14 @@ mod tests {
 
     #[test]
     fn auth_scheme_expands_to_connection_ids() {
-        let ids = id_set(&[(Scheme::Ip, "10.0.0.1"), (Scheme::Digest, "a:1"), (Scheme::Digest, "b:2")]);
+        let ids =
+            id_set(&[(Scheme::Ip, "10.0.0.1"), (Scheme::Digest, "a:1"), (Scheme::Digest, "b:2")]);
         let expanded_acl = encode_acl(&[(3, "digest", "a:1"), (3, "digest", "b:2")]);
         assert_eq!(normalize_entries(&[(3, "auth", "x")], &ids), Ok(expanded_acl));
-        assert_eq!(normalize_entries(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])), Err(code::INVALID_ACL));
+        assert_eq!(
+            normalize_entries(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])),
+            Err(code::INVALID_ACL)
+        );
     }
 
     #[test]
@@ -367,7 +391,11 @@ mod tests {
             ("sasl", &["a@b@c", "a/b/c@d"]),
         ] {
             for &id in ids {
-                assert_eq!(normalize_entries(&[(1, scheme, id)], &no_ids), Err(code::INVALID_ACL), "{scheme}:{id}");
+                assert_eq!(
+                    normalize_entries(&[(1, scheme, id)], &no_ids),
+                    Err(code::INVALID_ACL),
+                    "{scheme}:{id}"
+                );
             }
         }
         assert_eq!(normalize_entries(&[], &no_ids), Err(code::INVALID_ACL));
@@ -381,11 +409,18 @@ mod tests {
         let sasl_acl = encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]);
         let no_ids = id_set(&[]);
         let normalize_at = |level| normalize(Some(&sasl_acl), no_ids.ids(), level, &mut Vec::new());
-        assert_eq!((normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)), (Err(code::INVALID_ACL), Ok(())));
+        assert_eq!(
+            (normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)),
+            (Err(code::INVALID_ACL), Ok(()))
+        );
         assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));
         assert!(!allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "eve")]).ids()));
         assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
-        assert!(!allows(&encode_acl(&[(1, "digest", "a:b")]), perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
+        assert!(!allows(
+            &encode_acl(&[(1, "digest", "a:b")]),
+            perm::READ,
+            id_set(&[(Scheme::Sasl, "super")]).ids()
+        ));
     }
 
     #[test]

@@ -15,7 +15,8 @@ use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota, work};
 use crate::{ApplyContext, Effects, Progress};
 
-/// Scanning this many bytes of an ACL costs as much as visiting one record. For comparison, an `ip` entry has about 20 bytes.
+/// Scanning this many bytes of an ACL costs as much as visiting one record. For comparison, an `ip`
+/// entry has about 20 bytes.
 pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
 
 /// The key of the secret for session passwords in `table::META`.
@@ -57,7 +58,11 @@ pub type Outcome = Result<OpResult, i32>;
 
 impl<'a> RequestContext<'a> {
     /// Splits a client's command into its context and its request record.
-    pub fn parse(ctx: &ApplyContext, command: &Command<'a>, zxid: u64) -> Option<(RequestContext<'a>, &'a [u8])> {
+    pub fn parse(
+        ctx: &ApplyContext,
+        command: &Command<'a>,
+        zxid: u64,
+    ) -> Option<(RequestContext<'a>, &'a [u8])> {
         let (ids, record) = AuthIds::take(command.payload)?;
         let session = command.envelope.session;
         Some((
@@ -76,7 +81,12 @@ impl<'a> RequestContext<'a> {
 }
 
 impl Tree {
-    pub fn execute(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
+    pub fn execute(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Progress {
         self.store.begin_turn();
         let mut execution = match self.execution.take() {
             Some(execution) => execution,
@@ -92,22 +102,31 @@ impl Tree {
             effects.reply.truncate(reply_offset);
         }
         match has_zxid && effects.changes.len() > changes_offset + 8 {
-            true => effects.changes[changes_offset..changes_offset + 8].copy_from_slice(&self.zxid.to_be_bytes()),
-            false if effects.changes.len() == changes_offset + 8 => effects.changes.truncate(changes_offset),
+            true => effects.changes[changes_offset..changes_offset + 8]
+                .copy_from_slice(&self.zxid.to_be_bytes()),
+            false if effects.changes.len() == changes_offset + 8 => {
+                effects.changes.truncate(changes_offset)
+            }
             false => {}
         }
         Progress::Done
     }
 
-    /// Executes the quick part of a command. Any lengthy work is deferred to the task of the returned `Execution`.
-    fn start(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Execution {
+    /// Executes the quick part of a command. Any lengthy work is deferred to the task of the
+    /// returned `Execution`.
+    fn start(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Execution {
         let reply_offset = effects.reply.len();
         let changes_offset = effects.changes.len();
         self.scratch.acl_offsets.begin(changes_offset);
         effects.changes.extend_from_slice(&[0; 8]);
         let envelope = &command.envelope;
-        // Remember the zxid to see whether the command takes a new one. Some commands, such as a change of the settings, take
-        // none.
+        // Remember the zxid to see whether the command takes a new one. Some commands, such as a
+        // change of the settings, take none.
         let old_zxid = self.zxid;
         match envelope.kind {
             kind::ATTACH_SESSION => {
@@ -153,16 +172,27 @@ impl Tree {
         effects.reply.put_i32(err);
     }
 
-    fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
+    fn apply_client_command(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) {
         let opcode = opcode_of(command.envelope.kind);
         let parsed_command =
-            RequestContext::parse(ctx, command, self.zxid + 1).and_then(|(request, record)| match opcode {
-                op::MULTI | op::RECONFIG => Some((request, record, None)),
-                _ => Some((request, record, Some(Change::read(opcode, &mut Reader::new(record)).ok()??))),
+            RequestContext::parse(ctx, command, self.zxid + 1).and_then(|(request, record)| {
+                match opcode {
+                    op::MULTI | op::RECONFIG => Some((request, record, None)),
+                    _ => Some((
+                        request,
+                        record,
+                        Some(Change::read(opcode, &mut Reader::new(record)).ok()??),
+                    )),
+                }
             });
         let Some((request, record, change)) = parsed_command else {
-            // The door rejects malformed records. A malformed record that still reaches the log changes nothing and takes no
-            // zxid.
+            // The door rejects malformed records. A malformed record that still reaches the log
+            // changes nothing and takes no zxid.
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
         self.zxid += 1;
@@ -171,7 +201,9 @@ impl Tree {
         }
         match change {
             // The door submits `reconfig` as a command only if reconfiguration is disabled.
-            None if opcode == op::RECONFIG => self.write_reply_header(code::RECONFIG_DISABLED, effects),
+            None if opcode == op::RECONFIG => {
+                self.write_reply_header(code::RECONFIG_DISABLED, effects)
+            }
             None => self.start_multi(record, effects),
             Some(change) => {
                 let mut deletion = SubtreeDeletion::default();
@@ -182,8 +214,8 @@ impl Tree {
         }
     }
 
-    /// Applies a change that is not part of a multi (a ZooKeeper transaction), and writes its reply. Returns false if the change
-    /// needs another turn.
+    /// Applies a change that is not part of a multi (a ZooKeeper transaction), and writes its
+    /// reply. Returns false if the change needs another turn.
     #[inline]
     pub(super) fn apply_single(
         &mut self,
@@ -215,12 +247,15 @@ impl Tree {
     pub(super) fn reject_client_command(&mut self, envelope: &Envelope, effects: &mut Effects) {
         self.zxid += 1;
         if effects.needs_reply() {
-            self.write_reply_header(self.check_session(envelope).err().unwrap_or(code::SYSTEM_ERROR), effects);
+            self.write_reply_header(
+                self.check_session(envelope).err().unwrap_or(code::SYSTEM_ERROR),
+                effects,
+            );
         }
     }
 
-    /// Checks that the session exists and belongs to the edge that sent the command. A local session, which only its own node
-    /// knows, is sent as id 0 and always passes.
+    /// Checks that the session exists and belongs to the edge that sent the command. A local
+    /// session, which only its own node knows, is sent as id 0 and always passes.
     fn check_session(&self, envelope: &Envelope) -> Result<(), i32> {
         match self.sessions.get(envelope.session) {
             _ if envelope.session == 0 => Ok(()),
@@ -244,8 +279,9 @@ impl Tree {
         }
     }
 
-    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged. Returns `None` if the deletion of a
-    /// subtree is unfinished. The caller must then call again in the next turn, with the same `deletion`.
+    /// Applies one change, alone or as part of a multi. An error leaves the tree unchanged. Returns
+    /// `None` if the deletion of a subtree is unfinished. The caller must then call again in the
+    /// next turn, with the same `deletion`.
     pub fn apply_write(
         &mut self,
         request: &RequestContext<'_>,
@@ -260,15 +296,18 @@ impl Tree {
             Change::SetAcl(set) => self.set_acl(request, set),
             Change::Check(check) => self.check(request, check),
             Change::CheckAbsent(check) => {
-                keeper::check_not_exists_result(self.check(request, check)).map(|()| OpResult::Empty)
+                keeper::check_not_exists_result(self.check(request, check))
+                    .map(|()| OpResult::Empty)
             }
             Change::CheckStat(check, stat) => self.check_stat(request, check, stat),
             Change::TryDelete(delete) => {
-                keeper::try_remove_result(self.delete(request, delete, events)).map(|()| OpResult::Empty)
+                keeper::try_remove_result(self.delete(request, delete, events))
+                    .map(|()| OpResult::Empty)
             }
             Change::DeleteTree(path, limit) => {
-                let outcome =
-                    self.delete_subtree(request, path.unwrap_or_default(), *limit, deletion, events).transpose()?;
+                let outcome = self
+                    .delete_subtree(request, path.unwrap_or_default(), *limit, deletion, events)
+                    .transpose()?;
                 *deletion = SubtreeDeletion::default();
                 outcome
             }
@@ -290,7 +329,8 @@ impl Tree {
         self.store.node(path).map(|node| node.meta()).ok_or(code::NO_NODE)
     }
 
-    /// Validates the path of a delete and checks the permission on the parent. Returns the path and the parent's metadata.
+    /// Validates the path of a delete and checks the permission on the parent. Returns the path and
+    /// the parent's metadata.
     #[inline]
     pub(super) fn check_delete<'a>(
         &self,
@@ -306,7 +346,12 @@ impl Tree {
         Ok((path, parent))
     }
 
-    fn delete(&mut self, request: &RequestContext<'_>, delete: &VersionedPath<'_>, events: &mut Vec<u8>) -> Outcome {
+    fn delete(
+        &mut self,
+        request: &RequestContext<'_>,
+        delete: &VersionedPath<'_>,
+        events: &mut Vec<u8>,
+    ) -> Outcome {
         let (path, parent) = self.check_delete(request, delete)?;
         let node = self.node_meta(path)?;
         expect_version(node.version, delete.version)?;
@@ -337,7 +382,12 @@ impl Tree {
         quota::update_usage(&mut self.store, path, -(data_len as i64), -1);
     }
 
-    fn set_data(&mut self, request: &RequestContext<'_>, set: &SetData<'_>, events: &mut Vec<u8>) -> Outcome {
+    fn set_data(
+        &mut self,
+        request: &RequestContext<'_>,
+        set: &SetData<'_>,
+        events: &mut Vec<u8>,
+    ) -> Outcome {
         let path = valid_path(set.path)?;
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
         let mut meta = node.meta();
@@ -356,7 +406,8 @@ impl Tree {
         }
         self.store.replace(path, &meta, set.data);
         quota::update_usage(&mut self.store, path, size_delta, 0);
-        Event::DataChanged { path, acl: self.store.acl(meta.acl) }.write(&mut self.scratch.acl_offsets, events);
+        Event::DataChanged { path, acl: self.store.acl(meta.acl) }
+            .write(&mut self.scratch.acl_offsets, events);
         Ok(OpResult::Stat(meta.stat(set.data)))
     }
 
@@ -382,7 +433,8 @@ impl Tree {
         Ok(OpResult::Empty)
     }
 
-    /// The secret from which session passwords are derived. Empty until a door has proposed a secret.
+    /// The secret from which session passwords are derived. Empty until a door has proposed a
+    /// secret.
     pub(super) fn secret(&self) -> &[u8] {
         self.store.tables[table::META].get(SECRET_KEY).unwrap_or_default()
     }
@@ -399,7 +451,9 @@ impl Tree {
     }
 
     fn open_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
-        let Some(session) = Session::from_request(command.payload, command.envelope.origin, ctx.ticks) else {
+        let Some(session) =
+            Session::from_request(command.payload, command.envelope.origin, ctx.ticks)
+        else {
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
         let id = self.sessions.next_id(session.owner, ctx.wall_ms);
@@ -409,7 +463,12 @@ impl Tree {
         effects.reply.put_i32(session.timeout_ms as i32);
     }
 
-    fn upgrade_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
+    fn upgrade_session(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) {
         let id = command.envelope.session;
         let session = Session::from_request(command.payload, command.envelope.origin, ctx.ticks);
         let (Some(session), None) = (session, self.sessions.get(id)) else {
@@ -420,13 +479,20 @@ impl Tree {
     }
 
     /// Moves a session to the edge that sent the command. This changes no znode and takes no zxid.
-    fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Result<(), i32> {
+    fn attach_session(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+        effects: &mut Effects,
+    ) -> Result<(), i32> {
         let mut reader = Reader::new(command.payload);
         let owner = command.envelope.origin;
         let id = reader.i64()? as u64;
-        let session = Session::from_request(reader.rest(), owner, ctx.ticks).ok_or(code::MARSHALLING_ERROR)?;
+        let session = Session::from_request(reader.rest(), owner, ctx.ticks)
+            .ok_or(code::MARSHALLING_ERROR)?;
         let old_session = self.sessions.get(id).ok_or(code::SESSION_EXPIRED)?;
-        // The door has verified the password, but only the realm knows which kind of password this session needs.
+        // The door has verified the password, but only the realm knows which kind of password this
+        // session needs.
         if old_session.has_secret != session.has_secret {
             return Err(code::AUTH_FAILED);
         }
@@ -441,7 +507,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Ends a session that has timed out, unless a handshake has restarted its timeout since the expiry was proposed.
+    /// Ends a session that has timed out, unless a handshake has restarted its timeout since the
+    /// expiry was proposed.
     fn expire_session(&mut self, ctx: &ApplyContext, payload: &[u8]) {
         self.pending_expiries = self.pending_expiries.saturating_sub(1);
         let Ok(id) = payload.try_into().map(u64::from_be_bytes) else { return };
@@ -464,7 +531,8 @@ impl Tree {
     }
 
     fn reap(&mut self, ctx: &ApplyContext, path: &[u8], effects: &mut Effects) {
-        // Check again, because the znode may have gained a child or been written since the proposal.
+        // Check again, because the znode may have gained a child or been written since the
+        // proposal.
         if !self.is_reapable(path, ctx.ticks) {
             return;
         }
@@ -475,7 +543,12 @@ impl Tree {
 
     /// Adds an imported session. No edge owns it until its client reconnects.
     pub fn import_session(&mut self, id: u64, timeout_ms: u32) {
-        let session = Session { timeout_ms, owner: Origin::default(), handshake_at: Nanos(0), has_secret: false };
+        let session = Session {
+            timeout_ms,
+            owner: Origin::default(),
+            handshake_at: Nanos(0),
+            has_secret: false,
+        };
         self.sessions.put(&mut self.store.tables[table::SESSIONS], id, session);
     }
 }

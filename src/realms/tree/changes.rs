@@ -9,9 +9,9 @@
 //! path, acl = length u32, bytes
 //! acl       = u32::MAX, offset u32: refers to the earlier ACL at that offset in this command's changes
 //! ```
-//! Numbers are big-endian. A change includes the ACLs in effect at the time, because events go only to clients with read
-//! permission. The open ACL is encoded as empty. A long ACL is written only once per command, because a multi may repeat it
-//! thousands of times.
+//! Numbers are big-endian. A change includes the ACLs in effect at the time, because events go only
+//! to clients with read permission. The open ACL is encoded as empty. A long ACL is written only
+//! once per command, because a multi may repeat it thousands of times.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ use quorate_base::checksum::hash64;
 use super::acl;
 use super::jute::{Reader, Write};
 
-/// An ACL of at least this size counts as long, and is written only once per command. Later changes refer to that copy.
+/// An ACL of at least this size counts as long, and is written only once per command. Later changes
+/// refer to that copy.
 const LONG_ACL_BYTES: usize = 128;
 
 /// The offsets of the long ACLs in a command's changes, keyed by the hash of the ACL.
@@ -40,7 +41,8 @@ impl AclOffsets {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
-    /// A znode was created. `parent_acl` decides which watchers of the parent's children receive an event.
+    /// A znode was created. `parent_acl` decides which watchers of the parent's children receive an
+    /// event.
     Created { path: &'a [u8], acl: &'a [u8], parent_acl: &'a [u8] },
     /// A znode was deleted. `acl` and `parent_acl` are the ACLs at the time of the deletion.
     Deleted { path: &'a [u8], acl: &'a [u8], parent_acl: &'a [u8] },
@@ -48,14 +50,16 @@ pub enum Change<'a> {
     DataChanged { path: &'a [u8], acl: &'a [u8] },
     /// The session was closed or has expired. The edge that serves it closes the connection.
     SessionEnded { session: u64 },
-    /// The session has moved to the edge `origin`. Any other edge that serves it closes the connection.
+    /// The session has moved to the edge `origin`. Any other edge that serves it closes the
+    /// connection.
     SessionMoved { session: u64, origin: u64 },
 }
 
 impl Change<'_> {
     pub fn write(&self, acl_offsets: &mut AclOffsets, out: &mut Vec<u8>) {
         match *self {
-            Change::Created { path, acl, parent_acl } | Change::Deleted { path, acl, parent_acl } => {
+            Change::Created { path, acl, parent_acl }
+            | Change::Deleted { path, acl, parent_acl } => {
                 out.push(if matches!(self, Change::Created { .. }) { 1 } else { 2 });
                 out.put_bytes(path);
                 put_acl(acl, acl_offsets, out);
@@ -140,7 +144,8 @@ fn take_bytes<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     reader.bytes().expect("the change is complete")
 }
 
-/// Reads an ACL, or a reference to an earlier ACL in `changes`. A reference is jute's encoding of null, followed by an offset.
+/// Reads an ACL, or a reference to an earlier ACL in `changes`. A reference is jute's encoding of
+/// null, followed by an offset.
 fn take_acl<'a>(changes: &'a [u8], reader: &mut Reader<'a>) -> &'a [u8] {
     match take_bytes(reader) {
         None => acl_at(changes, reader.i32().expect("the change is complete") as u32 as usize),

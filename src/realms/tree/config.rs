@@ -1,7 +1,8 @@
 //! Maintains `/zookeeper/config`, which lists the cluster's members for ZooKeeper clients.
 //!
-//! Each node announces its client address when it starts serving. The leader compares the znode with the current members, and
-//! proposes new text if they differ. In a cluster of one the znode stays empty, as on a standalone ZooKeeper server.
+//! Each node announces its client address when it starts serving. The leader compares the znode
+//! with the current members, and proposes new text if they differ. In a cluster of one the znode
+//! stays empty, as on a standalone ZooKeeper server.
 
 use quorate_base::NodeId;
 
@@ -53,12 +54,14 @@ impl Tree {
         current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
     }
 
-    /// Returns a line `server.ID=HOST:PORT:PORT+1000:ROLE[;CLIENT_ADDRESS]` for every member. A member has only one peer port.
-    /// The second port is made up, because the Java client rejects a line whose quorum and election ports are equal.
+    /// Returns a line `server.ID=HOST:PORT:PORT+1000:ROLE[;CLIENT_ADDRESS]` for every member. A
+    /// member has only one peer port. The second port is made up, because the Java client rejects a
+    /// line whose quorum and election ports are equal.
     fn render_config(&self) -> Vec<u8> {
         let mut text = Vec::new();
         for Member { node, is_voter, address } in &self.members {
-            let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok()).unwrap_or(0);
+            let port =
+                address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok()).unwrap_or(0);
             let port = port.checked_add(1000).unwrap_or(port.wrapping_sub(1000));
             let role = if *is_voter { "participant" } else { "observer" };
             text.extend_from_slice(format!("server.{}={address}:{port}:{role}", node.0).as_bytes());
@@ -104,7 +107,11 @@ mod tests {
 
     #[test]
     fn a_leader_keeps_the_configuration_up_to_date() {
-        let member = |node, is_voter| Member { node: NodeId(node), is_voter, address: format!("10.0.0.{node}:2888") };
+        let member = |node, is_voter| Member {
+            node: NodeId(node),
+            is_voter,
+            address: format!("10.0.0.{node}:2888"),
+        };
         let mut tree = Tree::new();
         tree.set_members(vec![member(1, true), member(2, true), member(3, false)]);
         apply(&mut tree, 1, kind::ANNOUNCE, b"10.0.0.1:2181");
@@ -121,7 +128,11 @@ mod tests {
         assert_eq!((stat.version, stat.aversion, stat.mzxid), (-1, -1, 1));
         assert_eq!(node.data().unwrap(), [&text[..], b"version=1"].concat());
         apply(&mut tree, 1, kind::CONFIG, &proposals[0].1);
-        assert_eq!(tree.store.node(PATH).unwrap().stat().mzxid, 1, "a duplicate proposal has no effect");
+        assert_eq!(
+            tree.store.node(PATH).unwrap().stat().mzxid,
+            1,
+            "a duplicate proposal has no effect"
+        );
         assert_eq!((due_commands(&mut tree, 1), tree.next_deadline()), (vec![], Nanos::MAX));
         apply(&mut tree, 2, kind::ANNOUNCE, b"10.0.0.2:2181");
         assert_eq!(due_commands(&mut tree, 1).len(), 1, "the client address of node 2 has changed");

@@ -36,7 +36,8 @@ impl CreateMode {
 }
 
 impl Tree {
-    /// Checks the arguments of a create request. Returns its mode, the requested path and the parent's path.
+    /// Checks the arguments of a create request. Returns its mode, the requested path and the
+    /// parent's path.
     #[inline]
     pub(super) fn validate_create<'a>(
         &self,
@@ -58,14 +59,22 @@ impl Tree {
             return Err(code::EPHEMERAL_ON_LOCAL_SESSION);
         }
         let requested_path = create.path.ok_or(code::MARSHALLING_ERROR)?;
-        let last_slash_index = requested_path.iter().rposition(|&b| b == b'/').ok_or(code::BAD_ARGUMENTS)?;
-        if requested_path.contains(&0) || create.op == op::CREATE_IF_NOT_EXISTS && mode.is_sequential {
+        let last_slash_index =
+            requested_path.iter().rposition(|&b| b == b'/').ok_or(code::BAD_ARGUMENTS)?;
+        if requested_path.contains(&0)
+            || create.op == op::CREATE_IF_NOT_EXISTS && mode.is_sequential
+        {
             return Err(code::BAD_ARGUMENTS);
         }
         Ok((mode, requested_path, &requested_path[..last_slash_index]))
     }
 
-    pub fn create(&mut self, request: &RequestContext<'_>, create: &Create<'_>, events: &mut Vec<u8>) -> Outcome {
+    pub fn create(
+        &mut self,
+        request: &RequestContext<'_>,
+        create: &Create<'_>,
+        events: &mut Vec<u8>,
+    ) -> Outcome {
         let (mode, path, parent_path) = self.validate_create(request, create)?;
         acl::normalize(create.acl, request.ids, request.level, &mut self.scratch.acl)?;
         let mut parent = self.node_meta(parent_path)?;
@@ -75,19 +84,26 @@ impl Tree {
         self.scratch.path.extend_from_slice(path);
         if mode.is_sequential {
             use std::io::Write;
-            write!(self.scratch.path, "{:010}", parent.children_created).expect("writing to memory cannot fail");
+            write!(self.scratch.path, "{:010}", parent.children_created)
+                .expect("writing to memory cannot fail");
         }
         if !paths::is_valid(&self.scratch.path) || self.scratch.path.len() > PATH_MAX {
             return Err(code::BAD_ARGUMENTS);
         }
         if self.store.node(&self.scratch.path).is_some() {
             let is_allowed = create.op == op::CREATE_IF_NOT_EXISTS;
-            return if is_allowed { Ok(OpResult::Created(Stat::default())) } else { Err(code::NODE_EXISTS) };
+            return if is_allowed {
+                Ok(OpResult::Created(Stat::default()))
+            } else {
+                Err(code::NODE_EXISTS)
+            };
         }
         if matches!(parent.kind, NodeKind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
         }
-        if mode.is_ephemeral && request.limits.is_exceeded_by(|| self.store.ephemeral_count_of(request.session) + 1) {
+        if mode.is_ephemeral
+            && request.limits.is_exceeded_by(|| self.store.ephemeral_count_of(request.session) + 1)
+        {
             return Err(code::QUOTA_EXCEEDED);
         }
         let data_len = create.data.map_or(0, <[u8]>::len) as i64;
@@ -97,7 +113,9 @@ impl Tree {
 
         let meta = NodeMeta {
             kind: match mode {
-                CreateMode { is_ephemeral: true, .. } => NodeKind::Ephemeral { session: request.session },
+                CreateMode { is_ephemeral: true, .. } => {
+                    NodeKind::Ephemeral { session: request.session }
+                }
                 CreateMode { is_container: true, .. } => NodeKind::Container,
                 CreateMode { has_ttl: true, .. } => {
                     NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: request.ticks }
@@ -120,7 +138,8 @@ impl Tree {
         quota::update_usage(&mut self.store, &self.scratch.path, data_len, 1);
         let acl = self.store.acl(meta.acl);
         let parent_acl = self.store.acl(parent.acl);
-        Event::Created { path: &self.scratch.path, acl, parent_acl }.write(&mut self.scratch.acl_offsets, events);
+        Event::Created { path: &self.scratch.path, acl, parent_acl }
+            .write(&mut self.scratch.acl_offsets, events);
         Ok(OpResult::Created(meta.stat(create.data)))
     }
 }

@@ -31,7 +31,10 @@ impl CurrentNodes {
     }
 
     pub fn read(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
-        if !CurrentNodes::supports(query) || self.may_need_disk(query) || self.lists_many_children(query) {
+        if !CurrentNodes::supports(query)
+            || self.may_need_disk(query)
+            || self.lists_many_children(query)
+        {
             return false;
         }
         let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };

@@ -1,4 +1,5 @@
-//! Commands that take more than one turn. The apply stage serves no queries meanwhile, because they would see a partial result.
+//! Commands that take more than one turn. The apply stage serves no queries meanwhile, because they
+//! would see a partial result.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +17,8 @@ use crate::{ApplyContext, Effects};
 /// A command in progress.
 #[derive(Default)]
 pub struct Execution {
-    /// The offset in `Effects::reply` at which the command's reply begins. `changes_offset` is its counterpart for
-    /// `Effects::changes`.
+    /// The offset in `Effects::reply` at which the command's reply begins. `changes_offset` is its
+    /// counterpart for `Effects::changes`.
     pub reply_offset: usize,
     pub changes_offset: usize,
     /// Whether the command has taken a zxid.
@@ -55,7 +56,8 @@ impl Tree {
     /// Whether a command may delete far more znodes than it names.
     pub fn may_take_long(&self, command: &Command<'_>) -> bool {
         super::ops::opcode_of(command.envelope.kind) == op::REMOVE_RECURSIVE
-            || ended_session(command).is_some_and(|session| self.store.ephemeral_count_of(session) >= MANY_EPHEMERALS)
+            || ended_session(command)
+                .is_some_and(|session| self.store.ephemeral_count_of(session) >= MANY_EPHEMERALS)
     }
 
     /// Works on the task for one turn. Returns true when it has finished.
@@ -68,17 +70,24 @@ impl Tree {
     ) -> bool {
         let is_done = match task {
             Task::Cleanup => true,
-            Task::EndSession { session, ephemerals } => self.delete_ephemerals(*session, ephemerals, effects),
+            Task::EndSession { session, ephemerals } => {
+                self.delete_ephemerals(*session, ephemerals, effects)
+            }
             Task::Multi(multi) => {
-                let (request, record) =
-                    RequestContext::parse(ctx, command, self.zxid).expect("the command was parsed in its first turn");
+                let (request, record) = RequestContext::parse(ctx, command, self.zxid)
+                    .expect("the command was parsed in its first turn");
                 self.multi_step(&request, record, multi, effects)
             }
             Task::DeleteSubtree(deletion) => {
-                let parsed_command = RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
-                    Some((request, Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??))
-                });
-                let (request, change) = parsed_command.expect("the command was parsed in its first turn");
+                let parsed_command =
+                    RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
+                        Some((
+                            request,
+                            Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??,
+                        ))
+                    });
+                let (request, change) =
+                    parsed_command.expect("the command was parsed in its first turn");
                 self.apply_single(&request, op::REMOVE_RECURSIVE, &change, deletion, effects)
             }
         };
@@ -91,13 +100,20 @@ impl Tree {
     /// Ends a session. `run_task` deletes its ephemeral znodes as part of the same command.
     pub(super) fn end_session(&mut self, session: u64) {
         if self.sessions.close(&mut self.store.tables[super::table::SESSIONS], session) {
-            self.task = Task::EndSession { session, ephemerals: self.store.take_ephemerals(session) };
+            self.task =
+                Task::EndSession { session, ephemerals: self.store.take_ephemerals(session) };
         }
     }
 
-    fn delete_ephemerals(&mut self, session: u64, ephemerals: &mut BTreeSet<Vec<u8>>, effects: &mut Effects) -> bool {
+    fn delete_ephemerals(
+        &mut self,
+        session: u64,
+        ephemerals: &mut BTreeSet<Vec<u8>>,
+        effects: &mut Effects,
+    ) -> bool {
         while let Some(first_path) = ephemerals.first() {
-            let read_first = || [first_path, paths::split(first_path).0].map(|path| self.store.node(path));
+            let read_first =
+                || [first_path, paths::split(first_path).0].map(|path| self.store.node(path));
             if self.store.is_budget_exhausted() || self.store.awaits_repair(read_first) {
                 return false;
             }
@@ -106,7 +122,8 @@ impl Tree {
             let mut parent = self.node_meta(&parent_path).expect("a node has a parent");
             parent.pzxid = parent.pzxid.max(self.zxid);
             while !self.store.is_budget_exhausted()
-                && let Some(path) = ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
+                && let Some(path) =
+                    ephemerals.first().filter(|path| paths::split(path).0 == parent_path)
                 && !self.store.awaits_repair(|| self.store.node(path))
             {
                 let node = self.store.node(path).expect("an indexed ephemeral znode exists");

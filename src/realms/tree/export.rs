@@ -1,4 +1,5 @@
-//! Exports the tree as a snapshot from which a ZooKeeper server can start. `import::snapshot` describes the format.
+//! Exports the tree as a snapshot from which a ZooKeeper server can start. `import::snapshot`
+//! describes the format.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -49,9 +50,9 @@ impl<W: io::Write> ChecksumWriter<'_, W> {
 }
 
 impl Tree {
-    /// Writes the tree in the format of a ZooKeeper snapshot. The snapshot includes sessions and their ephemeral znodes, so that
-    /// clients can resume them on ZooKeeper. Sessions with `Session::has_secret` cannot be resumed, because ZooKeeper rejects
-    /// their passwords.
+    /// Writes the tree in the format of a ZooKeeper snapshot. The snapshot includes sessions and
+    /// their ephemeral znodes, so that clients can resume them on ZooKeeper. Sessions with
+    /// `Session::has_secret` cannot be resumed, because ZooKeeper rejects their passwords.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
         let mut file = ChecksumWriter { out, checksum: Adler32::default(), buf: Vec::new() };

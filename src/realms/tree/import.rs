@@ -1,8 +1,8 @@
 //! Builds a tree from a ZooKeeper server's newest snapshot and the transaction log after it.
 //!
-//! ZooKeeper's snapshots are fuzzy: they are taken while writes continue, and may already contain some of the log's transactions.
-//! Replay must therefore be idempotent. This module does no I/O. `snapshot` and `log` decode bytes and report the offset of any
-//! error.
+//! ZooKeeper's snapshots are fuzzy: they are taken while writes continue, and may already contain
+//! some of the log's transactions. Replay must therefore be idempotent. This module does no I/O.
+//! `snapshot` and `log` decode bytes and report the offset of any error.
 
 pub mod log;
 pub mod snapshot;
@@ -44,8 +44,8 @@ impl ImportError {
     }
 }
 
-/// A znode as ZooKeeper stores it. `cversion` counts the children ever created. `owner` is the session id of an ephemeral znode,
-/// a special value for a container or TTL znode, and otherwise 0.
+/// A znode as ZooKeeper stores it. `cversion` counts the children ever created. `owner` is the
+/// session id of an ephemeral znode, a special value for a container or TTL znode, and otherwise 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     pub data: Option<Vec<u8>>,
@@ -63,11 +63,13 @@ pub struct Node {
 }
 
 const CONTAINER_OWNER: i64 = i64::MIN;
-/// These bits are set in the `owner` of a TTL znode. The low five bytes of such an `owner` hold the TTL in milliseconds.
+/// These bits are set in the `owner` of a TTL znode. The low five bytes of such an `owner` hold the
+/// TTL in milliseconds.
 const TTL_OWNER_MASK: u64 = 0xff << 56;
 const TTL_MAX_MS: u64 = (1 << 40) - 1;
 
-/// An ACL that allows nothing. It replaces any ACL that a snapshot refers to by id but does not define.
+/// An ACL that allows nothing. It replaces any ACL that a snapshot refers to by id but does not
+/// define.
 const DENY_ALL_ACL: &[u8] = b"\0\0\0\x01\0\0\0\0\0\0\0\x05world\0\0\0\x06anyone";
 
 /// A ZooKeeper server's state during the import.
@@ -83,8 +85,8 @@ pub struct ImportState {
     pub applied_txns: u64,
     /// The last digest that ZooKeeper logged, as (zxid, digest).
     pub digest: Option<(i64, u64)>,
-    /// The paths of the ephemeral znodes that each session has created. Some may have been deleted since, or belong to another
-    /// session now.
+    /// The paths of the ephemeral znodes that each session has created. Some may have been deleted
+    /// since, or belong to another session now.
     ephemerals: BTreeMap<i64, BTreeSet<Vec<u8>>>,
 }
 
@@ -112,7 +114,8 @@ pub fn ephemeral_owner(kind: NodeKind) -> i64 {
     }
 }
 
-/// Converts a path from the log to a key of `ImportState::nodes`. The log calls the root "/", and a snapshot calls it "".
+/// Converts a path from the log to a key of `ImportState::nodes`. The log calls the root "/", and a
+/// snapshot calls it "".
 fn key_of(path: &[u8]) -> &[u8] {
     if path == b"/" { b"" } else { path }
 }
@@ -126,7 +129,10 @@ impl ImportState {
     pub fn empty() -> ImportState {
         let node = Node { data: Some(Vec::new()), acl: acl::OPEN.into(), ..Node::default() };
         let paths = ["", "/zookeeper", "/zookeeper/quota", "/zookeeper/config"];
-        ImportState { nodes: paths.map(|path| (path.into(), node.clone())).into(), ..ImportState::default() }
+        ImportState {
+            nodes: paths.map(|path| (path.into(), node.clone())).into(),
+            ..ImportState::default()
+        }
     }
 
     /// Applies a log entry if its zxid is greater than the state's.
@@ -176,10 +182,12 @@ impl ImportState {
             }
             Txn::CloseSession { paths } => {
                 self.sessions.remove(&entry.session);
-                // After a fuzzy snapshot, the paths in the log entry may differ from the znodes that the session owns. Delete
-                // both sets.
+                // After a fuzzy snapshot, the paths in the log entry may differ from the znodes
+                // that the session owns. Delete both sets.
                 let mut ephemerals = self.ephemerals.remove(&entry.session).unwrap_or_default();
-                ephemerals.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
+                ephemerals.retain(|path| {
+                    self.nodes.get(path).is_some_and(|node| node.owner == entry.session)
+                });
                 ephemerals.extend(paths.iter().map(|path| path.to_vec()));
                 ephemerals.iter().for_each(|path| self.delete(path, entry.zxid));
             }
@@ -193,9 +201,10 @@ impl ImportState {
     fn create(&mut self, path: &[u8], node: Node, parent_cversion: i32) {
         let exists = self.nodes.contains_key(path);
         let Some(parent) = self.nodes.get_mut(parent_of(path)) else { return };
-        let cversion = if parent_cversion == -1 { parent.cversion.wrapping_add(1) } else { parent_cversion };
-        // If the snapshot already contains the znode, that copy is at least as new as this one. The parent may still need to be
-        // updated.
+        let cversion =
+            if parent_cversion == -1 { parent.cversion.wrapping_add(1) } else { parent_cversion };
+        // If the snapshot already contains the znode, that copy is at least as new as this one. The
+        // parent may still need to be updated.
         if (parent_cversion != -1 || !exists) && cversion > parent.cversion {
             parent.cversion = cversion;
             parent.pzxid = parent.pzxid.max(node.czxid);
@@ -233,20 +242,24 @@ impl ImportState {
     /// Removes ephemeral znodes without a session, as ZooKeeper does at startup.
     pub fn drop_orphans(&mut self) {
         let sessions = &self.sessions;
-        self.nodes
-            .retain(|_, node| !matches!(node.kind(), NodeKind::Ephemeral { .. }) || sessions.contains_key(&node.owner));
+        self.nodes.retain(|_, node| {
+            !matches!(node.kind(), NodeKind::Ephemeral { .. }) || sessions.contains_key(&node.owner)
+        });
     }
 
-    /// Whether the state matches ZooKeeper's last digest. Returns `None` if there is no digest for this zxid.
+    /// Whether the state matches ZooKeeper's last digest. Returns `None` if there is no digest for
+    /// this zxid.
     pub fn digest_matches(&self) -> Option<bool> {
         let (zxid, digest) = self.digest?;
         (zxid == self.zxid).then(|| self.hash() == digest)
     }
 
-    /// Computes ZooKeeper's digest of the tree (digest version 2), which is the sum of the hashes of the znodes.
+    /// Computes ZooKeeper's digest of the tree (digest version 2), which is the sum of the hashes
+    /// of the znodes.
     pub fn hash(&self) -> u64 {
         let hashed_nodes = self.nodes.iter().filter(|(path, _)| !path.starts_with(b"/zookeeper/"));
-        hashed_nodes.fold(0, |total, (path, node)| total.wrapping_add(u64::from(node_hash(path, node))))
+        hashed_nodes
+            .fold(0, |total, (path, node)| total.wrapping_add(u64::from(node_hash(path, node))))
     }
 
     /// Converts the state to the tree of a new cluster.
@@ -271,7 +284,11 @@ impl ImportState {
             }
             let meta = NodeMeta {
                 kind: node.kind(),
-                acl: tree.store.intern_acl(if node.acl.is_empty() { DENY_ALL_ACL } else { &node.acl }),
+                acl: tree.store.intern_acl(if node.acl.is_empty() {
+                    DENY_ALL_ACL
+                } else {
+                    &node.acl
+                }),
                 czxid: node.czxid as u64,
                 mzxid: node.mzxid as u64,
                 pzxid: node.pzxid as u64,
@@ -297,13 +314,21 @@ impl ImportState {
 }
 
 fn node_hash(path: &[u8], node: &Node) -> u32 {
-    let i64_fields = [node.czxid, node.mzxid, node.pzxid, node.ctime, node.mtime].map(i64::to_be_bytes);
+    let i64_fields =
+        [node.czxid, node.mzxid, node.pzxid, node.ctime, node.mtime].map(i64::to_be_bytes);
     let i32_fields = [node.version, node.cversion, node.aversion].map(i32::to_be_bytes);
     let data = node.data.as_deref().unwrap_or_default();
-    crc32(&[path, data, i64_fields.as_flattened(), i32_fields.as_flattened(), &node.owner.to_be_bytes()])
+    crc32(&[
+        path,
+        data,
+        i64_fields.as_flattened(),
+        i32_fields.as_flattened(),
+        &node.owner.to_be_bytes(),
+    ])
 }
 
-/// The standard CRC-32 of the concatenated parts. A slow, bitwise implementation is enough for a one-time import.
+/// The standard CRC-32 of the concatenated parts. A slow, bitwise implementation is enough for a
+/// one-time import.
 fn crc32(parts: &[&[u8]]) -> u32 {
     let mut crc = u32::MAX;
     for &byte in parts.iter().copied().flatten() {
@@ -329,7 +354,8 @@ impl Default for Adler32 {
 
 impl Adler32 {
     pub fn update(&mut self, bytes: &[u8]) {
-        // The 32-bit sums cannot overflow within 5552 bytes, so it is enough to reduce them once per chunk.
+        // The 32-bit sums cannot overflow within 5552 bytes, so it is enough to reduce them once
+        // per chunk.
         for part in bytes.chunks(5552) {
             for &byte in part {
                 self.low += u32::from(byte);

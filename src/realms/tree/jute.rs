@@ -1,7 +1,8 @@
-//! Jute, ZooKeeper's record encoding: the primitives, and the records that the tree realm reads and writes.
+//! Jute, ZooKeeper's record encoding: the primitives, and the records that the tree realm reads and
+//! writes.
 //!
-//! Decoders borrow from the frame, and check counts and lengths against its remaining size before any allocation. Strings are
-//! plain bytes here. `paths` validates the characters of a path.
+//! Decoders borrow from the frame, and check counts and lengths against its remaining size before
+//! any allocation. Strings are plain bytes here. `paths` validates the characters of a path.
 
 /// The reason why a record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,7 +64,8 @@ impl<'a> Reader<'a> {
         Ok(i64::from_be_bytes(self.chunk()?))
     }
 
-    /// Reads a buffer or string. Returns `None` for jute's null, which differs from an empty buffer.
+    /// Reads a buffer or string. Returns `None` for jute's null, which differs from an empty
+    /// buffer.
     pub fn bytes(&mut self) -> Result<Option<&'a [u8]>> {
         let Some(length) = self.nullable_count(1)? else { return Ok(None) };
         let (bytes, rest) = self.rest.split_at(length);
@@ -71,7 +73,8 @@ impl<'a> Reader<'a> {
         Ok(Some(bytes))
     }
 
-    /// Reads the length of a vector whose elements take at least `min_item_bytes` each. A null vector has length 0.
+    /// Reads the length of a vector whose elements take at least `min_item_bytes` each. A null
+    /// vector has length 0.
     pub fn count(&mut self, min_item_bytes: usize) -> Result<usize> {
         Ok(self.nullable_count(min_item_bytes)?.unwrap_or(0))
     }
@@ -89,7 +92,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Skips a vector of strings and returns its raw bytes, including the count. `strings` decodes them.
+    /// Skips a vector of strings and returns its raw bytes, including the count. `strings` decodes
+    /// them.
     pub fn string_vector(&mut self) -> Result<&'a [u8]> {
         let start = self.rest;
         for _ in 0..self.count(4)? {
@@ -120,7 +124,8 @@ pub fn strings(vector: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..count).map_while(move |_| reader.bytes().ok()).map(Option::unwrap_or_default)
 }
 
-/// One decoded ACL entry. `scheme` and `id` are `None` if the client sent null, which `acl::normalize` rejects later.
+/// One decoded ACL entry. `scheme` and `id` are `None` if the client sent null, which
+/// `acl::normalize` rejects later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AclEntry<'a> {
     pub perms: i32,
@@ -223,8 +228,14 @@ mod tests {
         assert_eq!(Reader::new(&[0; 4]).bytes(), Ok(Some(&b""[..])));
         assert_eq!(Reader::new(&[0, 0, 0]).bytes(), Err(DecodeError::Truncated));
         let negative_length = (-2i32).to_be_bytes();
-        assert_eq!(Reader::new(&negative_length).bytes(), Err(DecodeError::BadLength { declared: -2, remaining: 0 }));
-        assert_eq!(Reader::new(&[0, 0, 0, 2, 9]).bytes(), Err(DecodeError::BadLength { declared: 2, remaining: 1 }));
+        assert_eq!(
+            Reader::new(&negative_length).bytes(),
+            Err(DecodeError::BadLength { declared: -2, remaining: 0 })
+        );
+        assert_eq!(
+            Reader::new(&[0, 0, 0, 2, 9]).bytes(),
+            Err(DecodeError::BadLength { declared: 2, remaining: 1 })
+        );
     }
 
     #[test]
@@ -239,7 +250,15 @@ mod tests {
 
     #[test]
     fn a_stat_round_trips() {
-        let stat = Stat { czxid: 1, mzxid: -2, ctime: 3, version: 5, num_children: 9, pzxid: 10, ..Stat::default() };
+        let stat = Stat {
+            czxid: 1,
+            mzxid: -2,
+            ctime: 3,
+            version: 5,
+            num_children: 9,
+            pzxid: 10,
+            ..Stat::default()
+        };
         let mut out = Vec::new();
         stat.write(&mut out);
         assert_eq!(out.len(), 68);

@@ -1,5 +1,5 @@
-//! The operations that ClickHouse Keeper adds to ZooKeeper's protocol. This file implements the writes, and the module `lists`
-//! the reads.
+//! The operations that ClickHouse Keeper adds to ZooKeeper's protocol. This file implements the
+//! writes, and the module `lists` the reads.
 
 mod lists;
 
@@ -24,10 +24,13 @@ pub fn is_op(opcode: i32) -> bool {
     (op::FILTERED_LIST..=op::LIST_RECURSIVE).contains(&opcode)
 }
 
-/// Whether a change visits all znodes of a subtree: to delete them, or to count them for a new quota.
+/// Whether a change visits all znodes of a subtree: to delete them, or to count them for a new
+/// quota.
 pub fn scans_subtree(change: &Change<'_>) -> bool {
     match change {
-        Change::Create(create) => create.path.and_then(|path| quota::target_path(path, quota::STATS_NODE)).is_some(),
+        Change::Create(create) => {
+            create.path.and_then(|path| quota::target_path(path, quota::STATS_NODE)).is_some()
+        }
         _ => matches!(change, Change::DeleteTree(..)),
     }
 }
@@ -52,25 +55,29 @@ pub(super) fn try_remove_result<T>(delete: Result<T, i32>) -> Result<(), i32> {
 /// Fails with `BAD_VERSION` unless `actual` matches every field of `expected` that is not -1.
 pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
     let list_fields = |stat: &Stat| {
-        let i64_fields = [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime, stat.ephemeral_owner];
-        let i32_fields = [stat.version, stat.cversion, stat.aversion, stat.data_length, stat.num_children];
+        let i64_fields =
+            [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime, stat.ephemeral_owner];
+        let i32_fields =
+            [stat.version, stat.cversion, stat.aversion, stat.data_length, stat.num_children];
         i64_fields.into_iter().chain(i32_fields.map(i64::from))
     };
-    let is_match =
-        list_fields(actual).zip(list_fields(expected)).all(|(actual, expected)| expected == -1 || expected == actual);
+    let is_match = list_fields(actual)
+        .zip(list_fields(expected))
+        .all(|(actual, expected)| expected == -1 || expected == actual);
     if is_match { Ok(()) } else { Err(code::BAD_VERSION) }
 }
 
 /// The progress of a subtree's deletion.
 #[derive(Default)]
 pub struct SubtreeDeletion {
-    /// Whether the deletion's cost is limited to `work::MULTI_MAX`, because a later part of a multi may roll it back.
+    /// Whether the deletion's cost is limited to `work::MULTI_MAX`, because a later part of a multi
+    /// may roll it back.
     pub(super) is_cost_limited: bool,
     /// Whether the deletion is the last part of a multi.
     pub(super) is_last_part: bool,
     pub(super) has_started: bool,
-    /// The position of the scan that validates the subtree. Its `bytes` field accumulates the cost of deleting the scanned
-    /// znodes.
+    /// The position of the scan that validates the subtree. Its `bytes` field accumulates the cost
+    /// of deleting the scanned znodes.
     scan: QueryCursor,
     /// The ids of the ACLs that have already been checked.
     checked_acls: BTreeSet<u32>,
@@ -90,8 +97,8 @@ impl Tree {
         expect_stat(&node.stat(), expected).map(|()| OpResult::Empty)
     }
 
-    /// Deletes a subtree, children first. Fails if the subtree has more than `node_limit` znodes. Returns `Ok(None)` if the
-    /// deletion needs another turn.
+    /// Deletes a subtree, children first. Fails if the subtree has more than `node_limit` znodes.
+    /// Returns `Ok(None)` if the deletion needs another turn.
     pub(super) fn delete_subtree(
         &mut self,
         request: &RequestContext<'_>,
@@ -105,7 +112,9 @@ impl Tree {
             return Err(code::BAD_ARGUMENTS);
         }
         if !std::mem::replace(&mut deletion.has_started, true) {
-            let Ok(parent) = self.node_meta(paths::split(path).0) else { return Ok(Some(OpResult::Empty)) };
+            let Ok(parent) = self.node_meta(paths::split(path).0) else {
+                return Ok(Some(OpResult::Empty));
+            };
             self.check_acl(parent.acl, perm::DELETE, request.ids)?;
             let Some(root) = self.store.node(path) else { return Ok(Some(OpResult::Empty)) };
             self.check_acl(root.acl(), perm::DELETE, request.ids)?;
@@ -122,8 +131,10 @@ impl Tree {
             }
             self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
         }
-        let awaits_repair =
-            |tree: &Tree| tree.store.awaits_repair(|| tree.store.node(paths::split(&tree.last_descendant(path)?).0));
+        let awaits_repair = |tree: &Tree| {
+            tree.store
+                .awaits_repair(|| tree.store.node(paths::split(&tree.last_descendant(path)?).0))
+        };
         while !self.store.is_budget_exhausted() && !awaits_repair(self) {
             let descendant = self.last_descendant(path);
             let next_path = descendant.as_deref().unwrap_or(path);
@@ -137,8 +148,9 @@ impl Tree {
         Ok(None)
     }
 
-    /// Checks the number and the ACLs of a znode's descendants. Returns false if the check needs another turn. The first failure
-    /// in key order determines the error, so the result does not depend on the length of a turn.
+    /// Checks the number and the ACLs of a znode's descendants. Returns false if the check needs
+    /// another turn. The first failure in key order determines the error, so the result does not
+    /// depend on the length of a turn.
     fn validate_subtree(
         &self,
         request: &RequestContext<'_>,
@@ -153,8 +165,8 @@ impl Tree {
             let is_done = self.store.scan_prefix(prefix, scan, &mut visits, |scan, key, node| {
                 scan.count += 1;
                 scan.bytes += self.removal_cost(key.len(), node);
-                let is_within_limit =
-                    scan.count < u64::from(node_limit) && (!*is_cost_limited || scan.bytes <= work::MULTI_MAX);
+                let is_within_limit = scan.count < u64::from(node_limit)
+                    && (!*is_cost_limited || scan.bytes <= work::MULTI_MAX);
                 result = result.and_then(|()| match is_within_limit {
                     true if !checked_acls.insert(node.acl()) => Ok(()),
                     true => self.check_acl(node.acl(), perm::DELETE, request.ids),
@@ -172,10 +184,11 @@ impl Tree {
         Ok(true)
     }
 
-    /// Estimates the work of deleting a znode. The size of its data counts once for itself and once for each child, because
-    /// deleting a child rewrites the parent's record.
+    /// Estimates the work of deleting a znode. The size of its data counts once for itself and once
+    /// for each child, because deleting a child rewrites the parent's record.
     fn removal_cost(&self, path_bytes: usize, node: Node<'_>) -> u64 {
-        let data_cost = node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
+        let data_cost =
+            node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
         work::REMOVAL_COST + data_cost + (path_bytes + self.store.acl(node.acl()).len()) as u64
     }
 

@@ -17,7 +17,8 @@ use crate::loss::{KeyRange, Loss};
 const SEQUENCE_DIGITS: usize = 10;
 
 fn has_node_or_parent(keys: &KeyRange, path: &[u8]) -> bool {
-    path.starts_with(b"/") && [path, paths::split(path).0].iter().any(|path| with_key(path, |key| keys.contains(key)))
+    path.starts_with(b"/")
+        && [path, paths::split(path).0].iter().any(|path| with_key(path, |key| keys.contains(key)))
 }
 
 pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
@@ -26,16 +27,19 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
         _ if !path.starts_with(b"/") => false,
         _ if has_node_or_parent(keys, path) => true,
         op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => false,
-        op::REMOVE_RECURSIVE => {
-            paths::descendant_prefixes(path).iter().any(|prefix| loss.neighbourhood.overlaps_prefix(prefix))
-        }
-        _ => with_key(path, |key| keys.overlaps_prefix(key)), // The server may append a number to the name.
+        op::REMOVE_RECURSIVE => paths::descendant_prefixes(path)
+            .iter()
+            .any(|prefix| loss.neighbourhood.overlaps_prefix(prefix)),
+        // The server may append a number to the name.
+        _ => with_key(path, |key| keys.overlaps_prefix(key)),
     };
     let payload = command.payload;
     let record = Tree::command_record(command.payload).unwrap_or_default();
     match command.envelope.kind {
         kind::CLOSE_SESSION => loss.owners.contains(&command.envelope.session),
-        kind::EXPIRE_SESSION => payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_be_bytes(*id))),
+        kind::EXPIRE_SESSION => {
+            payload.first_chunk().is_some_and(|id| loss.owners.contains(&u64::from_be_bytes(*id)))
+        }
         kind::REAP => has_node_or_parent(keys, payload),
         kind::CONFIG => has_node_or_parent(keys, config::PATH),
         kind if super::INTERNAL_KINDS.contains(&kind) => false,
@@ -50,7 +54,9 @@ impl Tree {
     /// The sessions that have an ephemeral znode, or its parent, in this range.
     pub(crate) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
         self.ephemerals()
-            .filter_map(|(id, mut paths)| paths.any(|path| has_node_or_parent(keys, path)).then_some(id))
+            .filter_map(|(id, mut paths)| {
+                paths.any(|path| has_node_or_parent(keys, path)).then_some(id)
+            })
             .collect()
     }
 
@@ -59,7 +65,8 @@ impl Tree {
         out.put_i32(code::DATA_INCONSISTENCY);
     }
 
-    /// Recreates the built-in znodes and the missing parents without data, and corrects all counts of children and of ACLs.
+    /// Recreates the built-in znodes and the missing parents without data, and corrects all counts
+    /// of children and of ACLs.
     pub(super) fn restore_invariants(&mut self) {
         // The lost ACLs are unknown, so no client may gain the permission to change anything.
         let acl = if self.store.tables[ACLS].is_empty() { OPEN_ACL } else { READ_ONLY_ACL };
@@ -67,7 +74,11 @@ impl Tree {
         builtin_nodes.tables[NODES].for_each_record(|key, record| {
             if !self.store.tables[NODES].contains(key) {
                 let meta = Node::new(record).meta();
-                self.store.write(&paths::key_to_new_path(key), &NodeMeta { acl: acl.max(meta.acl), ..meta }, Some(b""));
+                self.store.write(
+                    &paths::key_to_new_path(key),
+                    &NodeMeta { acl: acl.max(meta.acl), ..meta },
+                    Some(b""),
+                );
             }
         });
         let mut parents = BTreeMap::new();
@@ -94,9 +105,12 @@ impl Tree {
                         count => count,
                     };
                     // A newer zxid fires the child watches of clients that reconnect.
-                    let pzxid = if meta.children == derived.children { meta.pzxid } else { self.zxid + 1 };
-                    self.store
-                        .put_meta(&path, &NodeMeta { children: derived.children, children_created, pzxid, ..meta });
+                    let pzxid =
+                        if meta.children == derived.children { meta.pzxid } else { self.zxid + 1 };
+                    self.store.put_meta(
+                        &path,
+                        &NodeMeta { children: derived.children, children_created, pzxid, ..meta },
+                    );
                 }
                 None => {
                     let zxid = self.zxid + 1;
@@ -122,11 +136,16 @@ impl Tree {
     }
 }
 
-/// Updates the metadata that the parent of `path` gets if it was lost. Its next sequential name follows those of its children.
+/// Updates the metadata that the parent of `path` gets if it was lost. Its next sequential name
+/// follows those of its children.
 fn add_child(parents: &mut BTreeMap<Vec<u8>, NodeMeta>, path: &[u8]) {
-    let digits = path.last_chunk::<SEQUENCE_DIGITS>().and_then(|digits| str::from_utf8(digits).ok());
-    let next_sequence = digits.and_then(|digits| digits.parse::<u32>().ok()).map_or(0, |number| u64::from(number) + 1);
+    let digits =
+        path.last_chunk::<SEQUENCE_DIGITS>().and_then(|digits| str::from_utf8(digits).ok());
+    let next_sequence = digits
+        .and_then(|digits| digits.parse::<u32>().ok())
+        .map_or(0, |number| u64::from(number) + 1);
     let parent = parents.entry(paths::split(path).0.to_vec()).or_default();
     parent.children += 1;
-    parent.children_created = parent.children_created.max(next_sequence).max(parent.children.into());
+    parent.children_created =
+        parent.children_created.max(next_sequence).max(parent.children.into());
 }

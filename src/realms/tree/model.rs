@@ -1,5 +1,5 @@
-//! A simple reference model against which the simulator checks the tree realm. It keeps every version of every znode, computes
-//! counts on demand, and uses neither tables nor ACL ids.
+//! A simple reference model against which the simulator checks the tree realm. It keeps every
+//! version of every znode, computes counts on demand, and uses neither tables nor ACL ids.
 
 mod keeper;
 mod quotas;
@@ -16,7 +16,9 @@ use super::acl::{self, AuthIds, perm};
 use super::jute::{Reader, Stat, Write};
 use super::keeper::{check_not_exists_result, expect_stat, try_remove_result};
 use super::node::NodeKind;
-use super::ops::{Change, Create, MultiOp, MultiOps, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of};
+use super::ops::{
+    Change, Create, MultiOp, MultiOps, SetAcl, SetData, VersionedPath, code, kind, op, opcode_of,
+};
 use super::quota;
 use super::read::event;
 use super::session::{Session, Sessions};
@@ -57,7 +59,8 @@ pub struct Event {
 pub struct Outcome {
     pub session: u64,
     pub kind: u8,
-    /// The hash of the request record, or `None` if the command was rejected because the disks were full.
+    /// The hash of the request record, or `None` if the command was rejected because the disks were
+    /// full.
     pub record_hash: Option<u128>,
     /// The reply without its zxid: the error code and the body.
     pub reply: Vec<u8>,
@@ -85,7 +88,8 @@ pub struct Model {
     /// The number of container and TTL znodes that were removed automatically.
     pub reaped: u64,
     pub failed_multis: u64,
-    /// The part at which the next multi may exceed its limit of work. The model only estimates that work.
+    /// The part at which the next multi may exceed its limit of work. The model only estimates that
+    /// work.
     pub over_limit_part: Option<usize>,
 }
 
@@ -128,7 +132,9 @@ impl Node {
         self.stat.num_children == 0
             && match self.kind {
                 NodeKind::Container => self.children_created > 0,
-                NodeKind::Ttl { ttl_ms, written_at } => now.since(written_at) > Nanos::from_millis(ttl_ms),
+                NodeKind::Ttl { ttl_ms, written_at } => {
+                    now.since(written_at) > Nanos::from_millis(ttl_ms)
+                }
                 NodeKind::Persistent | NodeKind::Ephemeral { .. } => false,
             }
     }
@@ -155,7 +161,8 @@ impl Default for Model {
             ("/zookeeper/quota", node(0, 0, acl::OPEN)),
             ("/zookeeper/config", node(0, -1, acl::READ_ONLY)),
         ];
-        let initial_nodes = initial_nodes.map(|(path, node)| (path.into(), vec![(0, Some(Rc::new(node)))]));
+        let initial_nodes =
+            initial_nodes.map(|(path, node)| (path.into(), vec![(0, Some(Rc::new(node)))]));
         Model {
             zxid: 0,
             nodes: initial_nodes.into(),
@@ -185,14 +192,18 @@ impl Model {
 
     /// The paths of all existing znodes, in order.
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
-        let is_live = |versions: &[(u64, Option<Rc<Node>>)]| versions.last().is_some_and(|(_, node)| node.is_some());
+        let is_live = |versions: &[(u64, Option<Rc<Node>>)]| {
+            versions.last().is_some_and(|(_, node)| node.is_some())
+        };
         self.nodes.iter().filter(move |(_, versions)| is_live(versions)).map(|(path, _)| &path[..])
     }
 
     /// The number of znodes in the subtree at `path`, and the total size of their data.
     fn usage(&self, path: &[u8]) -> (i64, i64) {
-        let descendants =
-            self.nodes.range(descendant_range(path)).filter_map(|(_, versions)| versions.last()?.1.as_ref());
+        let descendants = self
+            .nodes
+            .range(descendant_range(path))
+            .filter_map(|(_, versions)| versions.last()?.1.as_ref());
         let subtree = descendants.chain(self.node_at(path, u64::MAX));
         subtree.fold((0, 0), |(count, bytes), node| (count + 1, bytes + node.data().len() as i64))
     }
@@ -240,13 +251,18 @@ impl Model {
                 publish(WatchKind::Recursive, ancestor);
                 while !paths::is_root(ancestor) {
                     ancestor = paths::split(ancestor).0;
-                    publish(WatchKind::Recursive, if ancestor.is_empty() { b"/" } else { ancestor });
+                    publish(
+                        WatchKind::Recursive,
+                        if ancestor.is_empty() { b"/" } else { ancestor },
+                    );
                 }
             }
         }
         let written_paths = std::mem::take(&mut self.written_paths);
-        // A written znode may itself be the `zookeeper_stats` znode of a new quota, whose usage must then be counted.
-        let find_quota_root = |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
+        // A written znode may itself be the `zookeeper_stats` znode of a new quota, whose usage
+        // must then be counted.
+        let find_quota_root =
+            |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
         let quota_roots = written_paths.iter().filter_map(|path| find_quota_root(path));
         let quota_roots: BTreeSet<&[u8]> = quota_roots.collect();
         for root in quota_roots {
@@ -267,7 +283,8 @@ impl Model {
             kind::ATTACH_SESSION => {
                 let old = reader.i64().ok().and_then(|id| self.sessions.get_mut(&(id as u64)));
                 let pair = old.zip(Session::from_request(reader.rest(), origin, ctx.ticks));
-                if let Some((old, new)) = pair.filter(|(old, new)| old.has_secret == new.has_secret) {
+                if let Some((old, new)) = pair.filter(|(old, new)| old.has_secret == new.has_secret)
+                {
                     *old = new;
                 }
                 return;
@@ -339,10 +356,15 @@ impl Model {
         let mut copied_bytes = 0;
         for (index, change) in parts.iter().enumerate() {
             let reply_op = multi::result_opcode(change);
-            let is_over_limit = self.over_limit_part == Some(index) && copied_bytes > super::work::MULTI_MAX / 4 * 3;
+            let is_over_limit = self.over_limit_part == Some(index)
+                && copied_bytes > super::work::MULTI_MAX / 4 * 3;
             let parent = self.node(super::paths::split(change.path().unwrap_or_default()).0);
             copied_bytes += parent.map_or(0, |parent| parent.stat().data_length as u64);
-            match if is_over_limit { Err(code::BAD_ARGUMENTS) } else { self.apply_write(caller, change, reply_op) } {
+            match if is_over_limit {
+                Err(code::BAD_ARGUMENTS)
+            } else {
+                self.apply_write(caller, change, reply_op)
+            } {
                 Ok(body) => {
                     multi::write_header(reply_op, code::OK, &mut out);
                     out.extend_from_slice(&body);
@@ -354,7 +376,9 @@ impl Model {
                     out.clear();
                     (0..index).for_each(|_| multi::write_error(code::OK, &mut out));
                     multi::write_error(err, &mut out);
-                    parts[index + 1..].iter().for_each(|_| multi::write_error(code::RUNTIME_INCONSISTENCY, &mut out));
+                    parts[index + 1..]
+                        .iter()
+                        .for_each(|_| multi::write_error(code::RUNTIME_INCONSISTENCY, &mut out));
                     break;
                 }
             }
@@ -376,14 +400,20 @@ impl Model {
                 expect_version(node.stat.version, *version).map(|()| Vec::new())
             }
             Change::CheckAbsent(check) => {
-                check_not_exists_result(self.apply_write(caller, &Change::Check(*check), reply_op)).map(|()| Vec::new())
+                check_not_exists_result(self.apply_write(caller, &Change::Check(*check), reply_op))
+                    .map(|()| Vec::new())
             }
             Change::CheckStat(check, stat) => {
                 self.apply_write(caller, &Change::Check(*check), reply_op)?;
-                expect_stat(&self.node(check.path.unwrap_or_default())?.stat(), stat).map(|()| Vec::new())
+                expect_stat(&self.node(check.path.unwrap_or_default())?.stat(), stat)
+                    .map(|()| Vec::new())
             }
-            Change::TryDelete(delete) => try_remove_result(self.delete(caller, delete)).map(|()| Vec::new()),
-            Change::DeleteTree(path, limit) => self.delete_tree(caller, path.unwrap_or_default(), *limit),
+            Change::TryDelete(delete) => {
+                try_remove_result(self.delete(caller, delete)).map(|()| Vec::new())
+            }
+            Change::DeleteTree(path, limit) => {
+                self.delete_tree(caller, path.unwrap_or_default(), *limit)
+            }
         }
     }
 
@@ -399,7 +429,11 @@ impl Model {
         let mut out = Vec::new();
         out.put_bytes(&path);
         if self.node(&path).is_ok() {
-            return if reply_op == op::CREATE_IF_NOT_EXISTS { Ok(out) } else { Err(code::NODE_EXISTS) };
+            return if reply_op == op::CREATE_IF_NOT_EXISTS {
+                Ok(out)
+            } else {
+                Err(code::NODE_EXISTS)
+            };
         }
         if matches!(parent.kind, NodeKind::Ephemeral { .. }) {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
@@ -413,9 +447,22 @@ impl Model {
             5 | 6 => (NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: caller.ctx.ticks }, 0),
             _ => (NodeKind::Persistent, 0),
         };
-        let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: wall_ms, mtime: wall_ms, ..Stat::default() };
+        let stat = Stat {
+            czxid: zxid,
+            mzxid: zxid,
+            pzxid: zxid,
+            ctime: wall_ms,
+            mtime: wall_ms,
+            ..Stat::default()
+        };
         let stat = Stat { ephemeral_owner, ..stat };
-        let node = Node { stat, data: create.data.map(Into::into), acl: acl.into(), kind, children_created: 0 };
+        let node = Node {
+            stat,
+            data: create.data.map(Into::into),
+            acl: acl.into(),
+            kind,
+            children_created: 0,
+        };
         if !matches!(reply_op, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
             node.stat().write(&mut out);
         }
@@ -491,8 +538,9 @@ impl Model {
         if self.sessions.remove(&id).is_none() {
             return;
         }
-        let is_owned =
-            |path: &&[u8]| self.node_at(path, u64::MAX).is_some_and(|node| node.stat.ephemeral_owner as u64 == id);
+        let is_owned = |path: &&[u8]| {
+            self.node_at(path, u64::MAX).is_some_and(|node| node.stat.ephemeral_owner as u64 == id)
+        };
         let ephemerals: Vec<Vec<u8>> = self.paths().filter(is_owned).map(<[u8]>::to_vec).collect();
         ephemerals.iter().for_each(|path| self.unlink(path));
     }
@@ -530,9 +578,12 @@ impl Model {
             return Ok(());
         }
         if opcode == op::GET_EPHEMERALS {
-            let is_owned = |node: &Rc<Node>| node.stat.ephemeral_owner == i64::from_be_bytes(*session);
-            let ephemerals = self.nodes.keys().filter(|path| self.node_at(path, zxid).is_some_and(is_owned));
-            let ephemerals: Vec<&Vec<u8>> = ephemerals.filter(|ephemeral| ephemeral.starts_with(path)).collect();
+            let is_owned =
+                |node: &Rc<Node>| node.stat.ephemeral_owner == i64::from_be_bytes(*session);
+            let ephemerals =
+                self.nodes.keys().filter(|path| self.node_at(path, zxid).is_some_and(is_owned));
+            let ephemerals: Vec<&Vec<u8>> =
+                ephemerals.filter(|ephemeral| ephemeral.starts_with(path)).collect();
             out.put_i32(ephemerals.len() as i32);
             ephemerals.iter().for_each(|path| out.put_bytes(path));
             return Ok(());
@@ -546,12 +597,16 @@ impl Model {
             op::FILTERED_LIST.. => return self.keeper_list(opcode, path, reader, ids, zxid, out),
             op::GET_DATA => out.put_nullable(node.data.as_deref()),
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
-                let names = descendants.map(|child| &child[key(path).len() + 1..]).filter(|name| !name.contains(&b'/'));
+                let names = descendants
+                    .map(|child| &child[key(path).len() + 1..])
+                    .filter(|name| !name.contains(&b'/'));
                 let names: Vec<&[u8]> = names.collect();
                 out.put_i32(names.len() as i32);
                 names.iter().for_each(|name| out.put_bytes(name));
             }
-            op::GET_ACL if acl::allows(&node.acl, perm::ADMIN, ids) => out.extend_from_slice(&node.acl),
+            op::GET_ACL if acl::allows(&node.acl, perm::ADMIN, ids) => {
+                out.extend_from_slice(&node.acl)
+            }
             op::GET_ACL => acl::write_masked(&node.acl, out),
             op::GET_ALL_CHILDREN_NUMBER => out.put_i32(descendants.count() as i32),
             _ => {}
@@ -562,9 +617,10 @@ impl Model {
         Ok(())
     }
 
-    /// The event that a watch receives when a reconnecting client restores it at `zxid`. `since_zxid` is the last zxid that the
-    /// client had seen. `is_exists_watch` is true if the watch waits for a missing znode to be created. If `ids` may not read the
-    /// znode, only its deletion is reported.
+    /// The event that a watch receives when a reconnecting client restores it at `zxid`.
+    /// `since_zxid` is the last zxid that the client had seen. `is_exists_watch` is true if the
+    /// watch waits for a missing znode to be created. If `ids` may not read the znode, only its
+    /// deletion is reported.
     pub fn missed_event(
         &self,
         watch_kind: WatchKind,
@@ -580,8 +636,12 @@ impl Model {
             (_, Some(_)) if is_exists_watch => event::CREATED,
             (_, None) if is_exists_watch => event::NONE,
             (_, None) => event::DELETED,
-            (WatchKind::Data, Some(node)) if node.stat.mzxid > since_zxid as i64 => event::DATA_CHANGED,
-            (WatchKind::Children, Some(node)) if node.stat.pzxid > since_zxid as i64 => event::CHILDREN_CHANGED,
+            (WatchKind::Data, Some(node)) if node.stat.mzxid > since_zxid as i64 => {
+                event::DATA_CHANGED
+            }
+            (WatchKind::Children, Some(node)) if node.stat.pzxid > since_zxid as i64 => {
+                event::CHILDREN_CHANGED
+            }
             _ => event::NONE,
         }
     }

@@ -7,12 +7,12 @@
 //! 68 only in a TTL znode: ttl_ms u64 | 76 written_at u64
 //! the data follows
 //! ```
-//! Numbers are little-endian, and fields without a type are u64. `data_is_null` is 1 if the znode's data is jute's null, which
-//! differs from empty data.
+//! Numbers are little-endian, and fields without a type are u64. `data_is_null` is 1 if the znode's
+//! data is jute's null, which differs from empty data.
 //!
-//! `children_created` counts the children ever created, and supplies the suffix of sequential names. It has 64 bits, so suffixes
-//! grow longer where ZooKeeper's 32-bit counter would overflow. The cversion that clients see is derived from `children_created`
-//! and `children`.
+//! `children_created` counts the children ever created, and supplies the suffix of sequential
+//! names. It has 64 bits, so suffixes grow longer where ZooKeeper's 32-bit counter would overflow.
+//! The cversion that clients see is derived from `children_created` and `children`.
 
 use quorate_base::Nanos;
 
@@ -72,7 +72,8 @@ impl<'a> Node<'a> {
         Node(record)
     }
 
-    /// Like `new`, but returns `None` if the record is too short or has an unknown kind. Used for records from a snapshot.
+    /// Like `new`, but returns `None` if the record is too short or has an unknown kind. Used for
+    /// records from a snapshot.
     pub fn try_new(record: &'a [u8]) -> Option<Node<'a>> {
         let extra_bytes = match record.first()? {
             0 | 2 => 0,
@@ -96,7 +97,10 @@ impl<'a> Node<'a> {
             0 => NodeKind::Persistent,
             1 => NodeKind::Ephemeral { session: self.u64_at(FIXED_BYTES) },
             2 => NodeKind::Container,
-            3 => NodeKind::Ttl { ttl_ms: self.u64_at(FIXED_BYTES), written_at: Nanos(self.u64_at(FIXED_BYTES + 8)) },
+            3 => NodeKind::Ttl {
+                ttl_ms: self.u64_at(FIXED_BYTES),
+                written_at: Nanos(self.u64_at(FIXED_BYTES + 8)),
+            },
             kind => unreachable!("no node is of kind {kind}"),
         }
     }
@@ -142,9 +146,11 @@ impl NodeMeta {
             ctime: self.ctime as i64,
             mtime: self.mtime as i64,
             version: self.version,
-            // ZooKeeper's cversion counts the creations and the deletions of children. The deletions are the creations minus the
-            // current children.
-            cversion: (self.children_created as i32).wrapping_mul(2).wrapping_sub(self.children as i32),
+            // ZooKeeper's cversion counts the creations and the deletions of children. The
+            // deletions are the creations minus the current children.
+            cversion: (self.children_created as i32)
+                .wrapping_mul(2)
+                .wrapping_sub(self.children as i32),
             aversion: self.aversion,
             ephemeral_owner: match self.kind {
                 NodeKind::Ephemeral { session } => session as i64,
@@ -168,7 +174,8 @@ impl NodeMeta {
         };
         header[1] = data.is_none().into();
         header[4..8].copy_from_slice(&self.acl.to_le_bytes());
-        let words = [self.czxid, self.mzxid, self.pzxid, self.ctime, self.mtime, self.children_created];
+        let words =
+            [self.czxid, self.mzxid, self.pzxid, self.ctime, self.mtime, self.children_created];
         header[8..56].copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
         header[56..60].copy_from_slice(&self.version.to_le_bytes());
         header[60..64].copy_from_slice(&self.aversion.to_le_bytes());

@@ -6,8 +6,8 @@ use super::keeper::ListRequest;
 
 macro_rules! ops {
     ($($(#[$doc:meta])* $name:ident = $code:literal $text:literal,)*) => {
-        /// The operation codes of ZooKeeper's protocol. The code of an operation that changes the tree also serves as its command
-        /// kind.
+        /// The operation codes of ZooKeeper's protocol. The code of an operation that changes the
+        /// tree also serves as its command kind.
         pub mod op {
             $($(#[$doc])* pub const $name: i32 = $code;)*
 
@@ -70,42 +70,50 @@ ops! {
 /// Recovers a client's opcode from a command kind, which holds only the opcode's lowest byte.
 pub fn opcode_of(kind: u8) -> i32 {
     let keeper_op = i32::from(kind) + 256;
-    if (op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).contains(&keeper_op) { keeper_op } else { kind.into() }
+    if (op::CHECK_NOT_EXISTS..=op::TRY_REMOVE).contains(&keeper_op) {
+        keeper_op
+    } else {
+        kind.into()
+    }
 }
 
 /// The kinds of commands that only the server generates.
 pub mod kind {
-    /// Opens a session. Payload: the timeout in milliseconds (i32), followed by the byte 1 if `Session::has_secret` is set. The
-    /// reply holds the new session's id and timeout.
+    /// Opens a session. Payload: the timeout in milliseconds (i32), followed by the byte 1 if
+    /// `Session::has_secret` is set. The reply holds the new session's id and timeout.
     pub const OPEN_SESSION: u8 = 200;
-    /// Moves a session to the edge that sent the command. Payload: the session id, followed by the payload of `OPEN_SESSION`.
+    /// Moves a session to the edge that sent the command. Payload: the session id, followed by the
+    /// payload of `OPEN_SESSION`.
     pub const ATTACH_SESSION: u8 = 201;
     /// Closes the session named in the command's envelope, at its client's request. No payload.
     pub const CLOSE_SESSION: u8 = 202;
     /// Expires a session that has timed out on the leader. Payload: session id, i64.
     pub const EXPIRE_SESSION: u8 = 203;
-    /// Removes a container znode that has become empty, or a TTL znode that has expired. Payload: its path.
+    /// Removes a container znode that has become empty, or a TTL znode that has expired. Payload:
+    /// its path.
     pub const REAP: u8 = 204;
-    /// Updates `/zookeeper/config` after a membership change. Payload: the text without the final version line, which
-    /// `apply_config` adds.
+    /// Updates `/zookeeper/config` after a membership change. Payload: the text without the final
+    /// version line, which `apply_config` adds.
     pub const CONFIG: u8 = 205;
     /// Changes the realm's settings. Payload: `Settings` as a byte.
     pub const SETTINGS: u8 = 206;
-    /// Announces the address at which the sending node serves clients, for `/zookeeper/config`. Payload: the address as text.
+    /// Announces the address at which the sending node serves clients, for `/zookeeper/config`.
+    /// Payload: the address as text.
     pub const ANNOUNCE: u8 = 207;
-    /// Turns the local session named in the command's envelope into a replicated session. Payload: as for `OPEN_SESSION`.
+    /// Turns the local session named in the command's envelope into a replicated session. Payload:
+    /// as for `OPEN_SESSION`.
     pub const UPGRADE_SESSION: u8 = 208;
-    /// Sets the secret for session passwords, unless it is already set. Payload: 32 random bytes. The reply holds the current
-    /// secret. Requires the feature level `LIMITS_LEVEL`.
+    /// Sets the secret for session passwords, unless it is already set. Payload: 32 random bytes.
+    /// The reply holds the current secret. Requires the feature level `LIMITS_LEVEL`.
     pub const SECRET: u8 = 209;
 }
 
 /// Error codes of the protocol.
 pub mod code {
     pub const OK: i32 = 0;
-    /// A general server error. Also used for a full disk, which has no code of its own. All clients know this code, and no client
-    /// retries automatically after it. kazoo and old Java clients disconnect on codes that they do not know, such as
-    /// `QUOTA_EXCEEDED`.
+    /// A general server error. Also used for a full disk, which has no code of its own. All clients
+    /// know this code, and no client retries automatically after it. kazoo and old Java clients
+    /// disconnect on codes that they do not know, such as `QUOTA_EXCEEDED`.
     pub const SYSTEM_ERROR: i32 = -1;
     pub const RUNTIME_INCONSISTENCY: i32 = -2;
     /// A read needs znodes that are lost.
@@ -132,14 +140,19 @@ pub mod code {
     pub const QUOTA_EXCEEDED: i32 = -125;
 }
 
-/// Whether a client's command can grow the tree, because it is or contains a create, `setData` or `setACL`.
+/// Whether a client's command can grow the tree, because it is or contains a create, `setData` or
+/// `setACL`.
 pub fn adds_data(kind: u8, payload: &[u8]) -> bool {
     use op::*;
-    let is_growing = |change: &Change<'_>| matches!(change, Change::Create(_) | Change::SetData(_) | Change::SetAcl(_));
+    let is_growing = |change: &Change<'_>| {
+        matches!(change, Change::Create(_) | Change::SetData(_) | Change::SetAcl(_))
+    };
     match opcode_of(kind) {
-        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | CREATE_IF_NOT_EXISTS | SET_DATA | SET_ACL => true,
+        CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL | CREATE_IF_NOT_EXISTS | SET_DATA
+        | SET_ACL => true,
         MULTI => AuthIds::take(payload).is_some_and(|(_, record)| {
-            MultiOps::new(record).any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_growing(&change)))
+            MultiOps::new(record)
+                .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_growing(&change)))
         }),
         _ => false,
     }
@@ -159,7 +172,8 @@ pub struct Create<'a> {
     pub ttl: i64,
 }
 
-/// The request record of `delete` and `check`: a path and the expected version, or -1 for any version.
+/// The request record of `delete` and `check`: a path and the expected version, or -1 for any
+/// version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionedPath<'a> {
     pub path: Option<&'a [u8]>,
@@ -199,34 +213,44 @@ pub enum Change<'a> {
     CheckAbsent(VersionedPath<'a>),
     /// Like `Check`, but also compares the fields of the Stat that are not -1.
     CheckStat(VersionedPath<'a>, Stat),
-    /// Like `Delete`, but succeeds without effect if the znode is missing, has another version or has children.
+    /// Like `Delete`, but succeeds without effect if the znode is missing, has another version or
+    /// has children.
     TryDelete(VersionedPath<'a>),
     /// Deletes a znode and its descendants, unless their number exceeds the given limit.
     DeleteTree(Option<&'a [u8]>, u32),
 }
 
 impl<'a> Change<'a> {
-    /// Decodes the request record for an opcode. Returns `None` if the opcode is not a single write or check.
+    /// Decodes the request record for an opcode. Returns `None` if the opcode is not a single write
+    /// or check.
     pub fn read(opcode: i32, reader: &mut Reader<'a>) -> Result<Option<Change<'a>>> {
-        let read_target = |reader: &mut Reader<'a>| Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? });
+        let read_target = |reader: &mut Reader<'a>| {
+            Ok(VersionedPath { path: reader.bytes()?, version: reader.i32()? })
+        };
         Ok(Some(match opcode {
-            op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL | op::CREATE_IF_NOT_EXISTS => {
-                Change::Create(Create {
-                    op: opcode,
-                    path: reader.bytes()?,
-                    data: reader.bytes()?,
-                    acl: reader.acl_vector()?,
-                    flags: reader.i32()?,
-                    ttl: if opcode == op::CREATE_TTL { reader.i64()? } else { -1 },
-                })
-            }
+            op::CREATE
+            | op::CREATE2
+            | op::CREATE_CONTAINER
+            | op::CREATE_TTL
+            | op::CREATE_IF_NOT_EXISTS => Change::Create(Create {
+                op: opcode,
+                path: reader.bytes()?,
+                data: reader.bytes()?,
+                acl: reader.acl_vector()?,
+                flags: reader.i32()?,
+                ttl: if opcode == op::CREATE_TTL { reader.i64()? } else { -1 },
+            }),
             op::DELETE => Change::Delete(read_target(reader)?),
-            op::SET_DATA => {
-                Change::SetData(SetData { path: reader.bytes()?, data: reader.bytes()?, version: reader.i32()? })
-            }
-            op::SET_ACL => {
-                Change::SetAcl(SetAcl { path: reader.bytes()?, acl: reader.acl_vector()?, version: reader.i32()? })
-            }
+            op::SET_DATA => Change::SetData(SetData {
+                path: reader.bytes()?,
+                data: reader.bytes()?,
+                version: reader.i32()?,
+            }),
+            op::SET_ACL => Change::SetAcl(SetAcl {
+                path: reader.bytes()?,
+                acl: reader.acl_vector()?,
+                version: reader.i32()?,
+            }),
             op::CHECK => Change::Check(read_target(reader)?),
             op::CHECK_NOT_EXISTS => Change::CheckAbsent(read_target(reader)?),
             op::CHECK_STAT => Change::CheckStat(read_target(reader)?, Stat::read(reader)?),
@@ -272,7 +296,9 @@ impl<'a> MultiOp<'a> {
     pub fn path(&self) -> Option<&'a [u8]> {
         match self {
             MultiOp::Change(change) => change.path(),
-            MultiOp::GetData(read) | MultiOp::GetChildren(read) | MultiOp::Exists(read) => read.path,
+            MultiOp::GetData(read) | MultiOp::GetChildren(read) | MultiOp::Exists(read) => {
+                read.path
+            }
             MultiOp::List(listing) => listing.target.path,
         }
     }
@@ -289,7 +315,8 @@ impl<'a> MultiOp<'a> {
     }
 }
 
-/// An iterator over a multi's operations. It ends at the multi's end marker, or after the first error.
+/// An iterator over a multi's operations. It ends at the multi's end marker, or after the first
+/// error.
 pub struct MultiOps<'a> {
     reader: Reader<'a>,
     is_read: Option<bool>,
@@ -306,8 +333,8 @@ impl<'a> MultiOps<'a> {
         self.reader.rest()
     }
 
-    /// Validates a whole multi before any part is executed. Returns true if its parts are reads, and false if they are changes or
-    /// it has none.
+    /// Validates a whole multi before any part is executed. Returns true if its parts are reads,
+    /// and false if they are changes or it has none.
     pub fn check(record: &'a [u8]) -> Result<bool> {
         let mut parts = MultiOps::new(record);
         for part in &mut parts {
@@ -331,10 +358,13 @@ impl<'a> MultiOps<'a> {
                 MultiOp::List(ListRequest::read(opcode, &mut self.reader)?)
             }
             op::SET_ACL => return Err(DecodeError::BadMultiOp(opcode)),
-            _ => match Change::read(opcode, &mut self.reader)?.ok_or(DecodeError::BadMultiOp(opcode))? {
+            _ => match Change::read(opcode, &mut self.reader)?
+                .ok_or(DecodeError::BadMultiOp(opcode))?
+            {
                 // ZooKeeper rejects invalid flags, a null ACL and a null path during decoding.
                 Change::Create(create)
-                    if create.op != op::CREATE_TTL && (!(0..=4).contains(&create.flags) || create.acl.is_none()) =>
+                    if create.op != op::CREATE_TTL
+                        && (!(0..=4).contains(&create.flags) || create.acl.is_none()) =>
                 {
                     return Err(DecodeError::BadMultiOp(opcode));
                 }

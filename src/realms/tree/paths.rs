@@ -1,11 +1,13 @@
 //! Validates paths and converts them to table keys.
 //!
-//! A znode's key is its parent's path, a zero byte, and its name. The root's parent is the empty path. Paths contain no zero
-//! bytes, so keys are unique and siblings are adjacent. A znode's descendants form two ranges of keys: its children, and the keys
-//! that start with its path and a slash.
+//! A znode's key is its parent's path, a zero byte, and its name. The root's parent is the empty
+//! path. Paths contain no zero bytes, so keys are unique and siblings are adjacent. A znode's
+//! descendants form two ranges of keys: its children, and the keys that start with its path and a
+//! slash.
 
-/// Writes the table key of a path into `key`. The key is the path with its last slash replaced by a zero byte. The path must be
-/// empty or start with a slash, and `key` must have the path's length, or length 1 for the empty path.
+/// Writes the table key of a path into `key`. The key is the path with its last slash replaced by a
+/// zero byte. The path must be empty or start with a slash, and `key` must have the path's length,
+/// or length 1 for the empty path.
 pub fn fill_key(path: &[u8], key: &mut [u8]) {
     if let Some(slash) = path.iter().rposition(|&b| b == b'/') {
         key.copy_from_slice(path);
@@ -15,7 +17,8 @@ pub fn fill_key(path: &[u8], key: &mut [u8]) {
     }
 }
 
-/// Splits a path into parent and name. "/a/b" gives "/a" and "b", and "/a" gives "" and "a". The root gives two empty strings.
+/// Splits a path into parent and name. "/a/b" gives "/a" and "b", and "/a" gives "" and "a". The
+/// root gives two empty strings.
 pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|&b| b == b'/') {
         Some(index) => (&path[..index], &path[index + 1..]),
@@ -44,9 +47,14 @@ pub fn children_prefix(path: &[u8]) -> Vec<u8> {
     [if is_root(path) { &[] } else { path }, &[0]].concat()
 }
 
-/// The prefixes of the keys of a znode's descendants. Scanning them in this order visits each znode after its parent.
+/// The prefixes of the keys of a znode's descendants. Scanning them in this order visits each znode
+/// after its parent.
 pub fn descendant_prefixes(path: &[u8]) -> Vec<Vec<u8>> {
-    if is_root(path) { vec![Vec::new()] } else { vec![children_prefix(path), [path, b"/"].concat()] }
+    if is_root(path) {
+        vec![Vec::new()]
+    } else {
+        vec![children_prefix(path), [path, b"/"].concat()]
+    }
 }
 
 /// Whether a path names the root. ZooKeeper accepts both "" and "/".
@@ -79,8 +87,8 @@ fn is_valid_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
 }
 
-/// Whether a path may contain this character. ZooKeeper checks UTF-16 code units, so it also rejects every character that needs a
-/// surrogate pair.
+/// Whether a path may contain this character. ZooKeeper checks UTF-16 code units, so it also
+/// rejects every character that needs a surrogate pair.
 fn is_allowed_char(c: char) -> bool {
     !matches!(c as u32, 0..=0x1f | 0x7f..=0x9f | 0xd800..=0xf8ff | 0xfff0..)
 }
@@ -95,7 +103,8 @@ mod tests {
             assert!(is_valid(path.as_bytes()), "{path:?}");
         }
         let malformed_paths = ["", "a", "/a/", "//", "/a//b", "/.", "/a/..", "/a/../b"];
-        let forbidden_characters = ["/a\0", "/a\u{1}", "/\u{7f}", "/\u{85}", "/\u{e000}", "/\u{fff0}", "/\u{1f600}"];
+        let forbidden_characters =
+            ["/a\0", "/a\u{1}", "/\u{7f}", "/\u{85}", "/\u{e000}", "/\u{fff0}", "/\u{1f600}"];
         for path in malformed_paths.into_iter().chain(forbidden_characters) {
             assert!(!is_valid(path.as_bytes()), "{path:?}");
         }
@@ -112,7 +121,8 @@ mod tests {
             keys.push(key);
         }
         keys.sort();
-        let sorted_keys: Vec<_> = keys.iter().map(|k| String::from_utf8_lossy(k).replace('\0', "|")).collect();
+        let sorted_keys: Vec<_> =
+            keys.iter().map(|k| String::from_utf8_lossy(k).replace('\0', "|")).collect();
         assert_eq!(sorted_keys, ["|", "|a", "|a-b", "/a|b", "/a|c", "/a-b|c", "/a/b|c"]);
     }
 }

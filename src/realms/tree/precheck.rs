@@ -1,6 +1,7 @@
-//! Decides whether a client's write has to be logged. The precheck evaluates the write on the current state, and stops at the
-//! first change that the client has permission to make. Only a write with such a change is logged. Any other write fails or
-//! changes nothing, so the precheck returns the reply that applying it would give.
+//! Decides whether a client's write has to be logged. The precheck evaluates the write on the
+//! current state, and stops at the first change that the client has permission to make. Only a
+//! write with such a change is logged. Any other write fails or changes nothing, so the precheck
+//! returns the reply that applying it would give.
 
 use quorate_base::Nanos;
 
@@ -12,8 +13,8 @@ use super::store::table;
 use super::{Tree, keeper, multi, paths, work};
 use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// Encodes the record of the query `internal_op::PRECHECK`. `level` is the current feature level. `opcode` and `record` are the
-/// client's write.
+/// Encodes the record of the query `internal_op::PRECHECK`. `level` is the current feature level.
+/// `opcode` and `record` are the client's write.
 pub fn encode_record(level: u16, opcode: i32, record: &[u8]) -> Vec<u8> {
     [&i32::from(level).to_be_bytes(), &opcode.to_be_bytes(), record].concat()
 }
@@ -23,7 +24,8 @@ pub(super) fn decode_record(record: &[u8]) -> Result<(u16, i32, &[u8]), DecodeEr
     Ok((reader.i32()? as u16, reader.i32()?, reader.rest()))
 }
 
-/// Decodes the response to a precheck. Returns the write's reply, or `None` if the write has to be logged.
+/// Decodes the response to a precheck. Returns the write's reply, or `None` if the write has to be
+/// logged.
 pub fn decode_reply(response: &[u8]) -> Option<&[u8]> {
     match response.get(8..) {
         Some([0, 0, 0, 0]) => None,
@@ -33,13 +35,14 @@ pub fn decode_reply(response: &[u8]) -> Option<&[u8]> {
 }
 
 impl Tree {
-    /// Whether any znode has an ACL other than the two built-in ACLs, which treat all clients alike.
+    /// Whether any znode has an ACL other than the two built-in ACLs, which treat all clients
+    /// alike.
     pub fn has_acls(&self) -> bool {
         !self.store.tables[table::ACLS].is_empty()
     }
 
-    /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be logged. Returns false if the
-    /// precheck needs another turn.
+    /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be
+    /// logged. Returns false if the precheck needs another turn.
     pub(super) fn precheck(
         &self,
         session: u64,
@@ -63,7 +66,8 @@ impl Tree {
             op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
-                let change = Change::read(opcode, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(opcode))?;
+                let change = Change::read(opcode, &mut Reader::new(record))?
+                    .ok_or(DecodeError::BadMultiOp(opcode))?;
                 (self.check_change(&request, &change), change.path())
             }
         };
@@ -94,7 +98,9 @@ impl Tree {
             out.put_i32(code::OK);
         }
         while let Some(part) = parts.next() {
-            let MultiOp::Change(change) = part? else { return Err(DecodeError::BadMultiOp(op::GET_DATA)) };
+            let MultiOp::Change(change) = part? else {
+                return Err(DecodeError::BadMultiOp(op::GET_DATA));
+            };
             let work_before = self.store.work.read();
             let result = match cursor.bytes > work::MULTI_MAX {
                 true => Err(code::BAD_ARGUMENTS),
@@ -112,7 +118,13 @@ impl Tree {
                     *visits = visits.saturating_sub(remaining_parts / 8);
                     out.truncate(start + 8);
                     let part_count = failed_index + 1 + remaining_parts as i32;
-                    multi::write_failed(part_count, failed_index, err, change.path().unwrap_or_default(), out);
+                    multi::write_failed(
+                        part_count,
+                        failed_index,
+                        err,
+                        change.path().unwrap_or_default(),
+                        out,
+                    );
                     return Ok(true);
                 }
             }
@@ -129,11 +141,13 @@ impl Tree {
         Ok(true)
     }
 
-    /// Returns true if the client is permitted to change the tree with this operation, and false if the operation succeeds
-    /// without changing anything. Reports the same errors as `Tree::apply_write`, in the same order.
+    /// Returns true if the client is permitted to change the tree with this operation, and false if
+    /// the operation succeeds without changing anything. Reports the same errors as
+    /// `Tree::apply_write`, in the same order.
     fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
-        let check_permission =
-            |path, perms| self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true);
+        let check_permission = |path, perms| {
+            self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true)
+        };
         let validate_acl = |acl| acl::normalize(acl, request.ids, request.level, &mut Vec::new());
         let path = change.path().unwrap_or_default();
         match change {
@@ -148,9 +162,13 @@ impl Tree {
             },
             _ if !paths::is_valid(path) => Err(code::BAD_ARGUMENTS),
             Change::SetData(_) => check_permission(path, perm::WRITE),
-            Change::SetAcl(set) => validate_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN)),
+            Change::SetAcl(set) => {
+                validate_acl(set.acl).and_then(|()| check_permission(path, perm::ADMIN))
+            }
             Change::Check(check) => self.check(request, check).map(|_| false),
-            Change::CheckAbsent(check) => keeper::check_not_exists_result(self.check(request, check)).map(|()| false),
+            Change::CheckAbsent(check) => {
+                keeper::check_not_exists_result(self.check(request, check)).map(|()| false)
+            }
             Change::CheckStat(check, stat) => self.check_stat(request, check, stat).map(|_| false),
             Change::DeleteTree(..) if paths::is_builtin(path) => Err(code::BAD_ARGUMENTS),
             Change::DeleteTree(..) => {

@@ -1,5 +1,5 @@
-//! Prefetches the znodes that upcoming commands and queries will look up: into the CPU cache, or from disk if their leaves are
-//! evicted. Nearly every request record starts with its path.
+//! Prefetches the znodes that upcoming commands and queries will look up: into the CPU cache, or
+//! from disk if their leaves are evicted. Nearly every request record starts with its path.
 
 use quorate_state::table::{LeafPrefetcher, ScanRange};
 use quorate_state::{Command, PrefetchSet};
@@ -16,7 +16,8 @@ use super::{Tree, paths, precheck};
 const PREFETCH_NODES_MAX: usize = 1000;
 
 impl Tree {
-    /// Warms the CPU cache with the znode that each payload names. `extract_record` returns a payload's request record.
+    /// Warms the CPU cache with the znode that each payload names. `extract_record` returns a
+    /// payload's request record.
     pub(super) fn prefetch_keys<'a>(
         &mut self,
         payloads: &[&'a [u8]],
@@ -45,13 +46,18 @@ impl Tree {
             kind::CLOSE_SESSION | kind::EXPIRE_SESSION => ended_session(command).unwrap_or(0),
             kind::REAP => return prefetch_with_parent(payload, prefetcher),
             kind if i32::from(kind) == op::MULTI => {
-                // Skip the parts that the unfinished multi has already executed. If `command` is a later multi in the log, this
-                // offset is wrong, but that only makes the prefetch less effective.
+                // Skip the parts that the unfinished multi has already executed. If `command` is a
+                // later multi in the log, this offset is wrong, but that only makes the prefetch
+                // less effective.
                 let offset = match &self.execution {
                     Some(Execution { task: Task::Multi(multi), .. }) => multi.next_part_offset,
                     _ => 0,
                 };
-                return prefetch_write(op::MULTI, record.get(offset..).unwrap_or_default(), prefetcher);
+                return prefetch_write(
+                    op::MULTI,
+                    record.get(offset..).unwrap_or_default(),
+                    prefetcher,
+                );
             }
             kind => return prefetch_write(kind.into(), record, prefetcher),
         };
@@ -74,11 +80,16 @@ impl Tree {
         }
         let Some(path) = first_path(record) else { return };
         prefetch_node(path, prefetcher);
-        if matches!(opcode, Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA)) {
-            let [from, end] = [0, 1].map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
+        if matches!(
+            opcode,
+            Ok(op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA)
+        ) {
+            let [from, end] = [0, 1]
+                .map(|byte| [if paths::is_root(path) { &[] } else { path }, &[byte]].concat());
             // Prefetch only the start of the listing. A long listing continues on a read view.
             let node_count = 2 * self.store.tables[table::NODES].visit_limit(PREFETCH_NODES_MAX);
-            prefetcher.add_range(ScanRange { from: &from, end: Some(&end), reverse: false }, node_count);
+            prefetcher
+                .add_range(ScanRange { from: &from, end: Some(&end), reverse: false }, node_count);
         }
     }
 

@@ -1,4 +1,5 @@
-//! Quotas. Limits and usage are stored in ordinary znodes under `/zookeeper/quota`, where clients write and read them.
+//! Quotas. Limits and usage are stored in ordinary znodes under `/zookeeper/quota`, where clients
+//! write and read them.
 
 use super::node::Node;
 use super::ops::code;
@@ -13,7 +14,8 @@ pub const STATS_NODE: &[u8] = b"zookeeper_stats";
 /// The number of znodes that one turn visits while it counts a new quota's usage.
 const NODES_PER_TURN: usize = 5_000;
 
-/// The parsed data of a quota's `zookeeper_limits` or `zookeeper_stats` znode. A field is -1 if it is not set.
+/// The parsed data of a quota's `zookeeper_limits` or `zookeeper_stats` znode. A field is -1 if it
+/// is not set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaStats {
     count: i64,
@@ -24,7 +26,8 @@ pub struct QuotaStats {
 
 impl QuotaStats {
     pub fn parse(text: &[u8]) -> QuotaStats {
-        let mut usage = QuotaStats { count: -1, bytes: -1, count_hard_limit: -1, byte_hard_limit: -1 };
+        let mut usage =
+            QuotaStats { count: -1, bytes: -1, count_hard_limit: -1, byte_hard_limit: -1 };
         for pair in text.split(|&b| b == b',' || b == b';').filter(|pair| !pair.is_empty()) {
             let mut parts = pair.split(|&b| b == b'=');
             let key = parts.next().unwrap_or_default();
@@ -41,13 +44,15 @@ impl QuotaStats {
         usage
     }
 
-    /// Formats the data of a limits or stats znode. Older ZooKeeper releases can parse only this exact format: count first, bytes
-    /// second, and an extra "=" before the hard limits.
+    /// Formats the data of a limits or stats znode. Older ZooKeeper releases can parse only this
+    /// exact format: count first, bytes second, and an extra "=" before the hard limits.
     fn encode(&self) -> Vec<u8> {
         let mut text = format!("count={},bytes={}", self.count, self.bytes);
         if self.byte_hard_limit != -1 || self.count_hard_limit != -1 {
             text.push('=');
-            for (name, value) in [("byteHardLimit", self.byte_hard_limit), ("countHardLimit", self.count_hard_limit)] {
+            for (name, value) in
+                [("byteHardLimit", self.byte_hard_limit), ("countHardLimit", self.count_hard_limit)]
+            {
                 if value != -1 {
                     text += &format!(";{name}={value}");
                 }
@@ -57,7 +62,8 @@ impl QuotaStats {
     }
 }
 
-/// If `node` is the path of a quota's limits znode, returns the path to which the quota applies. The root cannot have a quota.
+/// If `node` is the path of a quota's limits znode, returns the path to which the quota applies.
+/// The root cannot have a quota.
 pub fn limited_path(node: &[u8]) -> Option<&[u8]> {
     target_path(node, LIMITS_NODE)
 }
@@ -100,8 +106,9 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     let (Some(limits), Some(stats)) = (read_stats(LIMITS_NODE), read_stats(STATS_NODE)) else {
         return Ok(());
     };
-    let exceeds_limit =
-        |delta: i64, usage: i64, limit: i64| delta != 0 && limit > -1 && usage.wrapping_add(delta) > limit;
+    let exceeds_limit = |delta: i64, usage: i64, limit: i64| {
+        delta != 0 && limit > -1 && usage.wrapping_add(delta) > limit
+    };
     if exceeds_limit(count, stats.count, limits.count_hard_limit)
         || exceeds_limit(bytes, stats.bytes, limits.byte_hard_limit)
     {
@@ -110,7 +117,8 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     Ok(())
 }
 
-/// The progress of counting a new quota's usage. The count starts when the quota's stats znode is created.
+/// The progress of counting a new quota's usage. The count starts when the quota's stats znode is
+/// created.
 pub struct UsageScan {
     stats_path: Vec<u8>,
     /// The size of the stats znode's own data.
@@ -118,11 +126,12 @@ pub struct UsageScan {
     cursor: QueryCursor,
 }
 
-/// Continues the initial count of a new quota's usage, which must finish before any other change. Returns false if the count
-/// needs another turn.
+/// Continues the initial count of a new quota's usage, which must finish before any other change.
+/// Returns false if the count needs another turn.
 pub fn count_step(store: &mut Store) -> bool {
     let Some(mut scan) = store.usage_scan.take() else { return true };
-    let target = target_path(&scan.stats_path, STATS_NODE).expect("only a stats znode starts a scan");
+    let target =
+        target_path(&scan.stats_path, STATS_NODE).expect("only a stats znode starts a scan");
     let mut visits = NODES_PER_TURN;
     if !store.count_descendants(target, &mut scan.cursor, &mut visits) {
         store.spend(usize::MAX);
@@ -134,17 +143,24 @@ pub fn count_step(store: &mut Store) -> bool {
     store.work.add(count * work::COUNT_COST);
     store.spend((NODES_PER_TURN - visits) * WRITES_PER_TURN / NODES_PER_TURN);
     let (count, bytes) = root_bytes.map_or((0, 0), |root_bytes| (count + 1, bytes + root_bytes));
-    let usage = QuotaStats { count: count as i64, bytes: bytes as i64, count_hard_limit: -1, byte_hard_limit: -1 };
+    let usage = QuotaStats {
+        count: count as i64,
+        bytes: bytes as i64,
+        count_hard_limit: -1,
+        byte_hard_limit: -1,
+    };
     write_stats(store, &scan.stats_path, &usage);
     add_usage(store, &scan.stats_path, scan.bytes, 1);
     true
 }
 
-/// Adds `bytes` and `count` znodes to the usage of the quota that covers `path`. If `path` is a new stats znode, starts to count
-/// that quota's usage instead. An update changes no version or zxid of the stats znode, and fires no watches.
+/// Adds `bytes` and `count` znodes to the usage of the quota that covers `path`. If `path` is a new
+/// stats znode, starts to count that quota's usage instead. An update changes no version or zxid of
+/// the stats znode, and fires no watches.
 pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     if count > 0 && target_path(path, STATS_NODE).is_some() {
-        store.usage_scan = Some(UsageScan { stats_path: path.to_vec(), bytes, cursor: QueryCursor::default() });
+        store.usage_scan =
+            Some(UsageScan { stats_path: path.to_vec(), bytes, cursor: QueryCursor::default() });
     } else {
         add_usage(store, path, bytes, count);
     }
@@ -155,7 +171,8 @@ fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     let stats_path = node_path(quota_root, STATS_NODE);
     let Some(node) = store.node(&stats_path) else { return };
     let mut usage = parse(store, node);
-    // Clients can write any number to the stats znode, so the sums may overflow. They wrap, as in ZooKeeper.
+    // Clients can write any number to the stats znode, so the sums may overflow. They wrap, as in
+    // ZooKeeper.
     usage.count = usage.count.wrapping_add(count);
     usage.bytes = usage.bytes.wrapping_add(bytes);
     write_stats(store, &stats_path, &usage);

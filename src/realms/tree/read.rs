@@ -4,8 +4,9 @@
 //! query    = session u64, ids (`AuthIds`), opcode i32, the client's record
 //! response = zxid i64, err i32, body
 //! ```
-//! The door consumes the response to `setWatches` itself. That response has one byte per path, in request order: the type of the
-//! missed event, or 0. A `NO_AUTH` response includes the denied path (see `acl::append_denied_path`).
+//! The door consumes the response to `setWatches` itself. That response has one byte per path, in
+//! request order: the type of the missed event, or 0. A `NO_AUTH` response includes the denied path
+//! (see `acl::append_denied_path`).
 
 use super::acl::{self, AuthIds, perm};
 use super::jute::{Reader, Write, strings};
@@ -32,10 +33,11 @@ pub mod internal_op {
     pub const STATS: i32 = 1001;
     /// Lists sessions and their ephemeral znodes for the four-letter command `dump`.
     pub const DUMP: i32 = 1002;
-    /// Reads `/zookeeper/config` for a `reconfig`. The response holds whether the client may write that znode, its data and its
-    /// `Stat`.
+    /// Reads `/zookeeper/config` for a `reconfig`. The response holds whether the client may write
+    /// that znode, its data and its `Stat`.
     pub const CONFIG: i32 = 1003;
-    /// A `multiRead` with ClickHouse Keeper's response format, in which a failed part keeps its opcode and has no body.
+    /// A `multiRead` with ClickHouse Keeper's response format, in which a failed part keeps its
+    /// opcode and has no body.
     pub const KEEPER_MULTI_READ: i32 = 1004;
     /// Returns the secret for session passwords, which is empty if it has not been set.
     pub const SECRET: i32 = 1005;
@@ -46,14 +48,17 @@ pub mod internal_op {
 /// The fixed cost of a query, expressed as a number of visited records.
 const QUERY_BASE_VISITS: usize = 2;
 
-/// The maximum size of a query's response. Clients and the output buffer of a connection have lower limits of their own.
+/// The maximum size of a query's response. Clients and the output buffer of a connection have lower
+/// limits of their own.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// A `multiRead` fails if a part would begin after this many bytes of results. A small request can repeat a large znode.
+/// A `multiRead` fails if a part would begin after this many bytes of results. A small request can
+/// repeat a large znode.
 const MULTI_READ_BYTES_MAX: usize = 8 << 20;
 
-/// A `multiRead` fails once it has scanned more znodes than this. In a large tree, the limit rises to three times the number of
-/// znodes, because one listing with names, `Stat`s and data scans its znodes three times.
+/// A `multiRead` fails once it has scanned more znodes than this. In a large tree, the limit rises
+/// to three times the number of znodes, because one listing with names, `Stat`s and data scans its
+/// znodes three times.
 const SCANNED_NODES_MAX: u64 = 500_000;
 
 /// A query before it is encoded.
@@ -75,7 +80,12 @@ impl Query<'_> {
 }
 
 impl Tree {
-    pub(super) fn execute_query(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+    pub(super) fn execute_query(
+        &self,
+        query: &[u8],
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Progress {
         let start_len = out.len();
         let mut cursor = budget.resume.take().unwrap_or_else(|| {
             out.put_i64(self.zxid as i64);
@@ -83,7 +93,8 @@ impl Tree {
             QueryCursor { response_offset: start_len, ..QueryCursor::default() }
         });
         let start = cursor.response_offset;
-        let reserved_visits = budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
+        let reserved_visits =
+            budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
         budget.visits -= reserved_visits;
         let work_start = self.store.work.read();
         let mut result = self.try_execute_query(query, &mut cursor, &mut budget.visits, out);
@@ -93,7 +104,10 @@ impl Tree {
         if out.len() - start > RESPONSE_BYTES_MAX {
             result = Err(code::SYSTEM_ERROR);
         }
-        budget.spend(QUERY_BASE_VISITS + self.store.work.visits_since(work_start), out.len().saturating_sub(start_len));
+        budget.spend(
+            QUERY_BASE_VISITS + self.store.work.visits_since(work_start),
+            out.len().saturating_sub(start_len),
+        );
         let error_code = match result {
             Ok(true) => return Progress::Done,
             Ok(false) => {
@@ -106,7 +120,8 @@ impl Tree {
         out.put_i32(error_code);
         if error_code == code::NO_AUTH {
             // Every request record that can be denied starts with its path.
-            let path = Tree::query_record(query).and_then(|record| Reader::new(record).bytes().ok().flatten());
+            let path = Tree::query_record(query)
+                .and_then(|record| Reader::new(record).bytes().ok().flatten());
             acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Progress::Done
@@ -136,20 +151,36 @@ impl Tree {
             op::GET_DATA => self.get_data(read_watched_path(&mut reader)?, ids, out)?,
             op::GET_CHILDREN | op::GET_CHILDREN2 => {
                 let path = read_watched_path(&mut reader)?;
-                let Some(node) = self.get_children(path, ids, cursor, visits, out)? else { return Ok(false) };
+                let Some(node) = self.get_children(path, ids, cursor, visits, out)? else {
+                    return Ok(false);
+                };
                 if opcode == op::GET_CHILDREN2 {
                     node.stat().write(out);
                 }
             }
-            op::GET_ACL => self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out)?,
+            op::GET_ACL => {
+                self.get_acl(reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?, ids, out)?
+            }
             op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-                return self.list(&ListRequest::read(opcode, &mut reader)?, ids, cursor, visits, out);
+                return self.list(
+                    &ListRequest::read(opcode, &mut reader)?,
+                    ids,
+                    cursor,
+                    visits,
+                    out,
+                );
             }
             op::MULTI_READ | internal_op::KEEPER_MULTI_READ => {
                 return self.multi_read(opcode, reader.rest(), ids, cursor, visits, out);
             }
             op::GET_EPHEMERALS => {
-                return Ok(self.get_ephemerals(session, reader.bytes()?.unwrap_or_default(), cursor, visits, out));
+                return Ok(self.get_ephemerals(
+                    session,
+                    reader.bytes()?.unwrap_or_default(),
+                    cursor,
+                    visits,
+                    out,
+                ));
             }
             op::GET_ALL_CHILDREN_NUMBER => {
                 let path = reader.bytes()?.ok_or(code::MARSHALLING_ERROR)?;
@@ -157,7 +188,8 @@ impl Tree {
                 if !self.store.count_descendants(path, cursor, visits) {
                     return Ok(false);
                 }
-                // For the empty path, the count covers every path that starts with "/", including the root.
+                // For the empty path, the count covers every path that starts with "/", including
+                // the root.
                 let root_count = u64::from(path.is_empty());
                 out.put_i32((cursor.count + root_count) as i32);
             }
@@ -167,8 +199,12 @@ impl Tree {
                 self.write_missed_events(opcode, &mut reader, ids, out)?;
                 *visits = visits.saturating_sub(out.len() - start_len);
             }
-            internal_op::STATS => out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened()),
-            internal_op::PRECHECK => return Ok(self.precheck(session, ids, reader.rest(), cursor, visits, out)?),
+            internal_op::STATS => {
+                out.extend_from_slice(self.stats().map(u64::to_be_bytes).as_flattened())
+            }
+            internal_op::PRECHECK => {
+                return Ok(self.precheck(session, ids, reader.rest(), cursor, visits, out)?);
+            }
             internal_op::SECRET => out.extend_from_slice(self.secret()),
             internal_op::DUMP => self.dump(out),
             internal_op::CONFIG => {
@@ -182,7 +218,12 @@ impl Tree {
         Ok(true)
     }
 
-    pub(super) fn authorized_node(&self, path: &[u8], perms: i32, ids: AuthIds<'_>) -> Result<Node<'_>, i32> {
+    pub(super) fn authorized_node(
+        &self,
+        path: &[u8],
+        perms: i32,
+        ids: AuthIds<'_>,
+    ) -> Result<Node<'_>, i32> {
         let node = self.store.node(path).ok_or(code::NO_NODE)?;
         self.check_acl(node.acl(), perms, ids)?;
         Ok(node)
@@ -195,7 +236,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Appends the children's names. Returns the znode when finished, or `None` if the query needs another turn.
+    /// Appends the children's names. Returns the znode when finished, or `None` if the query needs
+    /// another turn.
     fn get_children(
         &self,
         path: &[u8],
@@ -249,7 +291,8 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let part = part?;
             if cursor.key.is_empty() {
-                if cursor.scanned_records > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len())
+                if cursor.scanned_records
+                    > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len())
                     || start_len - cursor.response_offset > MULTI_READ_BYTES_MAX
                 {
                     return Err(code::SYSTEM_ERROR);
@@ -260,10 +303,13 @@ impl Tree {
             let path = part.path().ok_or(code::MARSHALLING_ERROR)?;
             let is_done = match part {
                 MultiOp::GetData(_) => self.get_data(path, ids, out).map(|()| true),
-                MultiOp::Exists(_) => {
-                    self.authorized_node(path, perm::READ, ids).map(|node| node.stat().write(out)).map(|()| true)
+                MultiOp::Exists(_) => self
+                    .authorized_node(path, perm::READ, ids)
+                    .map(|node| node.stat().write(out))
+                    .map(|()| true),
+                MultiOp::GetChildren(_) => {
+                    self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some())
                 }
-                MultiOp::GetChildren(_) => self.get_children(path, ids, cursor, visits, out).map(|node| node.is_some()),
                 MultiOp::List(listing) => self.list(&listing, ids, cursor, visits, out),
                 MultiOp::Change(_) => return Err(code::MARSHALLING_ERROR),
             };
@@ -285,20 +331,23 @@ impl Tree {
             cursor.finished_scans = 0;
             cursor.key.clear();
             let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
-            *visits = visits.saturating_sub(1 + copy_cost + self.store.work.visits_since(work_start));
+            *visits =
+                visits.saturating_sub(1 + copy_cost + self.store.work.visits_since(work_start));
             if self.store.tables[table::NODES].should_pause() {
                 *visits = 0;
             }
         }
         write_end(out);
         if let Some(part_offset) = cursor.denied_part_offset {
-            let path = MultiOps::new(&record[part_offset..]).next().and_then(|part| part.ok()?.path());
+            let path =
+                MultiOps::new(&record[part_offset..]).next().and_then(|part| part.ok()?.path());
             acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Ok(true)
     }
 
-    /// Appends the session's ephemeral paths that start with `prefix`. Returns false if the query needs another turn.
+    /// Appends the session's ephemeral paths that start with `prefix`. Returns false if the query
+    /// needs another turn.
     fn get_ephemerals(
         &self,
         session: u64,
@@ -328,8 +377,9 @@ impl Tree {
         true
     }
 
-    /// Appends one byte for each watch of a reconnected client: the event that the watch has missed since the client's last zxid.
-    /// Events other than deletions are suppressed for znodes that the client may not read.
+    /// Appends one byte for each watch of a reconnected client: the event that the watch has missed
+    /// since the client's last zxid. Events other than deletions are suppressed for znodes that the
+    /// client may not read.
     fn write_missed_events(
         &self,
         opcode: i32,
@@ -346,29 +396,37 @@ impl Tree {
             _ => [&[][..], &[][..]],
         };
         let has_evicted_leaves = self.store.tables[table::NODES].evicted_count() > 0;
-        let metadata_by_path = has_evicted_leaves
-            .then(|| self.store.node_metas([data_watches, exist_watches, child_watches].into_iter().flat_map(strings)));
+        let metadata_by_path = has_evicted_leaves.then(|| {
+            self.store.node_metas(
+                [data_watches, exist_watches, child_watches].into_iter().flat_map(strings),
+            )
+        });
         let find_meta = |path| {
-            metadata_by_path
-                .as_ref()
-                .map_or_else(|| self.node_meta(path).ok(), |metadata_by_path| metadata_by_path.get(path).copied())
+            metadata_by_path.as_ref().map_or_else(
+                || self.node_meta(path).ok(),
+                |metadata_by_path| metadata_by_path.get(path).copied(),
+            )
         };
-        let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
-            Ok(()) => event,
-            Err(_) => event::NONE,
-        };
+        let visible_event =
+            |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
+                Ok(()) => event,
+                Err(_) => event::NONE,
+            };
         out.extend(strings(data_watches).map(|path| match find_meta(path) {
             None => event::DELETED,
-            Some(node) if node.mzxid as i64 > since_zxid => visible_event(&node, event::DATA_CHANGED),
+            Some(node) if node.mzxid as i64 > since_zxid => {
+                visible_event(&node, event::DATA_CHANGED)
+            }
             Some(_) => event::NONE,
         }));
-        out.extend(
-            strings(exist_watches)
-                .map(|path| find_meta(path).map_or(event::NONE, |node| visible_event(&node, event::CREATED))),
-        );
+        out.extend(strings(exist_watches).map(|path| {
+            find_meta(path).map_or(event::NONE, |node| visible_event(&node, event::CREATED))
+        }));
         out.extend(strings(child_watches).map(|path| match find_meta(path) {
             None => event::DELETED,
-            Some(node) if node.pzxid as i64 > since_zxid => visible_event(&node, event::CHILDREN_CHANGED),
+            Some(node) if node.pzxid as i64 > since_zxid => {
+                visible_event(&node, event::CHILDREN_CHANGED)
+            }
             Some(_) => event::NONE,
         }));
         out.extend(persistent_watches.into_iter().flat_map(strings).map(|_| event::NONE));
@@ -393,7 +451,8 @@ impl Tree {
     }
 }
 
-/// Decodes a `WatchedPath` and returns its path. As in ZooKeeper, a null path is a marshalling error.
+/// Decodes a `WatchedPath` and returns its path. As in ZooKeeper, a null path is a marshalling
+/// error.
 fn read_watched_path<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], i32> {
     WatchedPath::read(reader)?.path.ok_or(code::MARSHALLING_ERROR)
 }

@@ -1,5 +1,6 @@
-//! A copy-on-write view of the tree for reads that take more than one turn. Any thread can read the view while writes continue. A
-//! view is cheap to create, but later writes must copy the pages that they touch.
+//! A copy-on-write view of the tree for reads that take more than one turn. Any thread can read the
+//! view while writes continue. A view is cheap to create, but later writes must copy the pages that
+//! they touch.
 
 use std::fmt;
 use std::sync::Arc;
@@ -43,7 +44,8 @@ pub(super) fn is_listing(opcode: i32) -> bool {
 impl Tree {
     /// Returns a view on which to run this query, or `None` if the operation cannot run on a view.
     pub fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
-        is_listing(Tree::query_opcode(query)?).then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
+        is_listing(Tree::query_opcode(query)?)
+            .then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
     }
 
     /// Returns a view for the dashboard, which reads znodes without checking ACLs.
@@ -59,8 +61,14 @@ impl ReadView {
         Some((node, self.tree.store.acl(node.acl())))
     }
 
-    /// Calls `visitor` for the children of a znode whose names sort after `after`, in order, until `visitor` returns false.
-    pub fn children(&self, path: &[u8], after: &[u8], visitor: impl FnMut(&[u8], Node<'_>) -> bool) {
+    /// Calls `visitor` for the children of a znode whose names sort after `after`, in order, until
+    /// `visitor` returns false.
+    pub fn children(
+        &self,
+        path: &[u8],
+        after: &[u8],
+        visitor: impl FnMut(&[u8], Node<'_>) -> bool,
+    ) {
         self.tree.store.children_after(path, after, visitor);
     }
 
@@ -85,16 +93,19 @@ impl ReadView {
             return self.tree.execute_query(query, budget, out);
         }
         let start = budget.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
-        // Use a temporary view, so that the leaves that this turn reads from disk are freed afterwards.
+        // Use a temporary view, so that the leaves that this turn reads from disk are freed
+        // afterwards.
         let tree = Tree::from_store(self.tree.store.view(), self.tree.zxid);
-        loss::catch(OnDamage::Retry, || tree.execute_query(query, budget, out)).unwrap_or_else(|error| {
-            out.truncate(start);
-            budget.resume = None;
-            if error == Unreadable::Repairing {
-                return Progress::Pending;
-            }
-            tree.write_loss_error(out);
-            Progress::Done
-        })
+        loss::catch(OnDamage::Retry, || tree.execute_query(query, budget, out)).unwrap_or_else(
+            |error| {
+                out.truncate(start);
+                budget.resume = None;
+                if error == Unreadable::Repairing {
+                    return Progress::Pending;
+                }
+                tree.write_loss_error(out);
+                Progress::Done
+            },
+        )
     }
 }

@@ -1,7 +1,9 @@
-//! Parses ZooKeeper's server lines, which appear in `zoo.cfg`, `/zookeeper/config` and `reconfig` requests.
+//! Parses ZooKeeper's server lines, which appear in `zoo.cfg`, `/zookeeper/config` and `reconfig`
+//! requests.
 //!
-//! The format is `server.ID=HOST:QUORUM:ELECTION[:ROLE][;[CLIENT_HOST:]CLIENT_PORT]`. If `|` separates several addresses, only
-//! the first is used. quorate uses the quorum port for elections, too.
+//! The format is `server.ID=HOST:QUORUM:ELECTION[:ROLE][;[CLIENT_HOST:]CLIENT_PORT]`. If `|`
+//! separates several addresses, only the first is used. quorate uses the quorum port for elections,
+//! too.
 
 use quorate_base::{Member, NodeId};
 
@@ -31,21 +33,32 @@ impl ServerSpec {
     /// Parses one line. `key` is the text before the first `=`, such as `server.5`.
     pub fn parse(key: &str, value: &str) -> Result<ServerSpec, InvalidServer> {
         let invalid_line_error = |reason| InvalidServer { line: format!("{key}={value}"), reason };
-        let id = key.rsplit('.').next().and_then(|id| id.trim().parse::<u8>().ok()).filter(|id| *id > 0);
+        let id =
+            key.rsplit('.').next().and_then(|id| id.trim().parse::<u8>().ok()).filter(|id| *id > 0);
         let id = id.map(NodeId).ok_or_else(|| invalid_line_error("ids go from 1 to 255"))?;
-        let (peer, client) = value.split_once(';').map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
+        let (peer, client) = value
+            .split_once(';')
+            .map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
         let first_address = peer.split('|').next().unwrap_or_default().trim();
-        let format_error =
-            || invalid_line_error("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
-        let (host, ports) = match first_address.strip_prefix('[').and_then(|v6| v6.split_once("]:")) {
+        let format_error = || {
+            invalid_line_error(
+                "expected HOST:PORT:PORT, optionally followed by :participant or :observer",
+            )
+        };
+        let (host, ports) = match first_address.strip_prefix('[').and_then(|v6| v6.split_once("]:"))
+        {
             Some((host, ports)) => (host, ports),
             None => first_address.split_once(':').ok_or_else(format_error)?,
         };
         let parts: Vec<&str> = ports.split(':').map(str::trim).collect();
         let (ports, is_voter) = match parts[..] {
             [quorum, election] => ([quorum, election], true),
-            [quorum, election, role] if role.eq_ignore_ascii_case("participant") => ([quorum, election], true),
-            [quorum, election, role] if role.eq_ignore_ascii_case("observer") => ([quorum, election], false),
+            [quorum, election, role] if role.eq_ignore_ascii_case("participant") => {
+                ([quorum, election], true)
+            }
+            [quorum, election, role] if role.eq_ignore_ascii_case("observer") => {
+                ([quorum, election], false)
+            }
             _ => return Err(format_error()),
         };
         let [Ok(port), Ok(_)] = ports.map(str::parse::<u16>) else {
@@ -57,7 +70,8 @@ impl ServerSpec {
                 .map(|port| (host.to_owned(), port))
                 .map_err(|_| invalid_line_error("the client port must be a number"))
         });
-        let server = ServerSpec { id, host: host.to_owned(), port, is_voter, client: client.transpose()? };
+        let server =
+            ServerSpec { id, host: host.to_owned(), port, is_voter, client: client.transpose()? };
         match Member::is_valid_address(&server.address()) {
             true => Ok(server),
             false => Err(invalid_line_error("its host is neither a name nor an address")),
@@ -70,8 +84,8 @@ impl ServerSpec {
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    /// Whether the host is a wildcard address. In a `zoo.cfg`, such an address marks the line of the server that the file belongs
-    /// to.
+    /// Whether the host is a wildcard address. In a `zoo.cfg`, such an address marks the line of
+    /// the server that the file belongs to.
     pub fn is_wildcard(&self) -> bool {
         self.host == WILDCARD_HOST || self.host == "::"
     }
@@ -92,7 +106,11 @@ mod tests {
         assert_eq!(parse("zk3:2888:3888;10.0.0.3:2181").client, Some(("10.0.0.3".into(), 2181)));
         let multi_address = parse("[fd00::3]:2888:3888|zk3:2889:3889");
         assert_eq!(multi_address.address(), "[fd00::3]:2888");
-        assert_eq!(ServerSpec::parse(" 7", "h:1:2").unwrap().id, NodeId(7), "a reconfig may leave the word out");
+        assert_eq!(
+            ServerSpec::parse(" 7", "h:1:2").unwrap().id,
+            NodeId(7),
+            "a reconfig may leave the word out"
+        );
         for key in ["server.0", "server.256", "server.x"] {
             assert!(ServerSpec::parse(key, "h:1:2").is_err(), "{key}");
         }

@@ -1,4 +1,5 @@
-//! ZooKeeper sessions. Their ids, owners and timeouts are replicated. Only the leader tracks their heartbeats.
+//! ZooKeeper sessions. Their ids, owners and timeouts are replicated. Only the leader tracks their
+//! heartbeats.
 
 use std::ops::Bound;
 
@@ -6,17 +7,19 @@ use quorate_base::{Nanos, NodeId, Origin};
 use quorate_state::timers::ById;
 use quorate_state::{Table, Timers};
 
-/// The replicated part of a session. In the table, the key is the session id (u64, big-endian). The value is `timeout_ms u32 |
-/// owner u64 | handshake_at u64`, little-endian. A byte with the value 1 follows if `has_secret` is set.
+/// The replicated part of a session. In the table, the key is the session id (u64, big-endian). The
+/// value is `timeout_ms u32 | owner u64 | handshake_at u64`, little-endian. A byte with the value 1
+/// follows if `has_secret` is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     pub timeout_ms: u32,
     /// The only edge that may write for the session.
     pub owner: Origin,
-    /// The cluster time of the last handshake. The session cannot expire within one timeout of that time.
+    /// The cluster time of the last handshake. The session cannot expire within one timeout of that
+    /// time.
     pub handshake_at: Nanos,
-    /// Whether the session's password is derived from the cluster's secret. Sessions that were imported, or opened before the
-    /// secret was set, use ZooKeeper's password scheme.
+    /// Whether the session's password is derived from the cluster's secret. Sessions that were
+    /// imported, or opened before the secret was set, use ZooKeeper's password scheme.
     pub has_secret: bool,
 }
 
@@ -32,7 +35,8 @@ pub struct Sessions {
     pub last_id: u64,
 }
 
-/// No session id has this top byte, because ZooKeeper uses it in the owner field of a znode to mark a TTL.
+/// No session id has this top byte, because ZooKeeper uses it in the owner field of a znode to mark
+/// a TTL.
 const TTL_MARKER: u8 = 0xff;
 
 impl Sessions {
@@ -60,13 +64,17 @@ impl Sessions {
         self.by_id.get(&id).copied()
     }
 
-    /// Allocates a session id. Its low seven bytes are a counter whose first value comes from the wall clock, so that a recreated
-    /// cluster does not reuse the ids of its old clients.
+    /// Allocates a session id. Its low seven bytes are a counter whose first value comes from the
+    /// wall clock, so that a recreated cluster does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
         const COUNTER_MASK: u64 = (1 << 56) - 1;
-        let counter =
-            if self.last_id == 0 { (wall_ms << 16) & COUNTER_MASK } else { (self.last_id + 1) & COUNTER_MASK };
-        // The counter alone makes ids unique. The top byte only shows which node opened the session.
+        let counter = if self.last_id == 0 {
+            (wall_ms << 16) & COUNTER_MASK
+        } else {
+            (self.last_id + 1) & COUNTER_MASK
+        };
+        // The counter alone makes ids unique. The top byte only shows which node opened the
+        // session.
         let NodeId(node) = owner.node();
         let node = if node == TTL_MARKER { 0 } else { node };
         self.last_id = u64::from(node) << 56 | counter.max(1);
@@ -102,8 +110,12 @@ impl Session {
 
     /// Decodes a record, or returns `None` if it is malformed.
     pub fn decode(record: &[u8]) -> Option<Session> {
-        let (record, flag @ ([] | [1])) = record.split_first_chunk::<RECORD_BYTES>()? else { return None };
-        let u64_at = |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().expect("eight bytes"));
+        let (record, flag @ ([] | [1])) = record.split_first_chunk::<RECORD_BYTES>()? else {
+            return None;
+        };
+        let u64_at = |offset: usize| {
+            u64::from_le_bytes(record[offset..offset + 8].try_into().expect("eight bytes"))
+        };
         let (timeout, _) = record.split_first_chunk::<4>()?;
         Some(Session {
             timeout_ms: u32::from_le_bytes(*timeout),

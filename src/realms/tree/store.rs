@@ -1,7 +1,7 @@
 //! The tree's tables, the indexes derived from them, and the undo log for multis.
 //!
-//! All replicated state is in the tables. The indexes of ephemeral znodes, container and TTL znodes, quotas and ACL ids are
-//! derived, and are rebuilt after a snapshot is loaded.
+//! All replicated state is in the tables. The indexes of ephemeral znodes, container and TTL
+//! znodes, quotas and ACL ids are derived, and are rebuilt after a snapshot is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,7 +13,8 @@ use super::node::{Node, NodeKind, NodeMeta};
 use super::{acl, paths, quota, work};
 use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// The id of the built-in open ACL, which nearly every znode uses. The built-in ACLs have no entry in the ACL table.
+/// The id of the built-in open ACL, which nearly every znode uses. The built-in ACLs have no entry
+/// in the ACL table.
 pub const OPEN_ACL: u32 = 0;
 pub const READ_ONLY_ACL: u32 = 1;
 const FIRST_CUSTOM_ACL: u32 = 2;
@@ -25,7 +26,8 @@ pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
 pub mod table {
     /// Maps the key of a path to the znode's record.
     pub const NODES: usize = 0;
-    /// Maps an ACL id (u32, big-endian) to the ACL's reference count (u64, little-endian) and its entries.
+    /// Maps an ACL id (u32, big-endian) to the ACL's reference count (u64, little-endian) and its
+    /// entries.
     pub const ACLS: usize = 1;
     /// Maps a session id to its `Session`.
     pub const SESSIONS: usize = 2;
@@ -49,20 +51,20 @@ pub struct Store {
     acl_ids: BTreeMap<Vec<u8>, u32>,
     /// The ids of the ACLs whose reference count was 0 at some point during the current command.
     unused_acls: Vec<u32>,
-    /// The undo log of the current multi, if any. It holds the previous record of each key that the multi has changed, or `None`
-    /// if the key did not exist.
+    /// The undo log of the current multi, if any. It holds the previous record of each key that the
+    /// multi has changed, or `None` if the key did not exist.
     undo_log: Option<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     /// The unfinished usage count of a new quota, if any.
     pub usage_scan: Option<quota::UsageScan>,
     record_buf: Vec<u8>,
-    /// The work that this turn may still do, counted in record writes. The field is atomic only because read views are shared
-    /// between threads.
+    /// The work that this turn may still do, counted in record writes. The field is atomic only
+    /// because read views are shared between threads.
     remaining_writes: AtomicUsize,
     pub work: work::WorkMeter,
 }
 
-/// The work that one turn may do, counted in record writes. This many take about half a millisecond. Other work is converted to
-/// an equivalent number of writes.
+/// The work that one turn may do, counted in record writes. This many take about half a
+/// millisecond. Other work is converted to an equivalent number of writes.
 pub const WRITES_PER_TURN: usize = 400;
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
@@ -108,12 +110,17 @@ impl Store {
         with_key(path, |key| self.tables[NODES].get(key)).map(Node::new)
     }
 
-    /// Looks up the metadata of many znodes. The lookups run in key order, so that each leaf read from the disk can be freed soon
-    /// afterwards.
-    pub fn node_metas<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], NodeMeta> {
+    /// Looks up the metadata of many znodes. The lookups run in key order, so that each leaf read
+    /// from the disk can be freed soon afterwards.
+    pub fn node_metas<'a>(
+        &self,
+        paths: impl Iterator<Item = &'a [u8]>,
+    ) -> BTreeMap<&'a [u8], NodeMeta> {
         let mut paths = Vec::from_iter(paths);
         let mut view = self.view();
-        paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
+        paths.sort_by_cached_key(|path| {
+            path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec))
+        });
         let look_up_meta = |path| {
             view.tables[NODES].trim_read_cache();
             Some((path, view.node(path)?.meta()))
@@ -125,11 +132,14 @@ impl Store {
         match acl_id {
             OPEN_ACL => acl::OPEN,
             READ_ONLY_ACL => acl::READ_ONLY,
-            _ => &self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a znode's ACL is in the table")[8..],
+            _ => &self.tables[ACLS]
+                .get(&acl_id.to_be_bytes())
+                .expect("a znode's ACL is in the table")[8..],
         }
     }
 
-    /// Finds or allocates the id of an ACL. A new ACL has no references until a znode is written with it.
+    /// Finds or allocates the id of an ACL. A new ACL has no references until a znode is written
+    /// with it.
     pub fn intern_acl(&mut self, acl: &[u8]) -> u32 {
         if acl == acl::OPEN {
             return OPEN_ACL;
@@ -147,22 +157,27 @@ impl Store {
         acl_id
     }
 
-    /// Returns an unused ACL id: the one after the highest id in use, or the lowest free id if the highest is `u32::MAX`.
+    /// Returns an unused ACL id: the one after the highest id in use, or the lowest free id if the
+    /// highest is `u32::MAX`.
     fn next_acl_id(&self) -> u32 {
-        let highest_id = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| decode_acl_id(&key));
+        let highest_id =
+            self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| decode_acl_id(&key));
         let Some(highest_id) = highest_id else { return FIRST_CUSTOM_ACL };
         if highest_id < u32::MAX {
             return highest_id + 1;
         }
         let is_free = |acl_id: &u32| !self.tables[ACLS].contains(&acl_id.to_be_bytes());
-        (FIRST_CUSTOM_ACL..u32::MAX).find(is_free).expect("fewer than four billion ACLs fit into a table")
+        (FIRST_CUSTOM_ACL..u32::MAX)
+            .find(is_free)
+            .expect("fewer than four billion ACLs fit into a table")
     }
 
     fn update_acl_ref_count(&mut self, acl_id: u32, is_added: bool) {
         if acl_id < FIRST_CUSTOM_ACL {
             return;
         }
-        let value = self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a znode's ACL is in the table");
+        let value =
+            self.tables[ACLS].get(&acl_id.to_be_bytes()).expect("a znode's ACL is in the table");
         self.spend(1 + value.len() / BYTES_PER_VISIT);
         self.work.add(value.len() as u64);
         let mut value = value.to_vec();
@@ -175,8 +190,8 @@ impl Store {
         self.tables[ACLS].put(&acl_id.to_be_bytes(), &value);
     }
 
-    /// Removes unreferenced ACLs. Runs only at the end of a command, because a rollback may need the ACLs. Returns false if the
-    /// removal needs another turn.
+    /// Removes unreferenced ACLs. Runs only at the end of a command, because a rollback may need
+    /// the ACLs. Returns false if the removal needs another turn.
     pub fn remove_unused_acls(&mut self) -> bool {
         while let Some(acl_id) = self.unused_acls.pop() {
             if self.is_budget_exhausted() {
@@ -204,20 +219,22 @@ impl Store {
         self.remaining_writes.store(remaining_writes.saturating_sub(writes), Ordering::Relaxed);
     }
 
-    /// The work that this turn has done, in the unit of `quorate_base::work`. The first few writes are not counted, because they
-    /// are part of the fixed cost of every command.
+    /// The work that this turn has done, in the unit of `quorate_base::work`. The first few writes
+    /// are not counted, because they are part of the fixed cost of every command.
     pub fn turn_work(&self) -> usize {
         const FREE_WRITES: usize = 8;
         let writes = WRITES_PER_TURN - self.remaining_writes.load(Ordering::Relaxed);
         writes.saturating_sub(FREE_WRITES) * (quorate_base::work::TURN_BUDGET / WRITES_PER_TURN)
     }
 
-    /// Whether this turn must end, because it has done its share of work or has read too much from the disk.
+    /// Whether this turn must end, because it has done its share of work or has read too much from
+    /// the disk.
     pub fn is_budget_exhausted(&self) -> bool {
         self.remaining_writes.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()
     }
 
-    /// Counts a write towards this turn's work. During a multi, also saves the znode's previous record in the undo log.
+    /// Counts a write towards this turn's work. During a multi, also saves the znode's previous
+    /// record in the undo log.
     fn record_undo(&mut self, key: &[u8]) {
         // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
@@ -241,7 +258,8 @@ impl Store {
 
     /// Inserts or replaces a znode and updates the indexes. Does not update its parent.
     pub fn put(&mut self, path: &[u8], meta: &NodeMeta, data: Option<&[u8]>) {
-        let old_acl = with_key(path, |key| self.tables[NODES].get(key).map(|record| Node::new(record).acl()));
+        let old_acl =
+            with_key(path, |key| self.tables[NODES].get(key).map(|record| Node::new(record).acl()));
         if !self.write(path, meta, data) {
             self.add_to_indexes(path, meta.kind);
         }
@@ -290,7 +308,8 @@ impl Store {
         });
     }
 
-    /// Takes a session's ephemeral paths out of the index. Call `remove_ephemeral` for each to delete the znodes.
+    /// Takes a session's ephemeral paths out of the index. Call `remove_ephemeral` for each to
+    /// delete the znodes.
     pub fn take_ephemerals(&mut self, session: u64) -> BTreeSet<Vec<u8>> {
         let paths = self.ephemerals.remove(&session).unwrap_or_default();
         self.ephemeral_count -= paths.len() as u64;
@@ -307,7 +326,8 @@ impl Store {
         self.ephemerals.get(&session).map_or(0, |paths| paths.len() as u64)
     }
 
-    /// Deletes a znode returned by `take_ephemerals`. `acl` is the znode's ACL id. Must not be called during a multi.
+    /// Deletes a znode returned by `take_ephemerals`. `acl` is the znode's ACL id. Must not be
+    /// called during a multi.
     pub fn remove_ephemeral(&mut self, path: &[u8], acl: u32) {
         assert!(self.undo_log.is_none(), "a session ends in the middle of a multi");
         self.spend(1);
@@ -339,7 +359,8 @@ impl Store {
         match kind {
             NodeKind::Persistent => {}
             NodeKind::Ephemeral { session } => {
-                let paths = self.ephemerals.get_mut(&session).expect("ephemerals are listed by session");
+                let paths =
+                    self.ephemerals.get_mut(&session).expect("ephemerals are listed by session");
                 paths.remove(path);
                 if paths.is_empty() {
                     self.ephemerals.remove(&session);
@@ -365,8 +386,8 @@ impl Store {
         self.undo_log = None;
     }
 
-    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns false if the commit or
-    /// rollback needs another turn.
+    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns
+    /// false if the commit or rollback needs another turn.
     pub fn end_txn(&mut self, is_rollback: bool) -> bool {
         let Some(mut undo_log) = self.undo_log.take() else {
             assert!(!is_rollback, "a multi failed after it had dropped its undo log");
@@ -413,10 +434,16 @@ impl Store {
         paths.into_iter().flat_map(move |paths| paths.range::<[u8], _>(range)).map(Vec::as_slice)
     }
 
-    /// The ephemeral paths of `session` that sort after `path`, followed by those of all sessions with higher ids.
-    pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    /// The ephemeral paths of `session` that sort after `path`, followed by those of all sessions
+    /// with higher ids.
+    pub fn ephemerals_after(
+        &self,
+        session: u64,
+        path: &[u8],
+    ) -> impl Iterator<Item = (u64, &[u8])> {
         let later_paths = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
-        let later_paths = later_paths.flat_map(|(session, paths)| paths.iter().map(|path| (*session, path.as_slice())));
+        let later_paths = later_paths
+            .flat_map(|(session, paths)| paths.iter().map(|path| (*session, path.as_slice())));
         self.ephemerals_of(session, path).map(move |path| (session, path)).chain(later_paths)
     }
 
@@ -424,9 +451,10 @@ impl Store {
         self.ephemerals.iter().map(|(&session, paths)| (session, paths))
     }
 
-    /// Calls `visitor` for the znodes whose keys are longer than `prefix` and start with it, resuming from `cursor`. Each znode
-    /// costs one of `visits`, plus the extra visits that `visitor` returns. Returns true when the scan is complete. A call that
-    /// returns false has visited at least one znode.
+    /// Calls `visitor` for the znodes whose keys are longer than `prefix` and start with it,
+    /// resuming from `cursor`. Each znode costs one of `visits`, plus the extra visits that
+    /// `visitor` returns. Returns true when the scan is complete. A call that returns false has
+    /// visited at least one znode.
     pub fn scan_prefix(
         &self,
         prefix: &[u8],
@@ -434,7 +462,11 @@ impl Store {
         visits: &mut usize,
         mut visitor: impl FnMut(&mut QueryCursor, Key<'_>, Node<'_>) -> usize,
     ) -> bool {
-        let from = if cursor.key.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&cursor.key[..]) };
+        let from = if cursor.key.is_empty() {
+            Bound::Included(prefix)
+        } else {
+            Bound::Excluded(&cursor.key[..])
+        };
         if self.awaits_repair(|| self.tables[NODES].ascend(from).nth(1)) {
             *visits = 0;
             return false;
@@ -448,7 +480,10 @@ impl Store {
                 cursor.scanned_records += 1 + cost as u64 / 8;
                 *visits = visits.saturating_sub(1 + cost + key.len() / BYTES_PER_VISIT);
                 let read_next = || self.tables[NODES].ascend(Bound::Excluded(&key.to_vec())).next();
-                if *visits == 0 || self.tables[NODES].should_pause() || self.awaits_repair(read_next) {
+                if *visits == 0
+                    || self.tables[NODES].should_pause()
+                    || self.awaits_repair(read_next)
+                {
                     *visits = 0;
                     key.copy_to(&mut cursor.key);
                     return false;
@@ -459,7 +494,8 @@ impl Store {
         true
     }
 
-    /// Calls `visitor` with the names of a znode's children, in byte order. Pauses and resumes like `scan_prefix`.
+    /// Calls `visitor` with the names of a znode's children, in byte order. Pauses and resumes like
+    /// `scan_prefix`.
     pub fn children(
         &self,
         path: &[u8],
@@ -476,12 +512,19 @@ impl Store {
         })
     }
 
-    /// Calls `visitor` for the children of a znode whose names sort after `after`, until `visitor` returns false.
-    pub fn children_after(&self, path: &[u8], after: &[u8], mut visitor: impl FnMut(&[u8], Node<'_>) -> bool) {
+    /// Calls `visitor` for the children of a znode whose names sort after `after`, until `visitor`
+    /// returns false.
+    pub fn children_after(
+        &self,
+        path: &[u8],
+        after: &[u8],
+        mut visitor: impl FnMut(&[u8], Node<'_>) -> bool,
+    ) {
         let prefix = paths::children_prefix(path);
         let from = [&prefix, after].concat();
         let mut name = Vec::new();
-        // Exclude the key `from` itself. It belongs to the child `after`, or to the root if the root is listed from the start.
+        // Exclude the key `from` itself. It belongs to the child `after`, or to the root if the
+        // root is listed from the start.
         for (key, record) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
             key.copy_to(&mut name);
             if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record)) {
@@ -490,9 +533,14 @@ impl Store {
         }
     }
 
-    /// Adds the number of a znode's descendants to `cursor.count`, and the size of their data to `cursor.bytes`. Pauses and
-    /// resumes like `scan_prefix`.
-    pub fn count_descendants(&self, path: &[u8], cursor: &mut QueryCursor, visits: &mut usize) -> bool {
+    /// Adds the number of a znode's descendants to `cursor.count`, and the size of their data to
+    /// `cursor.bytes`. Pauses and resumes like `scan_prefix`.
+    pub fn count_descendants(
+        &self,
+        path: &[u8],
+        cursor: &mut QueryCursor,
+        visits: &mut usize,
+    ) -> bool {
         for prefix in paths::descendant_prefixes(path).iter().skip(cursor.next_part) {
             let is_done = self.scan_prefix(prefix, cursor, visits, |cursor, _, node| {
                 cursor.count += 1;
@@ -535,8 +583,8 @@ impl Store {
     }
 }
 
-/// Returns the length of the record's prefix that `Store::rebuild` needs (see `SummaryFn`): the metadata without the data.
-/// Returns `None` for a znode that belongs in no derived index.
+/// Returns the length of the record's prefix that `Store::rebuild` needs (see `SummaryFn`): the
+/// metadata without the data. Returns `None` for a znode that belongs in no derived index.
 pub fn summary_len(key: Key<'_>, record: &[u8]) -> Option<usize> {
     let node = Node::new(record);
     (node.kind() != NodeKind::Persistent || key.starts_with(quota::ROOT))

@@ -24,7 +24,10 @@ fn a_fresh_tree_matches_zookeeper() {
     let zookeeper = world.stat("/zookeeper").unwrap();
     assert_eq!((zookeeper.cversion, zookeeper.num_children), (-2, 2));
     assert_eq!(world.children("/"), ["zookeeper"]);
-    assert_eq!(world.query(op::GET_ALL_CHILDREN_NUMBER, &versioned_record("/", 0)), (0, vec![0, 0, 0, 3]));
+    assert_eq!(
+        world.query(op::GET_ALL_CHILDREN_NUMBER, &versioned_record("/", 0)),
+        (0, vec![0, 0, 0, 3])
+    );
 }
 
 #[test]
@@ -39,7 +42,11 @@ fn child_changes_update_cversion_and_sequence_numbers() {
     assert_eq!(world.create("/p/n-", 2).unwrap(), "/p/n-0000000002");
     assert_eq!(world.create("/p/", 2).unwrap(), "/p/0000000003");
     assert_eq!(world.create("/p/b", 0), Err(code::NODE_EXISTS));
-    assert_eq!(world.create("/p/n-", 3).unwrap(), "/p/n-0000000004", "a failed create takes no number");
+    assert_eq!(
+        world.create("/p/n-", 3).unwrap(),
+        "/p/n-0000000004",
+        "a failed create takes no number"
+    );
     assert_eq!(world.children("/p"), ["0000000003", "a", "b", "n-0000000002", "n-0000000004"]);
 }
 
@@ -96,7 +103,11 @@ fn checks_run_in_the_same_order_as_in_zookeeper() {
         assert_eq!(world.delete(path, -1), err, "{path:?}");
     }
     world.create_all(&["/d", "/d/c"], 0);
-    assert_eq!(world.delete("/d", 5), code::BAD_VERSION, "the version is checked before the children");
+    assert_eq!(
+        world.delete("/d", 5),
+        code::BAD_VERSION,
+        "the version is checked before the children"
+    );
     assert_eq!(world.delete("/d", 0), code::NOT_EMPTY);
     assert_eq!(world.set("/d/", b"", -1), Err(code::BAD_ARGUMENTS));
     assert_eq!(world.stat("d"), Err(code::NO_NODE));
@@ -124,7 +135,8 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
     assert!(world.events.is_empty(), "a second expiry has no effect");
 }
 
-/// A client reconnects after the leader has proposed its session's expiry. The handshake succeeds, so the session must survive.
+/// A client reconnects after the leader has proposed its session's expiry. The handshake succeeds,
+/// so the session must survive.
 #[test]
 fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
@@ -144,8 +156,8 @@ fn a_reconnected_session_does_not_expire() {
     assert!(!world.tree.has_session(second_session));
 }
 
-/// Ending a session updates each parent only once for all its deleted children. The test checks the result for a plain parent,
-/// for a parent with a quota, and for the root.
+/// Ending a session updates each parent only once for all its deleted children. The test checks the
+/// result for a plain parent, for a parent with a quota, and for the root.
 #[test]
 fn deleting_many_ephemerals_updates_their_parents_correctly() {
     let mut world = World::new();
@@ -163,7 +175,11 @@ fn deleting_many_ephemerals_updates_their_parents_correctly() {
     let zxid = world.tree.zxid() as i64;
     for (path, children, cversion) in [("/", 3, 3), ("/p", 0, 4), ("/q", 1, 7)] {
         let stat = world.stat(path).unwrap();
-        assert_eq!((stat.num_children, stat.cversion, stat.pzxid), (children, cversion, zxid), "{path}");
+        assert_eq!(
+            (stat.num_children, stat.cversion, stat.pzxid),
+            (children, cversion, zxid),
+            "{path}"
+        );
     }
     let usage = world.data("/zookeeper/quota/q/zookeeper_stats");
     assert!(usage.starts_with("count=2,"), "{usage}");
@@ -260,7 +276,11 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     assert_eq!(world.stat("/t").unwrap().ephemeral_owner, 0);
     world.tree.on_become_leader(Nanos(5));
     world.tree.keep_alive(world.session, Nanos::from_millis(60_001));
-    assert_eq!(due_commands(&mut world.tree, 60_001), [(kind::REAP, b"/t".to_vec())], "the container has a child");
+    assert_eq!(
+        due_commands(&mut world.tree, 60_001),
+        [(kind::REAP, b"/t".to_vec())],
+        "the container has a child"
+    );
     assert_eq!(world.delete("/c/x", -1), 0);
     world.tree.keep_alive(world.session, Nanos::from_millis(120_001));
     let removals = due_commands(&mut world.tree, 120_001);
@@ -271,12 +291,19 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     for (kind, path) in &removals {
         world.apply_command(*kind, path);
     }
-    assert_eq!(world.children("/"), ["c", "t", "zookeeper"], "neither is due when its command comes");
+    assert_eq!(
+        world.children("/"),
+        ["c", "t", "zookeeper"],
+        "neither is due when its command comes"
+    );
     world.ctx.ticks = Nanos::from_millis(2002);
     world.events.clear();
     world.apply_command(kind::REAP, b"/t");
     assert_eq!(world.events, ["-/t"]);
-    world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: false, enforce_quota: true }.to_byte()]);
+    world.apply_command(
+        kind::SETTINGS,
+        &[Settings { ttl_nodes: false, enforce_quota: true }.to_byte()],
+    );
     assert_eq!(world.apply_request(op::CREATE_TTL, &ttl_request).0, code::UNIMPLEMENTED);
 }
 
@@ -294,7 +321,10 @@ fn quotas_are_tracked_and_enforced() {
     world.create_all(&["/q/b", "/q/over"], 0);
     assert_eq!(read_stats(&world), "count=4,bytes=16", "limits are not enforced by default");
     world.delete("/q/over", -1);
-    world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()]);
+    world.apply_command(
+        kind::SETTINGS,
+        &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()],
+    );
     assert_eq!(world.create("/q/over", 0), Err(code::QUOTA_EXCEEDED));
     assert!(world.set("/q/a", b"12345678", -1).is_ok());
     assert_eq!(world.set("/q/b", b"123456789", -1), Err(code::QUOTA_EXCEEDED));
@@ -303,8 +333,8 @@ fn quotas_are_tracked_and_enforced() {
     assert!(world.create("/q/over", 0).is_ok());
 }
 
-/// A stats znode that lies inside its own quota is counted twice, as in release 0.2.0. Members that run different releases must
-/// get the same result.
+/// A stats znode that lies inside its own quota is counted twice, as in release 0.2.0. Members that
+/// run different releases must get the same result.
 #[test]
 fn self_referential_quota_keeps_legacy_count() {
     let mut world = World::new();
@@ -318,7 +348,10 @@ fn self_referential_quota_keeps_legacy_count() {
 fn quota_usage_wraps_at_the_largest_number() {
     let mut world = World::new();
     let stats_path = "/zookeeper/quota/q/zookeeper_stats";
-    world.create_all(&["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats_path], 0);
+    world.create_all(
+        &["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats_path],
+        0,
+    );
     assert!(world.set(stats_path, b"count=9223372036854775807,bytes=0", -1).is_ok());
     world.create("/q/a", 0).unwrap();
 }
@@ -333,7 +366,10 @@ fn silent_sessions_expire_but_never_early() {
     assert!(world.tree.keep_alive(second_session, ms(4000)));
     assert_eq!(due_commands(&mut world.tree, 10_006), []);
     assert!(world.tree.next_deadline() <= ms(10_007));
-    assert_eq!(due_commands(&mut world.tree, 10_007), [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]);
+    assert_eq!(
+        due_commands(&mut world.tree, 10_007),
+        [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]
+    );
     assert!(!world.tree.keep_alive(world.session, ms(10_028)), "the expiry is already proposed");
     assert_eq!(due_commands(&mut world.tree, 13_999), []);
     assert_eq!(due_commands(&mut world.tree, 14_000).len(), 1);
@@ -341,23 +377,31 @@ fn silent_sessions_expire_but_never_early() {
     assert!(world.tree.keep_alive(world.session, ms(20_001)), "a new leader restarts all timers");
 }
 
-/// The number of session expiries proposed at once depends on how many ephemeral znodes they delete. A small fixed number would
-/// make a mass expiry late.
+/// The number of session expiries proposed at once depends on how many ephemeral znodes they
+/// delete. A small fixed number would make a mass expiry late.
 #[test]
 fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     let mut world = World::new();
     let ids: Vec<u64> = (0..3000).map(|_| world.open_session()).collect();
     world.tree.on_become_leader(Nanos(0));
-    assert_eq!(due_commands(&mut world.tree, 60_000).len(), 1024, "no session has an ephemeral znode");
+    assert_eq!(
+        due_commands(&mut world.tree, 60_000).len(),
+        1024,
+        "no session has an ephemeral znode"
+    );
     for n in 0..60_000 {
         world.session = ids[n % ids.len()];
         world.create(&format!("/e{n}"), 1).unwrap();
     }
     world.tree.on_become_leader(Nanos(0));
-    // The mean number of ephemeral znodes rounds down to 19, because the world's first session has none. Each expiry counts as
-    // one more.
+    // The mean number of ephemeral znodes rounds down to 19, because the world's first session has
+    // none. Each expiry counts as one more.
     assert_eq!(due_commands(&mut world.tree, 60_000).len(), EXPIRING_NODES_MAX / 20);
-    assert_eq!(due_commands(&mut world.tree, 60_000), [], "further expiries wait for the proposed ones");
+    assert_eq!(
+        due_commands(&mut world.tree, 60_000),
+        [],
+        "further expiries wait for the proposed ones"
+    );
 }
 
 #[test]
@@ -370,7 +414,9 @@ fn set_watches_reports_missed_events() {
     world.create("/parent/new", 0).unwrap();
     let mut record = Vec::new();
     record.put_i64(since_zxid);
-    for paths in [&["/same", "/changed", "/gone"][..], &["/no", "/same"], &["/same", "/parent", "/gone"]] {
+    for paths in
+        [&["/same", "/changed", "/gone"][..], &["/no", "/same"], &["/same", "/parent", "/gone"]]
+    {
         record.put_i32(paths.len() as i32);
         paths.iter().for_each(|path| record.put_bytes(path.as_bytes()));
     }

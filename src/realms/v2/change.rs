@@ -4,7 +4,8 @@ use quorate_base::Nanos;
 
 use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
 use super::{
-    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes, path_to_key,
+    EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes,
+    path_to_key,
 };
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects};
@@ -27,7 +28,8 @@ pub(super) fn has_valid_path(change: &Change<'_>) -> bool {
     is_well_formed && path.len() <= ops::PATH_MAX && !path.contains(&0)
 }
 
-// A table key has at most 30 bytes besides the client's path: an expiry time, a generated name and a separator.
+// A table key has at most 30 bytes besides the client's path: an expiry time, a generated name and
+// a separator.
 const _: () = assert!(ops::PATH_MAX + 30 <= quorate_state::table::KEY_MAX);
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
@@ -38,7 +40,8 @@ fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
 fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError> {
     let index = change.prev_index;
     let value = change.prev_value;
-    let is_match = [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
+    let is_match =
+        [value.is_empty() || value == node.value, index == 0 || index == node.modified_index];
     let value_mismatch = [b"[", value, b" != ", node.value, b"]"].concat();
     let index_mismatch = format!("[{index} != {}]", node.modified_index).into_bytes();
     let cause = match is_match {
@@ -50,16 +53,18 @@ fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError>
     Err((code::TEST_FAILED, cause))
 }
 
-/// A validated change that is ready to be committed: the new node, its event, and how to notify watchers.
+/// A validated change that is ready to be committed: the new node, its event, and how to notify
+/// watchers.
 struct Mutation {
     path: Vec<u8>,
     event: Vec<u8>,
-    /// The encoded node and the cluster time of its expiry. If this is `None`, the node and its descendants are deleted.
+    /// The encoded node and the cluster time of its expiry. If this is `None`, the node and its
+    /// descendants are deleted.
     node: Option<(Vec<u8>, u64)>,
     /// The expiry time of the replaced node, or 0 if there was no such node or it had no TTL.
     old_expires_at: u64,
-    /// `None` if watchers are not notified, as for a TTL refresh. Otherwise, whether a directory was deleted, in which case the
-    /// watchers of paths below it are notified too.
+    /// `None` if watchers are not notified, as for a TTL refresh. Otherwise, whether a directory
+    /// was deleted, in which case the watchers of paths below it are notified too.
     notification: Option<bool>,
 }
 
@@ -78,7 +83,8 @@ impl Mutation {
         Event::begin(&mut event, action, flags, now.0);
         Event::put_node(&mut event, path, node);
         old_node.into_iter().for_each(|old_node| Event::put_node(&mut event, path, old_node));
-        let is_deletion = matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
+        let is_deletion =
+            matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
         node.encode(&mut record);
         Mutation {
             path: path.to_vec(),
@@ -110,12 +116,24 @@ impl V2 {
         Ok(())
     }
 
-    /// Builds a node whose created and modified indexes are the realm's next index. It expires after `ttl_s` seconds, if that is
-    /// given.
-    fn new_node<'a>(&self, ctx: &ApplyContext, ttl_s: Option<u64>, kind: NodeKind, value: &'a [u8]) -> Node<'a> {
+    /// Builds a node whose created and modified indexes are the realm's next index. It expires
+    /// after `ttl_s` seconds, if that is given.
+    fn new_node<'a>(
+        &self,
+        ctx: &ApplyContext,
+        ttl_s: Option<u64>,
+        kind: NodeKind,
+        value: &'a [u8],
+    ) -> Node<'a> {
         let next_index = self.index + 1;
-        let node =
-            Node { kind, created_index: next_index, modified_index: next_index, expires_at: 0, expires_ms: 0, value };
+        let node = Node {
+            kind,
+            created_index: next_index,
+            modified_index: next_index,
+            expires_at: 0,
+            expires_ms: 0,
+            value,
+        };
         let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX_S)) else { return node };
         let expires_at = ctx.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
         Node { expires_at, expires_ms: ctx.wall_ms + ttl_s * 1000, ..node }
@@ -134,7 +152,8 @@ impl V2 {
             Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
             Err(error) => return Err(error),
         };
-        let has_ttl = |path: &&[u8]| self.node(&path_to_key(path)).is_some_and(|node| node.expires_at > 0);
+        let has_ttl =
+            |path: &&[u8]| self.node(&path_to_key(path)).is_some_and(|node| node.expires_at > 0);
         if ctx.limits.atomic_records_max > 0
             && old_node.is_none()
             && let Some(dir) = path_prefixes(&path).find(has_ttl)
@@ -143,7 +162,8 @@ impl V2 {
         }
         let refreshed_node = old_node.filter(|_| flags & flag::REFRESH != 0);
         let is_dir = flags & flag::DIR != 0;
-        let (kind, value) = if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
+        let (kind, value) =
+            if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
         let node = self.new_node(
             ctx,
             change.ttl_s,
@@ -153,7 +173,8 @@ impl V2 {
         let mutation = Mutation::new(ctx.ticks, action, flags, &path, &node, old_node.as_ref());
         let mut parent_record = Vec::new();
         self.new_node(ctx, None, NodeKind::Dir, &[]).encode(&mut parent_record);
-        for key in path_prefixes(&path).filter(|prefix| prefix.len() < path.len()).map(path_to_key) {
+        for key in path_prefixes(&path).filter(|prefix| prefix.len() < path.len()).map(path_to_key)
+        {
             if !self.tables[NODES].contains(&key) {
                 self.tables[NODES].put(table_key(&key), &parent_record);
             }
@@ -172,18 +193,24 @@ impl V2 {
             self.check_atomic_limit(ctx, path, 0)?;
         }
         let value = if flags & flag::REFRESH != 0 { old_node.value } else { change.value };
-        let node =
-            Node { created_index: old_node.created_index, ..self.new_node(ctx, change.ttl_s, old_node.kind, value) };
+        let node = Node {
+            created_index: old_node.created_index,
+            ..self.new_node(ctx, change.ttl_s, old_node.kind, value)
+        };
         Ok(Mutation::new(ctx.ticks, action, flags, path, &node, Some(&old_node)))
     }
 
     fn delete(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
         let old_node = self.find(path)?;
-        if old_node.is_dir() && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0) {
+        if old_node.is_dir()
+            && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0)
+        {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
-        if flags & flag::RECURSIVE == 0 && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some() {
+        if flags & flag::RECURSIVE == 0
+            && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some()
+        {
             return Err((code::NOT_EMPTY, path.to_vec()));
         }
         self.check_atomic_limit(ctx, path, 0)?;
@@ -192,25 +219,44 @@ impl V2 {
     }
 
     /// Fails if a directory with `added_count` more nodes is too large for one command to delete.
-    fn check_atomic_limit(&self, ctx: &ApplyContext, path: &[u8], added_count: usize) -> Result<(), OpError> {
-        match ctx.limits.is_exceeded_by(|| self.tables[NODES].count_prefix(&path_to_key(path)) + added_count as u64) {
-            true => Err((code::NOT_EMPTY, [path, b" has more keys than --max-atomic-records allows"].concat())),
+    fn check_atomic_limit(
+        &self,
+        ctx: &ApplyContext,
+        path: &[u8],
+        added_count: usize,
+    ) -> Result<(), OpError> {
+        match ctx.limits.is_exceeded_by(|| {
+            self.tables[NODES].count_prefix(&path_to_key(path)) + added_count as u64
+        }) {
+            true => Err((
+                code::NOT_EMPTY,
+                [path, b" has more keys than --max-atomic-records allows"].concat(),
+            )),
             false => Ok(()),
         }
     }
 
-    fn deletion(&self, ctx: &ApplyContext, action: Action, path: &[u8], old_node: &Node<'_>) -> Mutation {
+    fn deletion(
+        &self,
+        ctx: &ApplyContext,
+        action: Action,
+        path: &[u8],
+        old_node: &Node<'_>,
+    ) -> Mutation {
         let kind = if old_node.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
-        let node = Node { created_index: old_node.created_index, ..self.new_node(ctx, None, kind, &[]) };
+        let node =
+            Node { created_index: old_node.created_index, ..self.new_node(ctx, None, kind, &[]) };
         Mutation::new(ctx.ticks, action, 0, path, &node, Some(old_node))
     }
 
-    /// Deletes an expired node. `expiry` is the node's key in `EXPIRIES`. Does nothing if the TTL has changed since the expiry
-    /// was proposed.
+    /// Deletes an expired node. `expiry` is the node's key in `EXPIRIES`. Does nothing if the TTL
+    /// has changed since the expiry was proposed.
     pub(super) fn expire(&mut self, ctx: &ApplyContext, expiry: &[u8], effects: &mut Effects) {
         let key = expiry.get(8..).unwrap_or_default();
         let node = self.node(key).filter(|_| self.tables[EXPIRIES].contains(expiry));
-        let Some(mutation) = node.map(|node| self.deletion(ctx, Action::Expire, &key_to_path(key), &node)) else {
+        let Some(mutation) =
+            node.map(|node| self.deletion(ctx, Action::Expire, &key_to_path(key), &node))
+        else {
             return reply::write_status(&mut effects.reply, Status::Ok, self.index);
         };
         self.count_action(Action::Expire, false);
@@ -234,8 +280,10 @@ impl V2 {
         self.index += 1;
         let events = &mut self.tables[EVENTS];
         events.put(&self.index.to_be_bytes(), &mutation.event);
-        while events.len() > EVENTS_MAX || events.len() > 1 && events.size_bytes() > EVENT_BYTES_MAX {
-            let oldest_key = events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
+        while events.len() > EVENTS_MAX || events.len() > 1 && events.size_bytes() > EVENT_BYTES_MAX
+        {
+            let oldest_key =
+                events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
             events.remove(&oldest_key);
         }
         if effects.needs_reply() {

@@ -1,7 +1,8 @@
 //! The realm's commands, queries and events.
 //!
-//! Every reply starts with the header that the module `reply` defines, with the realm's index in place of the revision. The body
-//! is an `Event`. If `reply_flag::ERROR` is set, the body is instead an etcd error code (u16) and its cause.
+//! Every reply starts with the header that the module `reply` defines, with the realm's index in
+//! place of the revision. The body is an `Event`. If `reply_flag::ERROR` is set, the body is
+//! instead an etcd error code (u16) and its cause.
 
 /// Kinds of commands.
 pub mod kind {
@@ -15,8 +16,8 @@ pub mod kind {
 
 pub mod reply_flag {
     pub const ERROR: u16 = 1;
-    /// The result contains a node with a TTL, so the realm needs the current time. The door must submit a `kind::CLOCK` command
-    /// and repeat the query with `flag::AFTER_CLOCK`.
+    /// The result contains a node with a TTL, so the realm needs the current time. The door must
+    /// submit a `kind::CLOCK` command and repeat the query with `flag::AFTER_CLOCK`.
     pub const NEEDS_CLOCK: u16 = 2;
 }
 
@@ -72,11 +73,13 @@ pub mod flag {
     pub const IN_ORDER: u8 = 4;
     /// Changes only the TTL and notifies no watchers. The event carries this flag too.
     pub const REFRESH: u8 = 8;
-    /// Marks a query that is repeated after a `kind::CLOCK` command, so that the realm's time is current.
+    /// Marks a query that is repeated after a `kind::CLOCK` command, so that the realm's time is
+    /// current.
     pub const AFTER_CLOCK: u8 = 16;
 }
 
-/// The maximum length of a path. A path starts with a slash and has no trailing slash. The root's path is empty.
+/// The maximum length of a path. A path starts with a slash and has no trailing slash. The root's
+/// path is empty.
 pub const PATH_MAX: usize = 16_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +89,8 @@ pub struct Change<'a> {
     pub ttl_s: Option<u64>,
     pub path: &'a [u8],
     pub value: &'a [u8],
-    /// The modified index that the node must have, or 0 for any. Likewise, `prev_value` is the required value, or empty for any.
+    /// The modified index that the node must have, or 0 for any. Likewise, `prev_value` is the
+    /// required value, or empty for any.
     pub prev_index: u64,
     pub prev_value: &'a [u8],
 }
@@ -106,15 +110,17 @@ fn read_u32(bytes: &[u8], offset: usize) -> usize {
 }
 
 impl<'a> Change<'a> {
-    /// Appends `action u8, flags u8, zero u16, path length u32, prev_value length u32, ttl_s u64, prev_index u64, path,
-    /// prev_value, value`. A `ttl_s` of `u64::MAX` means no TTL.
+    /// Appends `action u8, flags u8, zero u16, path length u32, prev_value length u32, ttl_s u64,
+    /// prev_index u64, path, prev_value, value`. A `ttl_s` of `u64::MAX` means no TTL.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[self.action as u8, self.flags, 0, 0]);
         out.extend_from_slice(&(self.path.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.prev_value.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.ttl_s.unwrap_or(u64::MAX).to_le_bytes());
         out.extend_from_slice(&self.prev_index.to_le_bytes());
-        [self.path, self.prev_value, self.value].into_iter().for_each(|part| out.extend_from_slice(part));
+        [self.path, self.prev_value, self.value]
+            .into_iter()
+            .for_each(|part| out.extend_from_slice(part));
     }
 
     pub fn decode(bytes: &'a [u8]) -> Option<Change<'a>> {
@@ -123,7 +129,15 @@ impl<'a> Change<'a> {
         let (prev_value, value) = rest.split_at_checked(read_u32(header, 8))?;
         let ttl_s = Some(read_u64(header, 12)).filter(|ttl| *ttl != u64::MAX);
         let action = Action::from_byte(header[0])?;
-        Some(Change { action, flags: header[1], ttl_s, path, value, prev_index: read_u64(header, 20), prev_value })
+        Some(Change {
+            action,
+            flags: header[1],
+            ttl_s,
+            path,
+            value,
+            prev_index: read_u64(header, 20),
+            prev_value,
+        })
     }
 }
 
@@ -133,10 +147,11 @@ pub struct Query<'a> {
     pub kind: QueryKind,
     pub flags: u8,
     pub path: &'a [u8],
-    /// For `QueryKind::Event`, the lowest index of an event to return. 0 stands for the index of the next change.
+    /// For `QueryKind::Event`, the lowest index of an event to return. 0 stands for the index of
+    /// the next change.
     pub wait_index: u64,
-    /// The index at which the watcher began to wait, or 0. From this index on, a recursive watch skips the events of hidden nodes
-    /// (see `is_hidden`).
+    /// The index at which the watcher began to wait, or 0. From this index on, a recursive watch
+    /// skips the events of hidden nodes (see `is_hidden`).
     pub live_index: u64,
 }
 
@@ -160,8 +175,15 @@ impl<'a> Query<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Option<Query<'a>> {
         let (header, path) = bytes.split_first_chunk::<18>()?;
-        let kind = *[QueryKind::Node, QueryKind::Event, QueryKind::Stats].get(usize::from(header[0]))?;
-        Some(Query { kind, flags: header[1], path, wait_index: read_u64(header, 2), live_index: read_u64(header, 10) })
+        let kind =
+            *[QueryKind::Node, QueryKind::Event, QueryKind::Stats].get(usize::from(header[0]))?;
+        Some(Query {
+            kind,
+            flags: header[1],
+            path,
+            wait_index: read_u64(header, 2),
+            live_index: read_u64(header, 10),
+        })
     }
 }
 
@@ -174,7 +196,8 @@ pub enum NodeKind {
     Deleted = 2,
 }
 
-/// A node without its path, encoded as `kind u8, created_index u64, modified_index u64, expires_at u64, expires_ms u64, value`.
+/// A node without its path, encoded as `kind u8, created_index u64, modified_index u64, expires_at
+/// u64, expires_ms u64, value`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node<'a> {
     pub kind: NodeKind,
@@ -182,14 +205,21 @@ pub struct Node<'a> {
     pub modified_index: u64,
     /// The cluster time at which the node expires, in nanoseconds, or 0 if it has no TTL.
     pub expires_at: u64,
-    /// The time at which the node expires by the leader's wall clock, in milliseconds. Used only for display.
+    /// The time at which the node expires by the leader's wall clock, in milliseconds. Used only
+    /// for display.
     pub expires_ms: u64,
     pub value: &'a [u8],
 }
 
 impl<'a> Node<'a> {
-    pub const ROOT: Node<'static> =
-        Node { kind: NodeKind::Dir, created_index: 0, modified_index: 0, expires_at: 0, expires_ms: 0, value: &[] };
+    pub const ROOT: Node<'static> = Node {
+        kind: NodeKind::Dir,
+        created_index: 0,
+        modified_index: 0,
+        expires_at: 0,
+        expires_ms: 0,
+        value: &[],
+    };
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind as u8);
@@ -201,7 +231,8 @@ impl<'a> Node<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Option<Node<'a>> {
         let (header, value) = bytes.split_first_chunk::<33>()?;
-        let kind = *[NodeKind::File, NodeKind::Dir, NodeKind::Deleted].get(usize::from(header[0]))?;
+        let kind =
+            *[NodeKind::File, NodeKind::Dir, NodeKind::Deleted].get(usize::from(header[0]))?;
         let [created_index, modified_index, expires_at, expires_ms] =
             [1, 9, 17, 25].map(|offset| read_u64(header, offset));
         Some(Node { kind, created_index, modified_index, expires_at, expires_ms, value })
@@ -212,9 +243,10 @@ impl<'a> Node<'a> {
     }
 }
 
-/// The result of a request, encoded as `action u8, flags u8, now u64` and a list of nodes. Each node is encoded as `path length
-/// u32, node length u32, path, node`. The event of a change lists the new node, and then the previous node if there was one. The
-/// event of a `Get` lists the requested node and its descendants.
+/// The result of a request, encoded as `action u8, flags u8, now u64` and a list of nodes. Each
+/// node is encoded as `path length u32, node length u32, path, node`. The event of a change lists
+/// the new node, and then the previous node if there was one. The event of a `Get` lists the
+/// requested node and its descendants.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
     pub action: Action,
@@ -239,7 +271,12 @@ impl<'a> Event<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Option<Event<'a>> {
         let (header, nodes) = bytes.split_first_chunk::<10>()?;
-        Some(Event { action: Action::from_byte(header[0])?, flags: header[1], now: read_u64(header, 2), nodes })
+        Some(Event {
+            action: Action::from_byte(header[0])?,
+            flags: header[1],
+            now: read_u64(header, 2),
+            nodes,
+        })
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = (&'a [u8], Node<'a>)> + use<'a> {
@@ -263,14 +300,18 @@ impl<'a> Event<'a> {
         self.action == Action::Create || self.action == Action::Set && self.nodes().nth(1).is_none()
     }
 
-    /// Whether the event matches a watch on `path`. `is_live` is true if the event happened while the watcher was waiting.
+    /// Whether the event matches a watch on `path`. `is_live` is true if the event happened while
+    /// the watcher was waiting.
     pub fn matches_watch(&self, path: &[u8], recursive: bool, is_live: bool) -> bool {
         let mut nodes = self.nodes();
         let Some((event_path, node)) = nodes.next() else { return false };
-        let is_dir_deleted = matches!(self.action, Action::Delete | Action::Expire) && node.is_dir();
+        let is_dir_deleted =
+            matches!(self.action, Action::Delete | Action::Expire) && node.is_dir();
         self.flags & flag::REFRESH == 0
             && (event_path == path
-                || recursive && strip_ancestor(event_path, path).is_some_and(|rest| !is_live || !is_hidden(rest))
+                || recursive
+                    && strip_ancestor(event_path, path)
+                        .is_some_and(|rest| !is_live || !is_hidden(rest))
                 || is_dir_deleted && strip_ancestor(path, event_path).is_some())
     }
 }
@@ -280,7 +321,8 @@ pub fn strip_ancestor<'a>(path: &'a [u8], ancestor: &[u8]) -> Option<&'a [u8]> {
     path.strip_prefix(ancestor).filter(|rest| rest.first() == Some(&b'/'))
 }
 
-/// Whether any name in `path` starts with `_`. Such nodes are hidden from listings and from watchers of their ancestors.
+/// Whether any name in `path` starts with `_`. Such nodes are hidden from listings and from
+/// watchers of their ancestors.
 pub fn is_hidden(path: &[u8]) -> bool {
     path.windows(2).any(|pair| pair == b"/_")
 }

@@ -7,11 +7,17 @@ use super::{EVENTS, NODES, V2, key_to_path, path_to_key, write_error};
 use crate::reply::{self, Status};
 use crate::{Progress, QueryBudget, QueryCursor};
 
-/// The maximum size of a reply. It is limited because the door converts each reply to JSON in one piece.
+/// The maximum size of a reply. It is limited because the door converts each reply to JSON in one
+/// piece.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl V2 {
-    pub(super) fn execute_query(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+    pub(super) fn execute_query(
+        &self,
+        query: &[u8],
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) -> Progress {
         match Query::decode(query) {
             None => reply::write_status(out, Status::Malformed, self.index),
             Some(query) if query.kind == QueryKind::Node => return self.list(&query, budget, out),
@@ -19,7 +25,10 @@ impl V2 {
             Some(_) => {
                 let start = reply::begin(out);
                 let action_counts = self.action_counts.get();
-                action_counts.as_flattened().iter().for_each(|count| out.extend_from_slice(&count.to_le_bytes()));
+                action_counts
+                    .as_flattened()
+                    .iter()
+                    .for_each(|count| out.extend_from_slice(&count.to_le_bytes()));
                 reply::finish(out, start, Status::Ok, 0, self.index);
             }
         }
@@ -28,7 +37,8 @@ impl V2 {
 
     fn list(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let prefix = path_to_key(query.path);
-        let needs_clock = |node: &ops::Node<'_>| node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0;
+        let needs_clock =
+            |node: &ops::Node<'_>| node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0;
         let (start, mut next_key) = match budget.resume.take() {
             Some(cursor) => (cursor.response_offset, cursor.key),
             None => {
@@ -54,14 +64,21 @@ impl V2 {
             self.tables[NODES].first_from(&next_key).filter(|(key, _)| key.starts_with(&prefix))
         {
             if budget.visits == 0 {
-                budget.resume = Some(QueryCursor { response_offset: start, key: next_key, ..QueryCursor::default() });
+                budget.resume = Some(QueryCursor {
+                    response_offset: start,
+                    key: next_key,
+                    ..QueryCursor::default()
+                });
                 return Progress::Pending;
             }
             budget.spend(1, record.len());
             let mut key = key.to_vec();
             let node = ops::Node::decode(record);
             let path = key_to_path(&key);
-            let name = path.iter().rposition(|byte| *byte == b'/').map_or(&path[..], |slash| &path[slash + 1..]);
+            let name = path
+                .iter()
+                .rposition(|byte| *byte == b'/')
+                .map_or(&path[..], |slash| &path[slash + 1..]);
             let is_hidden = name.first() == Some(&b'_');
             match node.filter(|_| !is_hidden) {
                 Some(node) if needs_clock(&node) => return self.request_clock(start, out),
@@ -74,8 +91,8 @@ impl V2 {
                 write_error(out, &(ops::code::INTERNAL, reason.into()), self.index);
                 return Progress::Done;
             }
-            // Descend only into visible nodes of a recursive query. Every key ends with a 0 byte, so changing that byte to 1
-            // skips the node's descendants.
+            // Descend only into visible nodes of a recursive query. Every key ends with a 0 byte,
+            // so changing that byte to 1 skips the node's descendants.
             if is_hidden || query.flags & flag::RECURSIVE == 0 {
                 key.pop();
                 key.push(1);
@@ -88,7 +105,8 @@ impl V2 {
         Progress::Done
     }
 
-    /// Discards the output from `start` on, and replies that the door must submit a `CLOCK` command and retry.
+    /// Discards the output from `start` on, and replies that the door must submit a `CLOCK` command
+    /// and retry.
     fn request_clock(&self, start: usize, out: &mut Vec<u8>) -> Progress {
         out.truncate(start);
         reply::begin(out);
@@ -102,15 +120,24 @@ impl V2 {
         let oldest_index = events.first_from(&[]).map_or(0, |(key, _)| decode_index(&key.to_vec()));
         let wait_index = if query.wait_index == 0 { self.index + 1 } else { query.wait_index };
         if wait_index < oldest_index {
-            let cause = format!("the requested history has been cleared [{oldest_index}/{wait_index}]");
-            return write_error(out, &(ops::code::EVENT_INDEX_CLEARED, cause.into_bytes()), self.index);
+            let cause =
+                format!("the requested history has been cleared [{oldest_index}/{wait_index}]");
+            return write_error(
+                out,
+                &(ops::code::EVENT_INDEX_CLEARED, cause.into_bytes()),
+                self.index,
+            );
         }
-        let result = events.ascend(Bound::Included(&wait_index.to_be_bytes())).find(|(key, event)| {
-            budget.spend(1, 0);
-            let is_live = query.live_index > 0 && decode_index(&key.to_vec()) >= query.live_index;
-            let event = Event::decode(event);
-            event.is_some_and(|event| event.matches_watch(query.path, query.flags & flag::RECURSIVE != 0, is_live))
-        });
+        let result =
+            events.ascend(Bound::Included(&wait_index.to_be_bytes())).find(|(key, event)| {
+                budget.spend(1, 0);
+                let is_live =
+                    query.live_index > 0 && decode_index(&key.to_vec()) >= query.live_index;
+                let event = Event::decode(event);
+                event.is_some_and(|event| {
+                    event.matches_watch(query.path, query.flags & flag::RECURSIVE != 0, is_live)
+                })
+            });
         let start = reply::begin(out);
         out.extend_from_slice(result.map_or(&[], |(_, event)| event));
         reply::finish(out, start, Status::Ok, 0, self.index);

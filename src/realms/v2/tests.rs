@@ -59,7 +59,10 @@ fn run_change(realm: &mut V2, change: &Change<'_>) -> (Response, Vec<u8>, usize)
 }
 
 fn set(realm: &mut V2, path: &str) {
-    assert!(matches!(run_change(realm, &change(Action::Set, 0, path, "v")).0, Response::Event(Action::Set, _)));
+    assert!(matches!(
+        run_change(realm, &change(Action::Set, 0, path, "v")).0,
+        Response::Event(Action::Set, _)
+    ));
 }
 
 fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64) -> Response {
@@ -80,17 +83,26 @@ fn lists_omit_hidden_nodes_and_recurse_on_request() {
     for path in ["/a/b/c", "/a/b/_x", "/a-b", "/a/_y/z", "/ab"] {
         set(&mut realm, path);
     }
-    assert_eq!(run_query(&realm, QueryKind::Node, 0, "", 0), event(Action::Get, &["", "/a", "/a-b", "/ab"]));
+    assert_eq!(
+        run_query(&realm, QueryKind::Node, 0, "", 0),
+        event(Action::Get, &["", "/a", "/a-b", "/ab"])
+    );
     let expected = event(Action::Get, &["", "/a", "/a/b", "/a/b/c", "/a-b", "/ab"]);
     assert_eq!(run_query(&realm, QueryKind::Node, flag::RECURSIVE, "", 0), expected);
-    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/_y", 0), event(Action::Get, &["/a/_y", "/a/_y/z"]));
+    assert_eq!(
+        run_query(&realm, QueryKind::Node, 0, "/a/_y", 0),
+        event(Action::Get, &["/a/_y", "/a/_y/z"])
+    );
     let not_a_directory_error = Response::Error(code::NOT_A_DIRECTORY, "/ab".into());
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/ab/c/d", 0), not_a_directory_error);
-    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0), Response::Error(code::NOT_FOUND, "/a/q".into()));
+    assert_eq!(
+        run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0),
+        Response::Error(code::NOT_FOUND, "/a/q".into())
+    );
 }
 
-/// Each node's expiry is proposed on time, even if a new node expires before a node whose expiry was already proposed. A proposed
-/// expiry has no effect once the node's TTL has changed.
+/// Each node's expiry is proposed on time, even if a new node expires before a node whose expiry
+/// was already proposed. A proposed expiry has no effect once the node's TTL has changed.
 #[test]
 fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
@@ -106,10 +118,16 @@ fn nodes_expire_on_time_and_once() {
     run_change(&mut realm, &Change { ttl_s: Some(1), ..change(Action::Set, 0, "/new", "v") });
     assert_eq!(due_commands(&mut realm, 3_000).len(), 3, "earlier deadlines are checked again");
     set(&mut realm, "/kept");
-    let changes: Vec<_> = expiries.iter().map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1).collect();
+    let changes: Vec<_> = expiries
+        .iter()
+        .map(|(kind, expiry)| run(&mut realm, 3 * SECOND, *kind, expiry).1)
+        .collect();
     assert_eq!(changes, [b"".to_vec(), b"\0/soon".to_vec()], "the TTL of one key was refreshed");
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/late", 0), Response::NeedsClock);
-    assert_eq!(run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0), event(Action::Get, &["/late"]));
+    assert_eq!(
+        run_query(&realm, QueryKind::Node, flag::AFTER_CLOCK, "/late", 0),
+        event(Action::Get, &["/late"])
+    );
     realm.on_become_leader(Nanos(0));
     assert_eq!(realm.next_deadline(), Nanos(2 * SECOND), "a new leader proposes all");
 }
@@ -121,7 +139,8 @@ fn a_large_directory_is_deleted_in_slices_as_one_change() {
     set(&mut realm, "/d-");
     let (response, ..) = run_change(&mut realm, &change(Action::Delete, flag::DIR, "/d", ""));
     assert_eq!(response, Response::Error(code::NOT_EMPTY, "/d".into()));
-    let (response, changes, turns) = run_change(&mut realm, &change(Action::Delete, flag::RECURSIVE, "/d", ""));
+    let (response, changes, turns) =
+        run_change(&mut realm, &change(Action::Delete, flag::RECURSIVE, "/d", ""));
     assert_eq!((response, &changes[..]), (event(Action::Delete, &["/d", "/d"]), &b"\x01/d"[..]));
     assert_eq!((turns, realm.index(), realm.tables()[super::NODES].len()), (3, 1002, 1));
 }
@@ -145,8 +164,10 @@ fn a_thousand_events_are_kept() {
     for n in 0..EVENTS_MAX + 5 {
         set(&mut realm, if n % 2 == 0 { "/even/a" } else { "/odd/_h/b" });
     }
-    let cleared_error =
-        Response::Error(code::EVENT_INDEX_CLEARED, "the requested history has been cleared [6/5]".into());
+    let cleared_error = Response::Error(
+        code::EVENT_INDEX_CLEARED,
+        "the requested history has been cleared [6/5]".into(),
+    );
     assert_eq!(run_query(&realm, QueryKind::Event, 0, "/even/a", 5), cleared_error);
     let odd_event = event(Action::Set, &["/odd/_h/b", "/odd/_h/b"]);
     assert_eq!(run_query(&realm, QueryKind::Event, flag::RECURSIVE, "", 6), odd_event);
@@ -155,7 +176,11 @@ fn a_thousand_events_are_kept() {
     assert_eq!(next_event, Response::Empty, "the request waits for the next event");
     // A realm that is loaded from these tables continues at the same index.
     let mut loaded_realm = V2::default();
-    loaded_realm.tables_mut().iter_mut().zip(realm.tables()).for_each(|(to, from)| *to = from.view());
+    loaded_realm
+        .tables_mut()
+        .iter_mut()
+        .zip(realm.tables())
+        .for_each(|(to, from)| *to = from.view());
     loaded_realm.rebuild().unwrap();
     assert_eq!(loaded_realm.index(), EVENTS_MAX + 5);
 }

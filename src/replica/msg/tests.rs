@@ -48,7 +48,12 @@ fn sample_messages() -> Vec<Msg> {
             lease_ms: 900,
             capacity: 1 << 40,
         },
-        Msg::AppendRejected { epoch: Epoch(5), read_round: 1, hint: Index(3), hint_epoch: Epoch(2) },
+        Msg::AppendRejected {
+            epoch: Epoch(5),
+            read_round: 1,
+            hint: Index(3),
+            hint_epoch: Epoch(2),
+        },
         Msg::SnapshotOffer {
             epoch: Epoch(5),
             is_leader: true,
@@ -94,7 +99,8 @@ fn messages_round_trip() {
     assert!(input.is_empty() && Msg::decode(&mut input).unwrap().is_none());
 }
 
-/// Checks that the decoder skips unknown fields and message kinds from a later release, instead of reporting an error.
+/// Checks that the decoder skips unknown fields and message kinds from a later release, instead of
+/// reporting an error.
 #[test]
 fn unknown_fields_and_kinds_are_skipped() {
     let encode_frame = |fields: &[u8]| {
@@ -110,7 +116,10 @@ fn unknown_fields_and_kinds_are_skipped() {
     let mut input = &bytes[..];
     assert!(matches!(Msg::decode(&mut input), Ok(Some(Msg::BatchRequest { index: Index(7) }))));
     assert!(matches!(Msg::decode(&mut input), Ok(None)));
-    assert!(Msg::decode(&mut &encode_frame(&request[..8])[..]).is_err(), "a required field is missing");
+    assert!(
+        Msg::decode(&mut &encode_frame(&request[..8])[..]).is_err(),
+        "a required field is missing"
+    );
     assert!(Msg::decode(&mut &encode_frame(&[0])[..]).is_err());
 }
 
@@ -130,10 +139,12 @@ fn flipped_bit_is_rejected() {
 
 #[test]
 fn the_batches_of_a_frame_are_limited() {
-    let batch = BatchBuilder::default().seal(ClusterId(1), Epoch(2), Index(3), Chain(4), 0, 5, Nanos(6));
+    let batch =
+        BatchBuilder::default().seal(ClusterId(1), Epoch(2), Index(3), Chain(4), 0, 5, Nanos(6));
     for count in [BATCHES_MAX, BATCHES_MAX + 1] {
         let mut bytes = Vec::new();
-        Msg::Append(Append { batches: vec![batch.clone(); count], ..Append::default() }).encode(&mut bytes);
+        Msg::Append(Append { batches: vec![batch.clone(); count], ..Append::default() })
+            .encode(&mut bytes);
         assert_eq!(Msg::decode(&mut &bytes[..]).is_ok(), count == BATCHES_MAX);
     }
 }

@@ -1,24 +1,27 @@
-//! The replica's view of its own disk: how much of the log is durable, when to write the superblock, and free space.
+//! The replica's view of its own disk: how much of the log is durable, when to write the
+//! superblock, and free space.
 
 use quorate_base::{BootCount, Incarnation, Index, Nanos};
 
 /// How much of the log is on this disk.
 ///
-/// The durable index is never below the base in the superblock. Above the base, it stops at the end of the completed
-/// writes or before the first damaged slot. At most one truncation is in progress.
+/// The durable index is never below the base in the superblock. Above the base, it stops at the end
+/// of the completed writes or before the first damaged slot. At most one truncation is in progress.
 #[derive(Clone, Debug)]
 pub struct DiskState {
     durable_index: Index,
     /// The end of the completed writes, regardless of damaged slots.
     written_index: Index,
-    /// The base in the superblock. A newer base covers missing batches only once the superblock records it.
+    /// The base in the superblock. A newer base covers missing batches only once the superblock
+    /// records it.
     base: Index,
     /// The index after which the store is truncating the log.
     truncate_after: Option<Index>,
 }
 
 impl DiskState {
-    /// Creates the state of a disk whose log runs from `base` to `last`, and is intact below `first_missing`.
+    /// Creates the state of a disk whose log runs from `base` to `last`, and is intact below
+    /// `first_missing`.
     pub fn recover(base: Index, last: Index, first_missing: Option<Index>) -> DiskState {
         let durable_index = first_missing.map_or(last, Index::prev);
         DiskState { durable_index, written_index: last, base, truncate_after: None }
@@ -42,8 +45,8 @@ impl DiskState {
         self.truncate_after.is_some()
     }
 
-    /// Recomputes the durable index. `first_missing` is the first slot that is damaged or still being repaired. Returns
-    /// true if the index has advanced.
+    /// Recomputes the durable index. `first_missing` is the first slot that is damaged or still
+    /// being repaired. Returns true if the index has advanced.
     pub fn update(&mut self, first_missing: Option<Index>) -> bool {
         let previous_index = self.durable_index;
         let intact_index = first_missing.map_or(self.written_index, Index::prev);
@@ -52,8 +55,10 @@ impl DiskState {
     }
 
     pub fn on_written(&mut self, up_to: Index) {
-        // A write that completed before the truncation began may cover batches that are now being removed.
-        self.written_index = self.written_index.max(self.truncate_after.map_or(up_to, |after| up_to.min(after)));
+        // A write that completed before the truncation began may cover batches that are now being
+        // removed.
+        self.written_index =
+            self.written_index.max(self.truncate_after.map_or(up_to, |after| up_to.min(after)));
     }
 
     /// Records that the superblock contains `base`. Returns true if the base has advanced.
@@ -67,27 +72,43 @@ impl DiskState {
     }
 
     pub fn begin_truncate(&mut self, after: Index) {
-        assert_eq!(self.truncate_after, None, "a second truncation began before the first had ended");
-        assert!(after >= self.base, "the log is truncated after {after}, below the durable base {}", self.base);
+        assert_eq!(
+            self.truncate_after, None,
+            "a second truncation began before the first had ended"
+        );
+        assert!(
+            after >= self.base,
+            "the log is truncated after {after}, below the durable base {}",
+            self.base
+        );
         self.written_index = self.written_index.min(after);
         self.truncate_after = Some(after);
     }
 
     pub fn end_truncate(&mut self, after: Index) {
-        assert_eq!(self.truncate_after, Some(after), "the store completed a truncation that is not in progress");
+        assert_eq!(
+            self.truncate_after,
+            Some(after),
+            "the store completed a truncation that is not in progress"
+        );
         self.truncate_after = None;
     }
 
     /// Records that the store has started an empty log after the snapshot at `base`.
     pub fn on_log_reset(&mut self, base: Index) {
-        assert!(base >= self.base, "a log reset lowers the durable base from {} to {base}", self.base);
+        assert!(
+            base >= self.base,
+            "a log reset lowers the durable base from {} to {base}",
+            self.base
+        );
         self.durable_index = base;
         self.written_index = base;
         self.base = base;
     }
 }
 
-/// Tracks whether the superblock needs to be written. Also holds those of its values that do not change until the next restart.
+/// Tracks whether the superblock needs to be written. Also holds those of its values that do not
+/// change until the next restart.
 #[derive(Clone, Debug)]
 pub struct SuperblockState {
     incarnation: Incarnation,
@@ -101,7 +122,13 @@ pub struct SuperblockState {
 
 impl SuperblockState {
     pub fn new(incarnation: Incarnation, boot: BootCount, config_index: Index) -> SuperblockState {
-        SuperblockState { incarnation, boot, config_index, saved_config_index: config_index, is_dirty: false }
+        SuperblockState {
+            incarnation,
+            boot,
+            config_index,
+            saved_config_index: config_index,
+            is_dirty: false,
+        }
     }
 
     pub fn incarnation(&self) -> Incarnation {
@@ -120,7 +147,8 @@ impl SuperblockState {
         self.is_dirty = true;
     }
 
-    /// Marks the superblock as dirty, unless an earlier write already included the configuration at `index`.
+    /// Marks the superblock as dirty, unless an earlier write already included the configuration at
+    /// `index`.
     pub fn require_config(&mut self, index: Index) {
         self.is_dirty |= index > self.config_index;
     }
@@ -136,8 +164,8 @@ impl SuperblockState {
 pub struct SpaceState {
     capacity_bytes: u64,
     is_full: bool,
-    /// When the full log first rejected a batch, and when this node last requested a snapshot to replace the log.
-    /// `None` while the log rejects no batches.
+    /// When the full log first rejected a batch, and when this node last requested a snapshot to
+    /// replace the log. `None` while the log rejects no batches.
     rejecting_since: Option<(Nanos, Nanos)>,
 }
 
@@ -155,7 +183,8 @@ impl SpaceState {
         self.capacity_bytes = bytes;
     }
 
-    /// Whether the log has no spare segment. A full log accepts only batches that help to free space.
+    /// Whether the log has no spare segment. A full log accepts only batches that help to free
+    /// space.
     pub fn is_full(&self) -> bool {
         self.is_full
     }
@@ -165,7 +194,8 @@ impl SpaceState {
         self.rejecting_since = self.rejecting_since.filter(|_| is_full);
     }
 
-    /// Records that a batch does not fit into the full log. Returns for how long the log has been rejecting batches.
+    /// Records that a batch does not fit into the full log. Returns for how long the log has been
+    /// rejecting batches.
     pub fn reject_batch(&mut self, now: Nanos) -> Nanos {
         now.since(self.rejecting_since.get_or_insert((now, now)).0)
     }

@@ -1,8 +1,10 @@
-//! A follower's knowledge of its leader, and the timer that starts an election when the leader is silent.
+//! A follower's knowledge of its leader, and the timer that starts an election when the leader is
+//! silent.
 
 use quorate_base::{Index, Nanos, NodeId, Rng};
 
-/// What this node has learned from leaders. The field `epoch_state` is reset when a new epoch begins.
+/// What this node has learned from leaders. The field `epoch_state` is reset when a new epoch
+/// begins.
 #[derive(Clone, Debug, Default)]
 pub struct FollowerState {
     epoch_state: EpochState,
@@ -44,13 +46,14 @@ impl FollowerState {
         self.epoch_state.dead_leader = None;
     }
 
-    /// Whether the leader has sent a message within `timeout`, and its process is not known to have ended.
+    /// Whether the leader has sent a message within `timeout`, and its process is not known to have
+    /// ended.
     pub fn is_leader_alive(&self, now: Nanos, timeout: Nanos) -> bool {
         self.epoch_state.dead_leader.is_none() && now.since(self.last_contact) < timeout
     }
 
-    /// The leader, if it has announced its shutdown or its port has refused a connection. The leader's earlier messages
-    /// may still arrive, and must not count as contact.
+    /// The leader, if it has announced its shutdown or its port has refused a connection. The
+    /// leader's earlier messages may still arrive, and must not count as contact.
     pub fn dead_leader(&self) -> Option<NodeId> {
         self.epoch_state.dead_leader
     }
@@ -115,7 +118,8 @@ impl ElectionTimer {
         self.deadline
     }
 
-    /// Restarts the timer with a random duration of one to two times `timeout`, so that nodes rarely campaign together.
+    /// Restarts the timer with a random duration of one to two times `timeout`, so that nodes
+    /// rarely campaign together.
     pub fn reset(&mut self, now: Nanos, timeout: Nanos) {
         self.deadline = Nanos(now.0 + self.rng.between(timeout.0, 2 * timeout.0));
     }

@@ -7,8 +7,8 @@ use crate::Msg;
 
 /// The highest epoch that this node has promised, and its vote in that epoch.
 ///
-/// The epoch only increases, and a vote never changes within an epoch. Both change in memory first. Messages that
-/// depend on them are deferred until the superblock has the same values.
+/// The epoch only increases, and a vote never changes within an epoch. Both change in memory first.
+/// Messages that depend on them are deferred until the superblock has the same values.
 #[derive(Clone, Debug)]
 pub struct Promise {
     epoch: Epoch,
@@ -21,8 +21,9 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Restores the promise from the superblock's values. `last_epoch` is the epoch of the last batch in the log. A
-    /// batch can reach the disk before the promise of its epoch does, so `last_epoch` counts as promised too.
+    /// Restores the promise from the superblock's values. `last_epoch` is the epoch of the last
+    /// batch in the log. A batch can reach the disk before the promise of its epoch does, so
+    /// `last_epoch` counts as promised too.
     pub fn recover(promised: Epoch, vote: Option<MemberId>, last_epoch: Epoch) -> Promise {
         Promise {
             epoch: promised.max(last_epoch),
@@ -55,7 +56,8 @@ impl Promise {
         self.durable_promise == (self.epoch, Some(candidate))
     }
 
-    /// Whether a promise or vote that was made since startup is still waiting to be written to disk.
+    /// Whether a promise or vote that was made since startup is still waiting to be written to
+    /// disk.
     pub fn is_pending(&self) -> bool {
         self.pending_since.is_some()
     }
@@ -69,7 +71,8 @@ impl Promise {
         self.deferred_messages.clear();
     }
 
-    /// Votes for `candidate`. Returns false and changes nothing if this node has already voted in the epoch.
+    /// Votes for `candidate`. Returns false and changes nothing if this node has already voted in
+    /// the epoch.
     pub fn vote_for(&mut self, now: Nanos, candidate: MemberId) -> bool {
         let is_first = self.vote.is_none();
         if is_first {
@@ -92,15 +95,26 @@ impl Promise {
     pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
         let saved_epoch = hard_state.promised;
         let (previous_epoch, previous_vote) = self.durable_promise;
-        assert!(saved_epoch >= previous_epoch, "the durable epoch fell from {previous_epoch} to {saved_epoch}");
-        assert!(saved_epoch <= self.epoch, "epoch {saved_epoch} was saved, but only {} was promised", self.epoch);
+        assert!(
+            saved_epoch >= previous_epoch,
+            "the durable epoch fell from {previous_epoch} to {saved_epoch}"
+        );
+        assert!(
+            saved_epoch <= self.epoch,
+            "epoch {saved_epoch} was saved, but only {} was promised",
+            self.epoch
+        );
         if saved_epoch == previous_epoch && previous_vote.is_some() {
-            assert_eq!(hard_state.vote, previous_vote, "the durable vote of epoch {saved_epoch} changed");
+            assert_eq!(
+                hard_state.vote, previous_vote,
+                "the durable vote of epoch {saved_epoch} changed"
+            );
         }
         self.durable_promise = (hard_state.promised, hard_state.vote);
     }
 
-    /// Returns the deferred messages and the time at which the wait began. The promise must be durable.
+    /// Returns the deferred messages and the time at which the wait began. The promise must be
+    /// durable.
     pub fn take_deferred(&mut self) -> (Vec<(NodeId, Msg)>, Option<Nanos>) {
         assert!(self.is_durable(), "messages leave before the promise is durable");
         (std::mem::take(&mut self.deferred_messages), self.pending_since.take())

@@ -1,4 +1,5 @@
-//! Pending requests: reads that wait for the leader, and peers that wait for a batch from this disk.
+//! Pending requests: reads that wait for the leader, and peers that wait for a batch from this
+//! disk.
 
 use std::collections::VecDeque;
 
@@ -7,8 +8,8 @@ use quorate_base::{Index, Nanos, NodeId};
 /// The maximum number of pending batch requests.
 const BATCH_REQUESTS_MAX: usize = 64;
 
-/// The id and send time of each read that this follower has forwarded to its leader, oldest first. Each read is confirmed or
-/// failed exactly once.
+/// The id and send time of each read that this follower has forwarded to its leader, oldest first.
+/// Each read is confirmed or failed exactly once.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardedReads(VecDeque<(u64, Nanos)>);
 
@@ -21,8 +22,9 @@ impl ForwardedReads {
         self.0.front().is_some_and(|(_, sent_at)| now.since(*sent_at) > timeout)
     }
 
-    /// Removes the read `id` and all earlier reads, and returns the ids of the earlier ones. Responses arrive in order, so their
-    /// responses were lost with a connection. Returns `None` if `id` is not pending.
+    /// Removes the read `id` and all earlier reads, and returns the ids of the earlier ones.
+    /// Responses arrive in order, so their responses were lost with a connection. Returns `None` if
+    /// `id` is not pending.
     pub fn confirm(&mut self, id: u64) -> Option<impl Iterator<Item = u64>> {
         let position = self.0.iter().position(|(pending_id, _)| *pending_id == id)?;
         Some(self.0.drain(..=position).take(position).map(|(id, _)| id))
@@ -33,8 +35,8 @@ impl ForwardedReads {
     }
 }
 
-/// The batches that peers have requested and that are being read from the disk. The list is bounded and has no
-/// duplicates.
+/// The batches that peers have requested and that are being read from the disk. The list is bounded
+/// and has no duplicates.
 #[derive(Clone, Debug, Default)]
 pub struct BatchRequests(Vec<(NodeId, Index)>);
 
@@ -49,6 +51,9 @@ impl BatchRequests {
 
     /// Removes the requests for this batch, and returns their senders.
     pub fn take(&mut self, index: Index) -> Vec<NodeId> {
-        self.0.extract_if(.., |(_, requested_index)| *requested_index == index).map(|(from, _)| from).collect()
+        self.0
+            .extract_if(.., |(_, requested_index)| *requested_index == index)
+            .map(|(from, _)| from)
+            .collect()
     }
 }

@@ -5,13 +5,13 @@ use quorate_journal::message::Base;
 
 /// The snapshots on this disk, and the progress of loading the state machine from them.
 ///
-/// The verified snapshots are sorted by index, without duplicates. `prune` removes nothing until the state machine has
-/// been loaded.
+/// The verified snapshots are sorted by index, without duplicates. `prune` removes nothing until
+/// the state machine has been loaded.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshots {
     verified_bases: Vec<Base>,
-    /// The snapshots other than the base that were on the disk at startup. They are kept until the state is loaded,
-    /// because any of them may be the only intact snapshot.
+    /// The snapshots other than the base that were on the disk at startup. They are kept until the
+    /// state is loaded, because any of them may be the only intact snapshot.
     leftover_indexes: Vec<Index>,
     /// The index of the snapshot that this node is writing.
     saving_index: Option<Index>,
@@ -24,7 +24,8 @@ pub struct Snapshots {
 impl Snapshots {
     /// Creates the state at startup. `is_stateless` is true if the snapshot at `base` is damaged.
     pub fn recover(base: Base, is_stateless: bool, leftover_indexes: Vec<Index>) -> Snapshots {
-        let verified_bases = if base.index.0 > 0 && !is_stateless { vec![base] } else { Vec::new() };
+        let verified_bases =
+            if base.index.0 > 0 && !is_stateless { vec![base] } else { Vec::new() };
         Snapshots { verified_bases, leftover_indexes, is_stateless, ..Snapshots::default() }
     }
 
@@ -56,17 +57,21 @@ impl Snapshots {
         self.verified_bases = vec![base];
     }
 
-    /// Removes redundant snapshots and returns their indexes. They accumulate while the log is full or cannot be recycled. Of the
-    /// snapshots above `base`, keeps the oldest as the next base, the newest for lagging followers, and those that are in use.
+    /// Removes redundant snapshots and returns their indexes. They accumulate while the log is full
+    /// or cannot be recycled. Of the snapshots above `base`, keeps the oldest as the next base, the
+    /// newest for lagging followers, and those that are in use.
     pub fn prune(&mut self, base: Index, is_in_use: impl Fn(Index) -> bool) -> Vec<Index> {
         if self.is_loading || self.is_stateless {
             return Vec::new(); // The node may still need any of the snapshots to load its state.
         }
         let newest_index = self.verified_bases.last().map(|snapshot| snapshot.index);
-        let next_index = self.verified_bases.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
-        let should_keep =
-            |index| index <= base || [next_index, newest_index].contains(&Some(index)) || is_in_use(index);
-        let pruned_bases = self.verified_bases.extract_if(.., |snapshot| !should_keep(snapshot.index));
+        let next_index =
+            self.verified_bases.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
+        let should_keep = |index| {
+            index <= base || [next_index, newest_index].contains(&Some(index)) || is_in_use(index)
+        };
+        let pruned_bases =
+            self.verified_bases.extract_if(.., |snapshot| !should_keep(snapshot.index));
         pruned_bases.map(|snapshot| snapshot.index).collect()
     }
 
@@ -97,7 +102,8 @@ impl Snapshots {
         self.saving_index = None;
     }
 
-    /// Adds a snapshot that this node has written, if it is newer than all others. Returns whether it was added.
+    /// Adds a snapshot that this node has written, if it is newer than all others. Returns whether
+    /// it was added.
     pub fn on_saved(&mut self, base: Base) -> bool {
         self.saving_index = None;
         let is_newest = self.verified_bases.last().is_none_or(|last| last.index < base.index);
@@ -112,8 +118,8 @@ impl Snapshots {
         self.fetch_paused_until = until;
     }
 
-    /// Whether the snapshot at `index` may be fetched. Fetching pauses during a back-off, and while this node writes
-    /// that snapshot itself.
+    /// Whether the snapshot at `index` may be fetched. Fetching pauses during a back-off, and while
+    /// this node writes that snapshot itself.
     pub fn can_fetch(&self, now: Nanos, index: Index) -> bool {
         self.saving_index != Some(index) && now >= self.fetch_paused_until
     }
@@ -125,8 +131,8 @@ impl Snapshots {
         self.is_loading
     }
 
-    /// Whether the local snapshot is lost, so that the state must come from a peer. Until then the node votes and acknowledges
-    /// batches, but proposes no commands.
+    /// Whether the local snapshot is lost, so that the state must come from a peer. Until then the
+    /// node votes and acknowledges batches, but proposes no commands.
     pub fn is_stateless(&self) -> bool {
         self.is_stateless
     }
@@ -167,7 +173,8 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// The index up to which a majority has verified snapshots, according to a leader. It never decreases.
+    /// The index up to which a majority has verified snapshots, according to a leader. It never
+    /// decreases.
     pub fn recyclable(&self) -> Index {
         self.recyclable
     }
@@ -191,11 +198,13 @@ impl Retention {
         self.snapshot_in_transfer = snapshot;
     }
 
-    /// The highest index to which the log's base may advance, if the slowest member's match index is `min_match`.
+    /// The highest index to which the log's base may advance, if the slowest member's match index
+    /// is `min_match`.
     pub fn max_base(&self, min_match: Index) -> Index {
-        // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly
-        // forever.
-        let fetch_limit = self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
+        // If a snapshot were deleted while a follower fetches it, the follower would have to start
+        // again, possibly forever.
+        let fetch_limit =
+            self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
         min_match.max(self.lag_floor).min(fetch_limit)
     }
 }

@@ -1,5 +1,5 @@
-//! Tests of admission. A node rejects removed members, unknown incarnations and implausible epochs. It accepts the
-//! members of a newer configuration, even if it missed the change.
+//! Tests of admission. A node rejects removed members, unknown incarnations and implausible epochs.
+//! It accepts the members of a newer configuration, even if it missed the change.
 
 use quorate_base::MemberChange;
 
@@ -35,8 +35,18 @@ fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
     let read_round = 1;
     vec![
         vote_request(epoch, last_entry, true),
-        Msg::Vote(Vote { epoch, last_entry, is_resolve_only: true, is_transfer: true, lost_index: None }),
-        Msg::VoteResponse { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
+        Msg::Vote(Vote {
+            epoch,
+            last_entry,
+            is_resolve_only: true,
+            is_transfer: true,
+            lost_index: None,
+        }),
+        Msg::VoteResponse {
+            epoch,
+            granted: true,
+            report: LogReport { last_entry, ..LogReport::default() },
+        },
         Msg::Append(Append { epoch, read_round, needs_response: true, ..Append::default() }),
         append_response(epoch, read_round, Index(1)),
         Msg::AppendRejected { epoch, read_round, hint: Index(0), hint_epoch: Epoch(0) },
@@ -52,16 +62,19 @@ fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
     ]
 }
 
-/// Checks that neither a removed member nor an unknown incarnation can depose the leader. A single accepted vote request in epoch
-/// 2^64 - 1 would disable the cluster permanently, because no later epoch exists.
+/// Checks that neither a removed member nor an unknown incarnation can depose the leader. A single
+/// accepted vote request in epoch 2^64 - 1 would disable the cluster permanently, because no later
+/// epoch exists.
 #[test]
 fn non_member_cannot_raise_the_epoch() {
     let (mut cluster, _) = Cluster::with_leader(4);
     cluster.change_config(|config| config.without_member(NodeId(4)));
     let leader = cluster.leader();
     let epoch_before = cluster.node(leader).promised();
-    let unknown_incarnation = MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
-    for sender in [NODE_4, unknown_incarnation, MemberId { incarnation: Incarnation(9), ..NODE_4 }] {
+    let unknown_incarnation =
+        MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
+    for sender in [NODE_4, unknown_incarnation, MemberId { incarnation: Incarnation(9), ..NODE_4 }]
+    {
         for epoch in [epoch_before.0 + 1, 1 << 30, 1 << 62, u64::MAX] {
             for msg in epoch_raising_messages(Epoch(epoch)) {
                 (1..=3).for_each(|id| cluster.deliver(NodeId(id), sender, msg.clone()));
@@ -73,8 +86,8 @@ fn non_member_cannot_raise_the_epoch() {
     cluster.assert_logged("ignoring node 4 (0000000000000004)");
 }
 
-/// Checks that the leader rejects membership changes from a removed member, even if that member advertises a forged configuration
-/// that lists it.
+/// Checks that the leader rejects membership changes from a removed member, even if that member
+/// advertises a forged configuration that lists it.
 #[test]
 fn removed_member_cannot_change_membership_with_forged_config() {
     let (mut cluster, _) = Cluster::with_leader(4);
@@ -83,7 +96,8 @@ fn removed_member_cannot_change_membership_with_forged_config() {
     let now = cluster.now;
     let member = cluster.node(NodeId(leader.0 % 3 + 1)).member_id();
     cluster.deliver(leader, NODE_4, forged_membership());
-    let change_request = || Msg::MemberChange { id: 1, change: MemberChange::Remove { node: NodeId(2) } };
+    let change_request =
+        || Msg::MemberChange { id: 1, change: MemberChange::Remove { node: NodeId(2) } };
     assert!(cluster.node(leader).on_message(now, NODE_4, change_request()).is_none());
     assert!(cluster.node(leader).on_message(now, member, change_request()).is_some());
 }
@@ -100,8 +114,8 @@ fn an_implausibly_high_epoch_is_ignored() {
     cluster.assert_logged("implausibly far ahead");
 }
 
-/// Checks that a node votes for members that were added while it was isolated. If nodes accepted only the members in their own
-/// log, this cluster would never elect a leader again.
+/// Checks that a node votes for members that were added while it was isolated. If nodes accepted
+/// only the members in their own log, this cluster would never elect a leader again.
 #[test]
 fn a_node_that_missed_membership_changes_votes_for_new_members() {
     let mut cluster = Cluster::new(5);
@@ -159,16 +173,28 @@ impl Cluster {
             Msg::FetchDelta { epoch, index, since: Index(0), offset: 0 },
         ];
         requests.into_iter().any(|request| node.on_message(now, from, request).is_some())
-            || node.effects.iter().any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
+            || node
+                .effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
     }
 
-    /// Whether `from` can raise the epoch of `target` within ten seconds by advertising a forged configuration.
+    /// Whether `from` can raise the epoch of `target` within ten seconds by advertising a forged
+    /// configuration.
     fn accepts_forged_config(&mut self, target: NodeId, from: MemberId) -> bool {
         let config = Membership::new(vec![Member::new(from.id, from.incarnation, Role::Voter, "")]);
         (0..100).any(|_| {
             self.run(100);
-            self.deliver(target, from, Msg::Membership { epoch: Epoch(99), index: Index(99), config: config.clone() });
-            self.deliver(target, from, Msg::Append(Append { epoch: Epoch(99), ..Append::default() }));
+            self.deliver(
+                target,
+                from,
+                Msg::Membership { epoch: Epoch(99), index: Index(99), config: config.clone() },
+            );
+            self.deliver(
+                target,
+                from,
+                Msg::Append(Append { epoch: Epoch(99), ..Append::default() }),
+            );
             self.node(target).promised() >= Epoch(99)
         })
     }
@@ -195,7 +221,8 @@ fn a_forged_configuration_gives_no_access_to_the_log() {
     }
 }
 
-/// Checks that a non-member is never accepted as leader. A leader could append a configuration that makes it a member.
+/// Checks that a non-member is never accepted as leader. A leader could append a configuration that
+/// makes it a member.
 #[test]
 fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
     let mut cluster = cluster_with_keys();
@@ -210,8 +237,14 @@ fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
         cluster.run(100);
         for id in connected_nodes {
             cluster.deliver(id, NODE_4, forged_membership());
-            assert_eq!(cluster.node(id).connect_targets().len(), 2, "node {id} dials the non-member");
-            epoch_raising_messages(Epoch(99)).into_iter().for_each(|msg| cluster.deliver(id, NODE_4, msg));
+            assert_eq!(
+                cluster.node(id).connect_targets().len(),
+                2,
+                "node {id} dials the non-member"
+            );
+            epoch_raising_messages(Epoch(99))
+                .into_iter()
+                .for_each(|msg| cluster.deliver(id, NODE_4, msg));
             assert!(cluster.node(id).promised() < Epoch(99), "node {id} in round {round}");
         }
     }
@@ -228,7 +261,10 @@ fn a_known_member_confirms_a_new_one_and_its_key() {
     cluster.isolated_nodes.clear();
     cluster.reconnect_all();
     cluster.run(500);
-    assert!(!cluster.node(NodeId(3)).config().contains(NODE_4) && !cluster.serves_data(NodeId(3), NODE_4));
+    assert!(
+        !cluster.node(NodeId(3)).config().contains(NODE_4)
+            && !cluster.serves_data(NodeId(3), NODE_4)
+    );
     cluster.exchange_keys();
     cluster.run(300);
     assert_eq!(cluster.node(NodeId(3)).commit(), cluster.node(NODE_4.id).commit());
@@ -258,8 +294,8 @@ fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
     assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
 }
 
-/// Checks that nodes accept a new member's unconfirmed claim only while a voter runs release 0.3.0. That release cannot confirm
-/// new members, so a rolling upgrade would otherwise stall.
+/// Checks that nodes accept a new member's unconfirmed claim only while a voter runs release 0.3.0.
+/// That release cannot confirm new members, so a rolling upgrade would otherwise stall.
 #[test]
 fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
     for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
@@ -269,7 +305,11 @@ fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
         cluster.node(NodeId(3)).feature_level = level;
         cluster.exchange_keys();
         cluster.isolated_nodes = vec![NodeId(3)];
-        assert_eq!(cluster.accepts_forged_config(NodeId(3), NODE_4), is_accepted, "{max_level} {level}");
+        assert_eq!(
+            cluster.accepts_forged_config(NodeId(3), NODE_4),
+            is_accepted,
+            "{max_level} {level}"
+        );
     }
 }
 
@@ -281,18 +321,22 @@ fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
     let removed_node = cluster.node(NodeId(3)).member_id();
     cluster.change_config(|config| config.without_member(removed_node.id));
     cluster.trusted_peer = Some(NODE_1.id);
-    // With `old_config`, the joining node has replayed the log up to a configuration that still lists the removed member.
+    // With `old_config`, the joining node has replayed the log up to a configuration that still
+    // lists the removed member.
     for config in [old_config, Membership::default()] {
         *cluster.node(joiner) = cluster.new_replica(joiner, Incarnation(5), config, 5);
         cluster.exchange_keys();
         for isolated_nodes in [vec![joiner], vec![]] {
             cluster.isolated_nodes = isolated_nodes;
             assert!(
-                !cluster.accepts_forged_config(joiner, removed_node) && !cluster.accepts_forged_config(joiner, NODE_4)
+                !cluster.accepts_forged_config(joiner, removed_node)
+                    && !cluster.accepts_forged_config(joiner, NODE_4)
             );
         }
     }
-    cluster.change_config(|config| config.with_member(Member::new(joiner, Incarnation::UNKNOWN, Role::Learner, "")));
+    cluster.change_config(|config| {
+        config.with_member(Member::new(joiner, Incarnation::UNKNOWN, Role::Learner, ""))
+    });
     assert_eq!(cluster.node(joiner).commit(), cluster.node(NODE_1.id).commit());
     assert!(!cluster.node(joiner).is_joining());
 }
@@ -303,11 +347,15 @@ fn a_new_member_is_authenticated_by_dialling_its_address() {
         let mut cluster = cluster_with_keys();
         cluster.nodes[..3].iter_mut().for_each(|node| node.set_key(NODE_4, key(9)));
         cluster.isolated_nodes = vec![NODE_4.id];
-        cluster.change_config(|config| config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, "")));
+        cluster.change_config(|config| {
+            config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, ""))
+        });
         for isolated_nodes in [vec![NODE_4.id], vec![]] {
             cluster.isolated_nodes = isolated_nodes;
             for id in (1..=3).map(NodeId) {
-                assert!(!cluster.accepts_forged_config(id, NODE_4) && !cluster.serves_data(id, NODE_4));
+                assert!(
+                    !cluster.accepts_forged_config(id, NODE_4) && !cluster.serves_data(id, NODE_4)
+                );
             }
         }
         cluster.exchange_keys();
@@ -318,8 +366,11 @@ fn a_new_member_is_authenticated_by_dialling_its_address() {
 
 #[test]
 fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
-    let (mut node, batches) =
-        damaged_replica_with_config(cluster_with_keys().node(NODE_1.id).config().clone(), &[], &[4]);
+    let (mut node, batches) = damaged_replica_with_config(
+        cluster_with_keys().node(NODE_1.id).config().clone(),
+        &[],
+        &[4],
+    );
     let accepts_repair = |node: &mut Replica| {
         node.on_message(Nanos(1), NODE_4, Msg::BatchResponse { batch: batches[3].clone() });
         node.poll_effects().any(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
@@ -328,7 +379,10 @@ fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
     let members = Membership::default();
     node.set_key(NODE_4, key);
     assert!(!accepts_repair(&mut node));
-    node.on_key_report(Nanos(1), KeyReport::Trusted { address: String::new(), key: Some(key), members });
+    node.on_key_report(
+        Nanos(1),
+        KeyReport::Trusted { address: String::new(), key: Some(key), members },
+    );
     assert!(accepts_repair(&mut node));
 }
 

@@ -19,7 +19,9 @@ fn three_nodes_elect_replicate_and_fail_over() {
         cluster.propose(first_leader);
     }
     cluster.run(300);
-    assert!(cluster.nodes.iter().all(|node| node.commit() == Index(21) && node.durable() == Index(21)));
+    assert!(
+        cluster.nodes.iter().all(|node| node.commit() == Index(21) && node.durable() == Index(21))
+    );
 
     cluster.isolated_nodes = vec![first_leader];
     cluster.propose(first_leader); // This batch reaches no other node.
@@ -44,8 +46,8 @@ fn connection_refused_triggers_immediate_election() {
     assert_ne!(cluster.leader(), old_leader);
 }
 
-/// Checks that no election timeout is needed if the followers detect the leader's death one after the other. The second follower
-/// has then already rejected the first follower's pre-vote.
+/// Checks that no election timeout is needed if the followers detect the leader's death one after
+/// the other. The second follower has then already rejected the first follower's pre-vote.
 #[test]
 fn staggered_failure_detection_elects_immediately() {
     for is_descending in [true, false] {
@@ -65,8 +67,8 @@ fn staggered_failure_detection_elects_immediately() {
     }
 }
 
-/// Checks that a follower does not accept a killed leader again if that leader's last messages arrive after its death was
-/// detected.
+/// Checks that a follower does not accept a killed leader again if that leader's last messages
+/// arrive after its death was detected.
 #[test]
 fn late_messages_of_a_dead_leader_are_ignored() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -111,7 +113,8 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(cluster.reads, [(leader, 3, None)]);
 }
 
-/// Checks that a `ReadIndex` request that is lost with a connection fails, and does not block the responses to later requests.
+/// Checks that a `ReadIndex` request that is lost with a connection fails, and does not block the
+/// responses to later requests.
 #[test]
 fn lost_read_does_not_block_later_reads() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -130,7 +133,8 @@ fn lost_read_does_not_block_later_reads() {
     assert_eq!(cluster.reads, [(follower, 3, None)]);
 }
 
-/// Checks that a read that arrives before a new leader's first commit fails, and is not forgotten, when that leader is deposed.
+/// Checks that a read that arrives before a new leader's first commit fails, and is not forgotten,
+/// when that leader is deposed.
 #[test]
 fn deferred_read_fails_when_leader_steps_down() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -142,8 +146,12 @@ fn deferred_read_fails_when_leader_steps_down() {
         }
         cluster.step();
     }
-    let new_leader =
-        cluster.nodes.iter().find(|node| node.is_leader() && node.node_id() != old_leader).expect("elected").node_id();
+    let new_leader = cluster
+        .nodes
+        .iter()
+        .find(|node| node.is_leader() && node.node_id() != old_leader)
+        .expect("elected")
+        .node_id();
     assert!(cluster.node(new_leader).leader_epoch().is_none());
     cluster.read(new_leader, 7);
     cluster.isolated_nodes = vec![old_leader, new_leader];
@@ -151,8 +159,8 @@ fn deferred_read_fails_when_leader_steps_down() {
     assert_eq!(cluster.reads, [(new_leader, 7, None)]);
 }
 
-/// Checks that a batch that is damaged on disk but still cached is rewritten from memory. The store stage acknowledges no further
-/// writes until that repair.
+/// Checks that a batch that is damaged on disk but still cached is rewritten from memory. The store
+/// stage acknowledges no further writes until that repair.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -177,8 +185,8 @@ fn leadership_transfer_is_immediate() {
     assert!(cluster.node(transferee).promised() > Epoch(1));
 }
 
-/// Checks that a leader with a stalled disk transfers leadership and logs the reason, although the followers can commit without
-/// it.
+/// Checks that a leader with a stalled disk transfers leadership and logs the reason, although the
+/// followers can commit without it.
 #[test]
 fn leader_with_stalled_disk_transfers_leadership() {
     let (mut cluster, slow_leader) = Cluster::with_leader(3);
@@ -187,11 +195,18 @@ fn leader_with_stalled_disk_transfers_leadership() {
     cluster.run(300);
     let commit = cluster.node(slow_leader).commit();
     let durable = cluster.node(slow_leader).durable();
-    assert!(commit >= index && durable < index, "batch {index}, committed {commit}, durable {durable}");
+    assert!(
+        commit >= index && durable < index,
+        "batch {index}, committed {commit}, durable {durable}"
+    );
     assert_eq!(cluster.leader(), slow_leader, "a short stall must not cause a transfer");
     cluster.run(1_500);
     assert_ne!(cluster.leader(), slow_leader);
-    assert!(cluster.log_lines[0].contains(&format!("batch {index} has waited")), "{:?}", cluster.log_lines);
+    assert!(
+        cluster.log_lines[0].contains(&format!("batch {index} has waited")),
+        "{:?}",
+        cluster.log_lines
+    );
 }
 
 #[test]
@@ -200,7 +215,8 @@ fn a_learner_joins_and_becomes_a_voter() {
     let follower = other_nodes(3, leader).next().unwrap();
     let member = cluster.node(leader).config().member(follower).unwrap().clone();
     let sender = member.member_id();
-    let demoted_config = cluster.node(leader).config().with_member(Member { role: Role::Learner, ..member.clone() });
+    let demoted_config =
+        cluster.node(leader).config().with_member(Member { role: Role::Learner, ..member.clone() });
     cluster.propose_config(leader, &demoted_config).unwrap();
     assert_eq!(cluster.propose_config(leader, &demoted_config), Err(ProposeError::ChangePending));
     cluster.run_until_idle();
@@ -212,13 +228,17 @@ fn a_learner_joins_and_becomes_a_voter() {
     assert!(cluster.node(follower).config().is_voter(sender));
 }
 
-/// Checks that the durable index stays below the first of two damaged batches if the repair of the second one finishes first.
+/// Checks that the durable index stays below the first of two damaged batches if the repair of the
+/// second one finishes first.
 #[test]
 fn an_acknowledgement_waits_for_every_repair_before_it() {
     let (mut node, batches) = damaged_replica(&[], &[5, 7]);
     assert_eq!(node.durable(), Index(4));
     let effects = append_from_leader(&mut node, &batches[4..]);
-    let repair_count = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
+    let repair_count = effects
+        .iter()
+        .filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+        .count();
     assert_eq!(repair_count, 2);
     node.on_repaired(Nanos(2), Index(7));
     node.on_durable(Nanos(2), Index(8));
@@ -228,8 +248,9 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
     assert_eq!(node.durable(), Index(8));
 }
 
-/// Checks that a follower reports its log as received only up to a batch that it has lost, even if it had verified that batch
-/// before. A damage report during the repair must be ignored (simulator seed 2057).
+/// Checks that a follower reports its log as received only up to a batch that it has lost, even if
+/// it had verified that batch before. A damage report during the repair must be ignored (simulator
+/// seed 2057).
 #[test]
 fn a_batch_lost_after_verification_is_requested_again() {
     let (mut node, batches) = damaged_replica(&[], &[5]);
@@ -237,7 +258,8 @@ fn a_batch_lost_after_verification_is_requested_again() {
     node.on_damage(Nanos(2), Index(5));
     assert_eq!(node.log().first_unknown(), None, "a report during the repair is ignored");
     node.on_repaired(Nanos(3), Index(5));
-    node.options.cache_bytes = 0; // Empty the cache, or the node would repair the batch from memory.
+    // Empty the cache, or the node would repair the batch from memory.
+    node.options.cache_bytes = 0;
     node.evict(Index(8));
     node.on_damage(Nanos(4), Index(5));
     assert_eq!(node.log().first_unknown(), Some(Index(5)));
@@ -249,19 +271,25 @@ fn a_batch_lost_after_verification_is_requested_again() {
     assert_eq!(received_indexes.next_back(), Some(Index(4)));
 }
 
-/// Checks that completely unreadable slots at the end of the log are overwritten in place. If the node truncated them first, it
-/// would briefly report a possibly acknowledged batch as absent.
+/// Checks that completely unreadable slots at the end of the log are overwritten in place. If the
+/// node truncated them first, it would briefly report a possibly acknowledged batch as absent.
 #[test]
 fn unreadable_log_tail_is_repaired_not_truncated() {
     let (mut node, batches) = damaged_replica(&[7, 8], &[]);
     let effects = append_from_leader(&mut node, &batches[6..]);
-    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Store(StoreIn::Truncate { .. }))), "{effects:?}");
-    let repair_count = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
+    assert!(
+        !effects.iter().any(|effect| matches!(effect, Effect::Store(StoreIn::Truncate { .. }))),
+        "{effects:?}"
+    );
+    let repair_count = effects
+        .iter()
+        .filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+        .count();
     assert_eq!((repair_count, node.stats.truncations), (2, 0));
 }
 
-/// Checks that a node that joined later can commit as leader after a restart, although it knows no configuration for the first
-/// batches of its log (simulator seeds 14, 26 and 166).
+/// Checks that a node that joined later can commit as leader after a restart, although it knows no
+/// configuration for the first batches of its log (simulator seeds 14, 26 and 166).
 #[test]
 fn leader_without_bootstrap_config_commits() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -275,7 +303,8 @@ fn leader_without_bootstrap_config_commits() {
     let batches: Vec<Batch> =
         (1..=node.last_index().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect();
     let mut recovered = recovered_state(4, 0, intact_slots(&batches));
-    recovered.configs = batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
+    recovered.configs =
+        batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
     let mut replica = restart(4, 3, recovered);
     let other_voters = [1, 2, 3].map(member_id);
     replica.on_tick(replica.deadline());
@@ -288,10 +317,14 @@ fn leader_without_bootstrap_config_commits() {
         Effect::Store(StoreIn::SaveHardState(hard_state)) => Some(hard_state),
         _ => None,
     };
-    let hard_state = replica.poll_effects().filter_map(as_hard_state).next_back().expect("the node campaigns");
+    let hard_state =
+        replica.poll_effects().filter_map(as_hard_state).next_back().expect("the node campaigns");
     replica.on_hard_state_saved(Nanos(2), &hard_state);
     for from in other_voters {
-        let report = LogReport { last_entry: LastEntry { epoch: Epoch(1), index: last_index }, ..LogReport::default() };
+        let report = LogReport {
+            last_entry: LastEntry { epoch: Epoch(1), index: last_index },
+            ..LogReport::default()
+        };
         replica.on_message(Nanos(3), from, Msg::VoteResponse { epoch, granted: true, report });
     }
     assert!(replica.is_leader());

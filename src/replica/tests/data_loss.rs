@@ -1,9 +1,10 @@
-//! Tests of recovering lost data without a leader, of reporting unrecoverable losses, and of progress with a full log.
+//! Tests of recovering lost data without a leader, of reporting unrecoverable losses, and of
+//! progress with a full log.
 
 use super::*;
 
-/// Checks that a node sends a requested batch that lies above its own lost slot. Otherwise two nodes that have lost different
-/// batches could not repair each other (simulator seed 9132).
+/// Checks that a node sends a requested batch that lies above its own lost slot. Otherwise two
+/// nodes that have lost different batches could not repair each other (simulator seed 9132).
 #[test]
 fn a_batch_above_a_lost_slot_is_sent_on_request() {
     let (mut node, batches) = damaged_replica(&[], &[3]);
@@ -12,11 +13,15 @@ fn a_batch_above_a_lost_slot_is_sent_on_request() {
     node.on_message(Nanos(1), NODE_1, Msg::BatchRequest { index: Index(5) });
     node.on_fetched(Nanos(2), 1, &batches[4..5]);
     let messages = sent_messages(&mut node);
-    assert!(messages.iter().any(|msg| matches!(msg, Msg::BatchResponse { batch } if batch.index() == Index(5))));
+    assert!(
+        messages
+            .iter()
+            .any(|msg| matches!(msg, Msg::BatchResponse { batch } if batch.index() == Index(5)))
+    );
 }
 
-/// Checks that a follower offers its snapshot while there is no leader. The only node whose log is long enough to lead may have
-/// lost its own snapshot (simulator seed 9780).
+/// Checks that a follower offers its snapshot while there is no leader. The only node whose log is
+/// long enough to lead may have lost its own snapshot (simulator seed 9780).
 #[test]
 fn without_a_leader_any_node_offers_a_snapshot() {
     let (mut sender, _) = damaged_replica(&[], &[]);
@@ -24,23 +29,38 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     sender.on_snapshot_saved(Nanos(1), base);
     sender.retention.on_leader_report(base.index, Index(0));
     sent_messages(&mut sender);
-    sender.on_message(Nanos(1), NODE_1, Msg::SnapshotRequest { epoch: Epoch(1), newer_than: Index(0) });
+    sender.on_message(
+        Nanos(1),
+        NODE_1,
+        Msg::SnapshotRequest { epoch: Epoch(1), newer_than: Index(0) },
+    );
     let offers = sent_messages(&mut sender);
-    let offer = offers.into_iter().find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. })).unwrap();
+    let offer = offers
+        .into_iter()
+        .find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. }))
+        .unwrap();
 
     let (mut receiver, _) = damaged_replica(&[], &[]);
     receiver.on_load_failed(Nanos(1), Index(0), "it is damaged");
     sent_messages(&mut receiver);
     receiver.on_message(Nanos(2), NODE_1, offer);
     receiver.on_ready_for_delta(Nanos(2), Index(0));
-    assert!(sent_messages(&mut receiver).iter().any(|msg| matches!(msg, Msg::FetchDelta { index: Index(6), .. })));
+    assert!(
+        sent_messages(&mut receiver)
+            .iter()
+            .any(|msg| matches!(msg, Msg::FetchDelta { index: Index(6), .. }))
+    );
     assert_eq!(receiver.leader(), None, "an offer does not make its sender the leader");
     let bytes = vec![0; PART_BYTES];
-    receiver.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes });
+    receiver.on_message(
+        Nanos(3),
+        NODE_1,
+        Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes },
+    );
 }
 
-/// Checks that a node does not move its base past a lost batch that may have changed the membership, because it would never learn
-/// of that change (simulator seed 52003770).
+/// Checks that a node does not move its base past a lost batch that may have changed the
+/// membership, because it would never learn of that change (simulator seed 52003770).
 #[test]
 fn possible_lost_config_change_blocks_rebase() {
     let replica_with_snapshot = |lost_headers: &[u64], lost_bodies: &[u64]| {
@@ -52,15 +72,25 @@ fn possible_lost_config_change_blocks_rebase() {
         (node, base)
     };
     let (node, base) = replica_with_snapshot(&[], &[3]);
-    assert_eq!(node.next_base(0, false), Some(base), "the header shows that it was an ordinary batch");
+    assert_eq!(
+        node.next_base(0, false),
+        Some(base),
+        "the header shows that it was an ordinary batch"
+    );
     let (mut node, base) = replica_with_snapshot(&[3], &[]);
     assert_eq!(node.next_base(0, false), None);
     assert!(!node.rebase_past_lost_slot(Nanos(1)), "not even if no node can be elected");
 
     let config = Membership::with_voters(4);
     let config_index = Index(3);
-    let offer =
-        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: DELTA_LENGTH, config, config_index };
+    let offer = Msg::SnapshotOffer {
+        epoch: Epoch(1),
+        is_leader: true,
+        base,
+        length: DELTA_LENGTH,
+        config,
+        config_index,
+    };
     node.on_message(Nanos(2), NODE_1, offer);
     finish_install(&mut node, Nanos(5), base);
     assert_eq!((node.log().base(), node.config()), (base, &Membership::with_voters(4)));
@@ -74,7 +104,8 @@ fn the_loss_of_every_snapshot_is_reported() {
     cluster.run(20_000);
 }
 
-/// Checks that a sole voter halts if it has lost its snapshot, although no vote response triggers that check (simulator seed 39).
+/// Checks that a sole voter halts if it has lost its snapshot, although no vote response triggers
+/// that check (simulator seed 39).
 #[test]
 fn a_single_node_reports_a_lost_snapshot() {
     let mut cluster = Cluster::new(1);
@@ -84,8 +115,8 @@ fn a_single_node_reports_a_lost_snapshot() {
     assert!(cluster.nodes[0].poll_effects().any(|effect| matches!(effect, Effect::Halt(_))));
 }
 
-/// Checks that a full log rejects membership changes, because its remaining space is reserved for the batch that triggers a
-/// snapshot (simulator seed 1191).
+/// Checks that a full log rejects membership changes, because its remaining space is reserved for
+/// the batch that triggers a snapshot (simulator seed 1191).
 #[test]
 fn full_log_rejects_membership_change() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -97,8 +128,8 @@ fn full_log_rejects_membership_change() {
     assert!(node.propose_config(now, 0, &config_with_learner).is_ok());
 }
 
-/// Checks that a follower with a full log eventually accepts a batch if the leader cannot commit without it (simulator seed
-/// 7028).
+/// Checks that a follower with a full log eventually accepts a batch if the leader cannot commit
+/// without it (simulator seed 7028).
 #[test]
 fn a_full_log_eventually_accepts_uncommitted_batches() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -113,8 +144,8 @@ fn a_full_log_eventually_accepts_uncommitted_batches() {
     assert!(cluster.node(leader).commit() >= index, "a follower must have accepted the batch");
 }
 
-/// Checks that a node stops waiting for a lost batch once it has installed a snapshot that covers the batch. All other nodes may
-/// already have dropped that batch from their logs.
+/// Checks that a node stops waiting for a lost batch once it has installed a snapshot that covers
+/// the batch. All other nodes may already have dropped that batch from their logs.
 #[test]
 fn lost_slot_below_snapshot_does_not_block_progress() {
     let (mut node, batches) = damaged_replica(&[], &[3]);
@@ -128,8 +159,8 @@ fn lost_slot_below_snapshot_does_not_block_progress() {
     assert_eq!(node.durable(), Index(8));
 }
 
-/// Checks that a node whose snapshot fails to load requests a copy from the leader instead of halting (simulator seeds 76 and
-/// 119).
+/// Checks that a node whose snapshot fails to load requests a copy from the leader instead of
+/// halting (simulator seeds 76 and 119).
 #[test]
 fn unloadable_snapshot_is_requested_again() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -143,11 +174,15 @@ fn unloadable_snapshot_is_requested_again() {
     assert!(requests_snapshot(&mut node));
 }
 
-/// Creates one replica of a cluster with three voters. `slots` has the state of each log slot after `base`. If `base` is not 0,
-/// the snapshot at `base` is lost.
+/// Creates one replica of a cluster with three voters. `slots` has the state of each log slot after
+/// `base`. If `base` is not 0, the snapshot at `base` is lost.
 fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
     let batches = batch_chain(8);
-    let headers = batches[base..].iter().map(|batch| Some(*batch.header())).zip(slots.iter().copied()).collect();
+    let headers = batches[base..]
+        .iter()
+        .map(|batch| Some(*batch.header()))
+        .zip(slots.iter().copied())
+        .collect();
     let mut recovered = recovered_state(id, 3, headers);
     if base > 0 {
         recovered.hard_state.base = Base::from_header(batches[base - 1].header());
@@ -156,8 +191,9 @@ fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
     restart(id, 3, recovered)
 }
 
-/// Checks that a leader is elected if two nodes have lost their base snapshots, and the third has its state but a shorter log.
-/// Together they still have all data (simulator seed 5100002789, sessions world).
+/// Checks that a leader is elected if two nodes have lost their base snapshots, and the third has
+/// its state but a shorter log. Together they still have all data (simulator seed 5100002789,
+/// sessions world).
 #[test]
 fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     let present = SlotState::Present;
@@ -175,8 +211,8 @@ fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     assert!(index > Index(8) && cluster.nodes.iter().all(|node| node.commit() >= index));
 }
 
-/// Checks that a node that cannot lead grants the pre-vote of an electable node, even if their logs are equal and its own id is
-/// higher.
+/// Checks that a node that cannot lead grants the pre-vote of an electable node, even if their logs
+/// are equal and its own id is higher.
 #[test]
 fn a_node_that_cannot_lead_yields() {
     let present = SlotState::Present;
@@ -188,7 +224,8 @@ fn a_node_that_cannot_lead_yields() {
     assert_eq!(cluster.leader(), NodeId(1));
 }
 
-/// Checks that an election completes even if persisting a promise takes longer than the election timeout.
+/// Checks that an election completes even if persisting a promise takes longer than the election
+/// timeout.
 #[test]
 fn slow_disks_elect_a_leader() {
     for delay_ms in [1_000, 3_000, 9_000] {
@@ -199,23 +236,35 @@ fn slow_disks_elect_a_leader() {
     }
 }
 
-/// Checks that a node logs why no voter can be elected, once per reason. Node 1 has lost a batch, node 2 has lost the snapshot
-/// that covers that batch, and node 3 never had either.
+/// Checks that a node logs why no voter can be elected, once per reason. Node 1 has lost a batch,
+/// node 2 has lost the snapshot that covers that batch, and node 3 never had either.
 #[test]
 fn election_deadlock_is_reported_once() {
     let present = SlotState::Present;
     let unknown = SlotState::Unknown { torn: false };
     let mut cluster = Cluster::new(3);
     cluster.nodes = vec![
-        replica_with_losses(1, 0, &[present, present, present, present, unknown, present, present, present]),
+        replica_with_losses(
+            1,
+            0,
+            &[present, present, present, present, unknown, present, present, present],
+        ),
         replica_with_losses(2, 6, &[present, present]),
         replica_with_losses(3, 0, &[present, present, present]),
     ];
     cluster.run(20_000);
-    assert_eq!(cluster.log_lines.len(), cluster.nodes.iter().filter(|node| node.election_deadlock().is_some()).count());
+    assert_eq!(
+        cluster.log_lines.len(),
+        cluster.nodes.iter().filter(|node| node.election_deadlock().is_some()).count()
+    );
     assert!(!cluster.log_lines.is_empty(), "a node reports the deadlock");
     for line in &cluster.log_lines {
-        for text in ["node 1 has lost batch 5", "node 2 has lost the checkpoint", "node 3 ends at batch 3", "restore"] {
+        for text in [
+            "node 1 has lost batch 5",
+            "node 2 has lost the checkpoint",
+            "node 3 ends at batch 3",
+            "restore",
+        ] {
             assert!(line.contains(text), "{line}");
         }
     }
@@ -223,7 +272,11 @@ fn election_deadlock_is_reported_once() {
     let lines_before = cluster.log_lines.len();
     cluster.isolated_nodes = vec![NodeId(3)];
     cluster.run(20_000);
-    assert!(cluster.log_lines[lines_before].contains("node 3 does not respond"), "{:?}", cluster.log_lines);
+    assert!(
+        cluster.log_lines[lines_before].contains("node 3 does not respond"),
+        "{:?}",
+        cluster.log_lines
+    );
     // Reconnect node 3 and give node 2 its state back, which ends the deadlock.
     cluster.isolated_nodes.clear();
     cluster.nodes[1].snapshots.on_state_installed();
@@ -241,13 +294,14 @@ fn minority_does_not_report_election_deadlock() {
     assert!(cluster.log_lines.is_empty(), "{:?}", cluster.log_lines);
 }
 
-/// Checks that a node that has lost its base snapshot requests one at or above that base. An older snapshot would leave a gap
-/// before the node's log.
+/// Checks that a node that has lost its base snapshot requests one at or above that base. An older
+/// snapshot would leave a gap before the node's log.
 #[test]
 fn a_replacement_snapshot_must_reach_the_start_of_the_log() {
     let mut node = replica_with_losses(1, 4, &[SlotState::Present; 4]);
     node.on_tick(node.deadline());
-    let requested_index =
-        |msg: &Msg| if let Msg::SnapshotRequest { newer_than, .. } = msg { Some(*newer_than) } else { None };
+    let requested_index = |msg: &Msg| {
+        if let Msg::SnapshotRequest { newer_than, .. } = msg { Some(*newer_than) } else { None }
+    };
     assert_eq!(sent_messages(&mut node).iter().find_map(requested_index), Some(Index(3)));
 }

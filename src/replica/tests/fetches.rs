@@ -1,4 +1,5 @@
-//! Tests of pipelined snapshot fetches, and of how long a snapshot is kept while a follower fetches it.
+//! Tests of pipelined snapshot fetches, and of how long a snapshot is kept while a follower fetches
+//! it.
 
 use super::*;
 use crate::core::State;
@@ -6,14 +7,17 @@ use crate::election::Ballot;
 
 fn requested_parts(node: &mut Replica) -> Vec<u64> {
     let as_part_number = |effect| match effect {
-        Effect::Send { msg: Msg::FetchDelta { offset, .. }, .. } => Some(offset / PART_BYTES as u64),
+        Effect::Send { msg: Msg::FetchDelta { offset, .. }, .. } => {
+            Some(offset / PART_BYTES as u64)
+        }
         _ => None,
     };
     node.poll_effects().filter_map(as_part_number).collect()
 }
 
-/// Checks that a fetch keeps 16 parts in flight, and requests another part whenever one has been written. One part per round trip
-/// of 10 ms would give only 25 MB/s, too little to catch up with a busy log.
+/// Checks that a fetch keeps 16 parts in flight, and requests another part whenever one has been
+/// written. One part per round trip of 10 ms would give only 25 MB/s, too little to catch up with a
+/// busy log.
 #[test]
 fn parts_in_flight_are_limited_by_the_disk() {
     let (mut node, _) = damaged_replica(&[], &[]);
@@ -24,7 +28,11 @@ fn parts_in_flight_are_limited_by_the_disk() {
     let deliver_part = |node: &mut Replica, part_number: u64| {
         let offset = part_number * PART_BYTES as u64;
         let bytes = vec![part_number as u8; 8];
-        node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset, bytes });
+        node.on_message(
+            Nanos(3),
+            NODE_1,
+            Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset, bytes },
+        );
         let as_part_number = |effect| match effect {
             Effect::DeltaPart(bytes) => Some(u64::from(bytes[0])),
             _ => None,
@@ -50,15 +58,22 @@ fn parts_in_flight_are_limited_by_the_disk() {
     assert!(node.on_fetched_snapshot(Nanos(5), base.index, true), "all parts have arrived");
 }
 
-/// Checks that a node responds to the offer of a snapshot file by requesting a checkpoint. A member of release 0.3.1 offers the
-/// file from which it was restored until it has written a checkpoint.
+/// Checks that a node responds to the offer of a snapshot file by requesting a checkpoint. A member
+/// of release 0.3.1 offers the file from which it was restored until it has written a checkpoint.
 #[test]
 fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
     let (mut node, _) = damaged_replica(&[], &[]);
     let base = base_beyond_log();
     let epoch = Epoch(1);
     let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer { epoch, is_leader: true, base, length: 4096, config, config_index: Index(0) };
+    let offer = Msg::SnapshotOffer {
+        epoch,
+        is_leader: true,
+        base,
+        length: 4096,
+        config,
+        config_index: Index(0),
+    };
     node.on_message(Nanos(2), NODE_1, offer);
     let is_request = |effect| matches!(effect, Effect::Send { msg: Msg::SnapshotRequest { newer_than, .. }, .. } if newer_than == base.index);
     assert!(node.poll_effects().any(is_request) && node.install.is_none());
@@ -91,13 +106,21 @@ fn snapshot_in_transfer_is_retained_while_space_allows() {
     assert_eq!(next_base(node, true), Some(Index(30)), "the fetch has stalled");
 }
 
-/// Checks that a node stops appending again if the last part of a stalled fetch arrives late. An append during the reset of the
-/// log would halt the node (simulator seed 42002030, etcd world).
+/// Checks that a node stops appending again if the last part of a stalled fetch arrives late. An
+/// append during the reset of the log would halt the node (simulator seed 42002030, etcd world).
 #[test]
 fn late_last_snapshot_part_blocks_appends() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     let last_batch = &batches[7];
-    let next_batch = BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(9), last_batch.chain(), 0, 5, Nanos(9));
+    let next_batch = BatchBuilder::default().seal(
+        CLUSTER,
+        Epoch(1),
+        Index(9),
+        last_batch.chain(),
+        0,
+        5,
+        Nanos(9),
+    );
     let base = base_beyond_log();
     node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
     let after_timeout = Nanos(3 * node.options.timing.election_timeout.0);
@@ -108,8 +131,8 @@ fn late_last_snapshot_part_blocks_appends() {
     assert!(!node.poll_effects().any(is_append));
 }
 
-/// Checks that a node that becomes leader while it loads a peer's snapshot keeps the fetched file. Its own snapshot is damaged,
-/// so it would otherwise have none (simulator seed 48200508).
+/// Checks that a node that becomes leader while it loads a peer's snapshot keeps the fetched file.
+/// Its own snapshot is damaged, so it would otherwise have none (simulator seed 48200508).
 #[test]
 fn new_leader_keeps_the_snapshot_it_is_loading() {
     let (mut node, batches) = damaged_replica(&[], &[]);

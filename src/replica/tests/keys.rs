@@ -29,7 +29,8 @@ impl Cluster {
         if let Some(peer) = self.trusted_peer.filter(|peer| !self.isolated_nodes.contains(peer)) {
             let key = self.node(peer).key;
             let members = self.node(peer).config().clone();
-            self.node(to).on_key_report(now, KeyReport::Trusted { address: String::new(), key, members });
+            self.node(to)
+                .on_key_report(now, KeyReport::Trusted { address: String::new(), key, members });
         }
     }
 
@@ -51,15 +52,26 @@ fn keys_are_recorded_once() {
     (1..=3).for_each(|id| assert_eq!(cluster.recorded_keys(NodeId(id)), expected));
     let last_index = cluster.node(leader).last_index();
     cluster.run(500);
-    assert_eq!(cluster.node(leader).last_index(), last_index, "no further configuration is proposed");
+    assert_eq!(
+        cluster.node(leader).last_index(),
+        last_index,
+        "no further configuration is proposed"
+    );
 
-    // A node that is added only as a learner gets its key recorded together with its incarnation, and keeps the key when it is
-    // promoted.
-    let add_learner = Step::AddLearner { id: NodeId(4), incarnation: Incarnation::UNKNOWN, address: String::new() };
+    // A node that is added only as a learner gets its key recorded together with its incarnation,
+    // and keeps the key when it is promoted.
+    let add_learner = Step::AddLearner {
+        id: NodeId(4),
+        incarnation: Incarnation::UNKNOWN,
+        address: String::new(),
+    };
     cluster.begin_plan(leader, &[add_learner]).unwrap();
     cluster.run(1_000);
     assert_eq!(cluster.recorded_keys(leader)[3], (4, Some(key(4))));
-    assert_eq!(cluster.node(leader).config().member(NodeId(4)).unwrap().incarnation, Incarnation(4));
+    assert_eq!(
+        cluster.node(leader).config().member(NodeId(4)).unwrap().incarnation,
+        Incarnation(4)
+    );
     cluster.begin_plan(leader, &[Step::Promote { id: NodeId(4) }]).unwrap();
     cluster.run(1_000);
     assert_eq!(cluster.recorded_keys(leader)[3], (4, Some(key(4))));

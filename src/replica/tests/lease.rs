@@ -7,8 +7,8 @@ use crate::lease::LeaseContact;
 const NANOS_PER_MS: u64 = 1_000_000;
 
 impl Cluster {
-    /// Creates three nodes with leases enabled. Returns the cluster, the leader (which holds the lease) and the
-    /// followers.
+    /// Creates three nodes with leases enabled. Returns the cluster, the leader (which holds the
+    /// lease) and the followers.
     fn with_lease() -> (Cluster, NodeId, [NodeId; 2]) {
         let mut cluster = Cluster::new(3);
         cluster.nodes.iter_mut().for_each(|node| node.options.timing.lease = true);
@@ -25,7 +25,8 @@ impl Cluster {
         let (node, now) = self.node_and_time(node_id);
         node.read(now, id);
         node.on_tick(Nanos(now.0 + 1));
-        node.poll_effects().any(|effect| matches!(effect, Effect::ReadReady { id: read_id, .. } if read_id == id))
+        node.poll_effects()
+            .any(|effect| matches!(effect, Effect::ReadReady { id: read_id, .. } if read_id == id))
     }
 }
 
@@ -36,13 +37,15 @@ fn a_leader_reads_locally_until_its_lease_expires() {
     assert!(cluster.serves_read_locally(leader, 1));
     cluster.now = Nanos(cluster.now.0 + 500 * NANOS_PER_MS);
     assert!(cluster.serves_read_locally(leader, 2));
-    // The lease lasts for three quarters of the election timeout of 900 ms, and that time has now passed.
+    // The lease lasts for three quarters of the election timeout of 900 ms, and that time has now
+    // passed.
     cluster.now = Nanos(cluster.now.0 + 200 * NANOS_PER_MS);
     assert!(!cluster.serves_read_locally(leader, 3));
 }
 
-/// Checks that the leader tests its lease against a clock reading taken after the request arrived. Otherwise a leader that was
-/// paused between reading the clock and reading the socket could serve reads that arrived after its lease had expired.
+/// Checks that the leader tests its lease against a clock reading taken after the request arrived.
+/// Otherwise a leader that was paused between reading the clock and reading the socket could serve
+/// reads that arrived after its lease had expired.
 #[test]
 fn a_read_waits_for_a_fresh_clock_reading() {
     let (mut cluster, leader, _) = Cluster::with_lease();
@@ -61,7 +64,11 @@ fn a_refused_connection_does_not_release_a_follower_from_the_lease() {
     let (mut cluster, leader, _) = Cluster::with_lease();
     cluster.kill(leader);
     cluster.run(700);
-    assert!(cluster.nodes.iter().all(|node| node.node_id() == leader || !node.is_leader()), "{:?}", cluster.now);
+    assert!(
+        cluster.nodes.iter().all(|node| node.node_id() == leader || !node.is_leader()),
+        "{:?}",
+        cluster.now
+    );
     cluster.run(1200);
     assert_ne!(cluster.leader(), leader);
 }
@@ -79,14 +86,18 @@ fn a_restarted_node_waits_before_it_votes() {
     let request = vote_request(epoch, last_entry, false);
     cluster.node(follower_a).state = State::Follower { leader: None };
     cluster.node(follower_a).on_message(now, sender, request.clone());
-    assert!(cluster.node(follower_a).promised() < epoch, "a lease from before the restart may still apply");
+    assert!(
+        cluster.node(follower_a).promised() < epoch,
+        "a lease from before the restart may still apply"
+    );
     cluster.node(follower_a).on_tick(Nanos(now.0 + 10 * NANOS_PER_MS));
     cluster.node(follower_a).on_message(Nanos(now.0 + 1000 * NANOS_PER_MS), sender, request);
     assert_eq!(cluster.node(follower_a).promised(), epoch);
 }
 
-/// Checks that the lease blocks a vote even if the voter has already promised the candidate's epoch. Otherwise the candidate
-/// could be elected while the previous leader still serves reads under its lease.
+/// Checks that the lease blocks a vote even if the voter has already promised the candidate's
+/// epoch. Otherwise the candidate could be elected while the previous leader still serves reads
+/// under its lease.
 #[test]
 fn lease_blocks_vote_even_in_promised_epoch() {
     let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
@@ -95,13 +106,21 @@ fn lease_blocks_vote_even_in_promised_epoch() {
     let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
     let last_entry = cluster.node(follower_b).last_entry();
     let sender = cluster.node(follower_b).member_id();
-    let report = Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
+    let report = Msg::VoteResponse {
+        epoch,
+        granted: false,
+        report: LogReport { last_entry, ..LogReport::default() },
+    };
     cluster.node(follower_a).on_message(now, sender, report);
     assert_eq!(cluster.node(follower_a).promised(), epoch);
     cluster.node(follower_a).on_message(now, sender, vote_request(epoch, last_entry, false));
     assert_eq!(cluster.node(follower_a).vote(), None);
     cluster.node(follower_a).on_message(now, sender, vote_request(epoch, last_entry, true));
-    assert_eq!(cluster.node(follower_a).vote(), Some(sender), "a leadership transfer overrides the lease");
+    assert_eq!(
+        cluster.node(follower_a).vote(),
+        Some(sender),
+        "a leadership transfer overrides the lease"
+    );
 }
 
 #[test]
@@ -110,11 +129,18 @@ fn a_transfer_ends_the_lease() {
     let (node, now) = cluster.node_and_time(leader);
     node.transfer_leadership(now, transferee).unwrap();
     node.flush(now);
-    assert!(node.poll_effects().any(|effect| matches!(effect, Effect::Send { msg: Msg::TimeoutNow { .. }, .. })));
-    // Once `TimeoutNow` is sent, the transferee may be elected at any later time, regardless of the lease.
+    assert!(
+        node.poll_effects()
+            .any(|effect| matches!(effect, Effect::Send { msg: Msg::TimeoutNow { .. }, .. }))
+    );
+    // Once `TimeoutNow` is sent, the transferee may be elected at any later time, regardless of the
+    // lease.
     assert!(!cluster.serves_read_locally(leader, 1));
     cluster.run(100);
-    assert!(!cluster.node(leader).has_lease(Nanos(now.0 + 100 * NANOS_PER_MS)), "the lease is not renewed");
+    assert!(
+        !cluster.node(leader).has_lease(Nanos(now.0 + 100 * NANOS_PER_MS)),
+        "the lease is not renewed"
+    );
 }
 
 #[test]
@@ -127,11 +153,16 @@ fn a_node_with_the_lease_off_is_not_bound() {
     assert!(!cluster.serves_read_locally(leader, 1));
     // The followers still confirm the read through a read round.
     cluster.run(10);
-    assert!(cluster.reads.iter().any(|&(node_id, id, index)| (node_id, id) == (leader, 1) && index.is_some()));
+    assert!(
+        cluster
+            .reads
+            .iter()
+            .any(|&(node_id, id, index)| (node_id, id) == (leader, 1) && index.is_some())
+    );
 }
 
-/// Checks that a read that arrives under the lease, but is processed after its expiry, does not schedule immediate turns in an
-/// endless loop (simulator seed 352).
+/// Checks that a read that arrives under the lease, but is processed after its expiry, does not
+/// schedule immediate turns in an endless loop (simulator seed 352).
 #[test]
 fn read_needs_quorum_after_lease_expires() {
     let (mut cluster, leader, _) = Cluster::with_lease();

@@ -20,7 +20,9 @@ impl Cluster {
             for effect in effects {
                 match effect {
                     Effect::Send { msg, .. } => responses.push(msg),
-                    Effect::Store(StoreIn::SaveHardState(hard_state)) => node.on_hard_state_saved(now, &hard_state),
+                    Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+                        node.on_hard_state_saved(now, &hard_state)
+                    }
                     _ => {}
                 }
             }
@@ -33,20 +35,26 @@ fn add_learner_step(id: u8, incarnation: Incarnation) -> Step {
 }
 
 fn is_vote_granted(responses: &[Msg]) -> bool {
-    responses
-        .iter()
-        .any(|msg| matches!(msg, Msg::VoteResponse { granted: true, .. } | Msg::PreVoteResponse { granted: true, .. }))
+    responses.iter().any(|msg| {
+        matches!(
+            msg,
+            Msg::VoteResponse { granted: true, .. } | Msg::PreVoteResponse { granted: true, .. }
+        )
+    })
 }
 
-/// Checks that a wiped node does not vote until a configuration lists its new incarnation. The entry that had added its former
-/// disk gives no permission, because that disk may already have voted in the epoch.
+/// Checks that a wiped node does not vote until a configuration lists its new incarnation. The
+/// entry that had added its former disk gives no permission, because that disk may already have
+/// voted in the epoch.
 #[test]
 fn wiped_voter_does_not_vote_until_readded() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let replaced_node = NodeId(if leader == NodeId(3) { 2 } else { 3 });
     // Record the old incarnation in the log, first as a learner and then as a voter again.
-    let steps =
-        [add_learner_step(replaced_node.0, Incarnation(replaced_node.0.into())), Step::Promote { id: replaced_node }];
+    let steps = [
+        add_learner_step(replaced_node.0, Incarnation(replaced_node.0.into())),
+        Step::Promote { id: replaced_node },
+    ];
     cluster.begin_plan(leader, &steps).unwrap();
     cluster.run(300);
     let old_member = member_id(replaced_node.0);
@@ -67,15 +75,23 @@ fn wiped_voter_does_not_vote_until_readded() {
     cluster
         .begin_plan(
             leader,
-            &[add_learner_step(replaced_node.0, Incarnation::UNKNOWN), Step::Promote { id: replaced_node }],
+            &[
+                add_learner_step(replaced_node.0, Incarnation::UNKNOWN),
+                Step::Promote { id: replaced_node },
+            ],
         )
         .unwrap();
     cluster.run(1_000);
     let new_member = cluster.node(replaced_node).member_id();
     for node in &cluster.nodes {
-        assert!(node.config().is_voter(new_member) && !node.config().contains(old_member), "node {}", node.node_id());
+        assert!(
+            node.config().is_voter(new_member) && !node.config().contains(old_member),
+            "node {}",
+            node.node_id()
+        );
     }
-    let responses = cluster.responses_to(replaced_node, candidate, vote_request(epoch, last_entry, true));
+    let responses =
+        cluster.responses_to(replaced_node, candidate, vote_request(epoch, last_entry, true));
     assert!(is_vote_granted(&responses), "{responses:?}");
 }
 
@@ -92,14 +108,18 @@ fn acks_from_unknown_incarnation_are_ignored() {
     cluster.node(leader).flush(now);
     let outsider = MemberId { id: followers[0], incarnation: OTHER_INCARNATION };
     cluster.responses_to(leader, outsider, append_response(epoch, 99, index));
-    assert!(cluster.node(leader).commit() < index, "the acknowledgement of a non-member must not count");
+    assert!(
+        cluster.node(leader).commit() < index,
+        "the acknowledgement of a non-member must not count"
+    );
     assert_eq!(cluster.node(leader).stats.outsider_messages, 1);
     // The same message from the member counts.
     cluster.responses_to(leader, member_id(followers[0].0), append_response(epoch, 99, index));
     assert_eq!(cluster.node(leader).commit(), index);
 }
 
-/// Checks that a node that has voted for a candidate rejects another incarnation of that candidate in the same epoch.
+/// Checks that a node that has voted for a candidate rejects another incarnation of that candidate
+/// in the same epoch.
 #[test]
 fn a_vote_is_for_an_incarnation() {
     let mut cluster = Cluster::new(5);
@@ -116,8 +136,8 @@ fn a_vote_is_for_an_incarnation() {
     assert!(!is_vote_granted(&cluster.responses_to(NodeId(5), other_incarnation, vote)));
 }
 
-/// Checks that the leader rejects the messages of a node whose disk was restored from an old copy, because that node has
-/// forgotten promises and batches.
+/// Checks that the leader rejects the messages of a node whose disk was restored from an old copy,
+/// because that node has forgotten promises and batches.
 #[test]
 fn rolled_back_disk_is_rejected() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -128,7 +148,8 @@ fn rolled_back_disk_is_rejected() {
     cluster.run(500);
     let sender = member_id(follower.0);
     let epoch = cluster.node(leader).promised();
-    let current_state = PeerState { boot: BootCount(7), promised: epoch, last_index: Index(6), max_level: 1 };
+    let current_state =
+        PeerState { boot: BootCount(7), promised: epoch, last_index: Index(6), max_level: 1 };
     cluster.node(leader).on_hello(sender, current_state, None).unwrap();
     for stale_state in [
         PeerState { boot: BootCount(6), ..current_state },
@@ -143,7 +164,11 @@ fn rolled_back_disk_is_rejected() {
         cluster.propose(leader);
         cluster.run_until_idle();
         cluster.node(leader).on_message(now, sender, append_response(epoch, 1, commit.next()));
-        assert_eq!(cluster.node(leader).commit(), commit, "the acknowledgement of a rejected node must not count");
+        assert_eq!(
+            cluster.node(leader).commit(),
+            commit,
+            "the acknowledgement of a rejected node must not count"
+        );
         cluster.isolated_nodes.clear();
         let follower_last_index = cluster.node(follower).last_index();
         cluster
@@ -153,12 +178,16 @@ fn rolled_back_disk_is_rejected() {
         cluster.run(200);
     }
     // A new disk of the same node has another incarnation, so no earlier state applies to it.
-    let new_state = PeerState { boot: BootCount(8), promised: Epoch(0), last_index: Index(0), max_level: 1 };
-    cluster.node(leader).on_hello(MemberId { incarnation: OTHER_INCARNATION, ..sender }, new_state, None).unwrap();
+    let new_state =
+        PeerState { boot: BootCount(8), promised: Epoch(0), last_index: Index(0), max_level: 1 };
+    cluster
+        .node(leader)
+        .on_hello(MemberId { incarnation: OTHER_INCARNATION, ..sender }, new_state, None)
+        .unwrap();
 }
 
-/// Checks that founding members that were formatted separately elect no leader until all of them have connected, and that the log
-/// then records their incarnations.
+/// Checks that founding members that were formatted separately elect no leader until all of them
+/// have connected, and that the log then records their incarnations.
 #[test]
 fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     let new_founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
@@ -167,7 +196,10 @@ fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     cluster.bootstrap(3, &initial_config);
     cluster.isolated_nodes = vec![NodeId(3)];
     cluster.run(5_000);
-    assert!(cluster.nodes.iter().all(|node| node.leader_epoch().is_none()), "the first election needs all voters");
+    assert!(
+        cluster.nodes.iter().all(|node| node.leader_epoch().is_none()),
+        "the first election needs all voters"
+    );
     cluster.isolated_nodes.clear();
     cluster.run(5_000);
     let leader = cluster.leader();
@@ -176,14 +208,16 @@ fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     }
     // From here on two of three are a majority, and a founder that lost its disk no longer counts.
     let replaced_node = NodeId(if leader == NodeId(3) { 2 } else { 3 });
-    *cluster.node(replaced_node) = cluster.new_replica(replaced_node, OTHER_INCARNATION, initial_config, 3);
+    *cluster.node(replaced_node) =
+        cluster.new_replica(replaced_node, OTHER_INCARNATION, initial_config, 3);
     let index = cluster.propose(leader);
     cluster.run(300);
     assert_eq!(cluster.node(leader).commit(), index);
     assert!(cluster.node(leader).stats.outsider_messages > 0);
 }
 
-/// Checks that the next leader completes a plan to replace a member if the leader fails after the plan's first step.
+/// Checks that the next leader completes a plan to replace a member if the leader fails after the
+/// plan's first step.
 #[test]
 fn membership_plan_survives_leader_change() {
     let mut cluster = Cluster::new(4);
@@ -193,8 +227,11 @@ fn membership_plan_survives_leader_change() {
     let leader = cluster.leader();
     let [removed_node, _] = followers_of(leader);
     cluster.isolated_nodes = vec![NodeId(4)];
-    let steps =
-        [add_learner_step(4, Incarnation::UNKNOWN), Step::Promote { id: NodeId(4) }, Step::Remove { id: removed_node }];
+    let steps = [
+        add_learner_step(4, Incarnation::UNKNOWN),
+        Step::Promote { id: NodeId(4) },
+        Step::Remove { id: removed_node },
+    ];
     let plan_index = cluster.begin_plan(leader, &steps).unwrap();
     assert_eq!(cluster.begin_plan(leader, &steps), Err(ProposeError::ChangePending));
     cluster.run(300);
@@ -206,11 +243,15 @@ fn membership_plan_survives_leader_change() {
     cluster.isolated_nodes = vec![];
     cluster.run(5_000);
     let final_leader = cluster.leader();
-    let voter_ids: Vec<u8> = cluster.node(final_leader).config().voters().map(|member| member.id.0).collect();
+    let voter_ids: Vec<u8> =
+        cluster.node(final_leader).config().voters().map(|member| member.id.0).collect();
     let expected: Vec<u8> = (1..=4).filter(|&id| id != removed_node.0).collect();
     assert_eq!(voter_ids, expected);
-    let remaining_nodes: Vec<&Replica> = cluster.nodes.iter().filter(|node| node.node_id() != removed_node).collect();
-    assert!(remaining_nodes.iter().all(|node| node.plan_progress(plan_index) == PlanProgress::Done));
+    let remaining_nodes: Vec<&Replica> =
+        cluster.nodes.iter().filter(|node| node.node_id() != removed_node).collect();
+    assert!(
+        remaining_nodes.iter().all(|node| node.plan_progress(plan_index) == PlanProgress::Done)
+    );
     assert!(remaining_nodes.iter().all(|node| node.config().plan.steps.is_empty()));
 }
 
@@ -222,7 +263,10 @@ fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
         cluster.begin_plan(leader, &[remove_step(1), remove_step(2), remove_step(3)]),
         Err(ProposeError::InvalidVoterChange)
     );
-    assert_eq!(cluster.begin_plan(leader, &[Step::Promote { id: NodeId(9) }]), Err(ProposeError::MemberNotReady));
+    assert_eq!(
+        cluster.begin_plan(leader, &[Step::Promote { id: NodeId(9) }]),
+        Err(ProposeError::MemberNotReady)
+    );
     let join_steps = [add_learner_step(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
     let plan_index = cluster.begin_plan(leader, &join_steps).unwrap();
     cluster.run(300);
@@ -232,7 +276,8 @@ fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
     assert_eq!(cluster.node(leader).plan_progress(empty_plan), PlanProgress::Done);
 }
 
-/// Checks that while one of three voters is down, that voter can be removed but a running one cannot.
+/// Checks that while one of three voters is down, that voter can be removed but a running one
+/// cannot.
 #[test]
 fn removal_that_breaks_quorum_is_rejected() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -244,16 +289,21 @@ fn removal_that_breaks_quorum_is_rejected() {
     assert!(begin_removal(dead_node).is_ok());
 }
 
-/// Checks that a removed node learns of its removal, whether it stays connected or reconnects later, and that a non-member cannot
-/// convince a member that it was removed.
+/// Checks that a removed node learns of its removal, whether it stays connected or reconnects
+/// later, and that a non-member cannot convince a member that it was removed.
 #[test]
 fn a_member_learns_of_its_removal() {
     for is_isolated in [false, true] {
         let (mut cluster, leader) = Cluster::with_leader(4);
         let removed_node = NodeId(leader.0 % 4 + 1);
         let outsider = MemberId { id: NodeId(9), incarnation: OTHER_INCARNATION };
-        let config = Membership::new(vec![Member::new(outsider.id, OTHER_INCARNATION, Role::Voter, "")]);
-        cluster.responses_to(removed_node, outsider, Msg::Membership { epoch: Epoch(99), index: Index(99), config });
+        let config =
+            Membership::new(vec![Member::new(outsider.id, OTHER_INCARNATION, Role::Voter, "")]);
+        cluster.responses_to(
+            removed_node,
+            outsider,
+            Msg::Membership { epoch: Epoch(99), index: Index(99), config },
+        );
         assert!(!cluster.node(removed_node).is_removed());
         if is_isolated {
             cluster.isolated_nodes = vec![removed_node];
@@ -264,12 +314,17 @@ fn a_member_learns_of_its_removal() {
         cluster.isolated_nodes.clear();
         cluster.run(5_000);
         for id in (1..=4).map(NodeId) {
-            assert_eq!(cluster.node(id).is_removed(), id == removed_node, "node {id}, isolated: {is_isolated}");
+            assert_eq!(
+                cluster.node(id).is_removed(),
+                id == removed_node,
+                "node {id}, isolated: {is_isolated}"
+            );
         }
     }
 }
 
-/// Such a node does not campaign, so no rejected vote request tells it of the commit. A restart has the same effect.
+/// Such a node does not campaign, so no rejected vote request tells it of the commit. A restart has
+/// the same effect.
 #[test]
 fn a_member_that_has_logged_its_removal_learns_of_the_commit() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -298,22 +353,24 @@ fn pending_learner_can_be_removed_and_address_change_keeps_the_vote() {
     cluster.run(300);
     assert_eq!(cluster.node(leader).plan_progress(removal_index), PlanProgress::Done);
     let address = "b:2".to_owned();
-    cluster.begin_plan(leader, &[Step::UpdateAddress { id: NodeId(2), address: address.clone() }]).unwrap();
+    cluster
+        .begin_plan(leader, &[Step::UpdateAddress { id: NodeId(2), address: address.clone() }])
+        .unwrap();
     cluster.run(300);
     let config = cluster.node(leader).config();
     assert_eq!((config.members().len(), config.voters().count()), (3, 3));
     assert_eq!(config.member(NodeId(2)).unwrap().address, address);
 }
 
-/// Checks that the entry that removes a voter also needs a majority of the previous voters. A majority of the remaining voters
-/// could be a minority of the previous ones.
+/// Checks that the entry that removes a voter also needs a majority of the previous voters. A
+/// majority of the remaining voters could be a minority of the previous ones.
 #[test]
 fn voter_change_needs_old_and_new_majority() {
     let (mut cluster, leader) = Cluster::with_leader(4);
     let followers: Vec<NodeId> = other_nodes(4, leader).collect();
     cluster.isolated_nodes = followers[1..].to_vec();
-    // Remove one of four voters. The leader and its one reachable follower are a majority of the remaining three, but not of all
-    // four.
+    // Remove one of four voters. The leader and its one reachable follower are a majority of the
+    // remaining three, but not of all four.
     let index = cluster.begin_plan(leader, &[Step::Remove { id: followers[2] }]).unwrap();
     cluster.run_until_idle();
     assert!(cluster.node(leader).commit() < index);
@@ -322,13 +379,15 @@ fn voter_change_needs_old_and_new_majority() {
     assert!(cluster.node(leader).commit() >= index);
 }
 
-/// Checks that the superblock records a membership change that was committed before it became durable on the local disk.
-/// Otherwise the node would need a majority of the previous members to commit the change again after a restart.
+/// Checks that the superblock records a membership change that was committed before it became
+/// durable on the local disk. Otherwise the node would need a majority of the previous members to
+/// commit the change again after a restart.
 #[test]
 fn committed_config_reaches_superblock_once_locally_durable() {
     let (mut cluster, slow_leader) = Cluster::with_leader(3);
     cluster.stalled_disk = Some(slow_leader);
-    let config_with_learner = cluster.node(slow_leader).config().with_member(member(4, Role::Learner));
+    let config_with_learner =
+        cluster.node(slow_leader).config().with_member(member(4, Role::Learner));
     let index = cluster.propose_config(slow_leader, &config_with_learner).unwrap();
     cluster.run(300);
     let (node, now) = cluster.node_and_time(slow_leader);
@@ -338,7 +397,11 @@ fn committed_config_reaches_superblock_once_locally_durable() {
     let saves_config = |effect: &Effect| matches!(effect, Effect::Store(StoreIn::SaveHardState(hard_state)) if hard_state.config_index == index);
     assert_eq!(node.poll_effects().filter(saves_config).count(), 1);
     node.on_durable(now, index);
-    assert_eq!(node.poll_effects().filter(saves_config).count(), 0, "the configuration is saved only once");
+    assert_eq!(
+        node.poll_effects().filter(saves_config).count(),
+        0,
+        "the configuration is saved only once"
+    );
 }
 
 /// Starts a node from `hard_state`, with the batches that `node` has above that base.
@@ -346,19 +409,23 @@ fn restarted(node: &Replica, hard_state: HardState) -> Replica {
     let indexes = hard_state.base.index.0 + 1..=node.last_index().0;
     let batches = Vec::from_iter(indexes.map(|index| node.batch(Index(index)).unwrap().clone()));
     let headers = intact_slots(&batches);
-    let configs = batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
+    let configs =
+        batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
     let recovered = RecoveredState { hard_state, headers, configs, ..RecoveredState::default() };
     restart(node.node_id().0, 3, recovered)
 }
 
-/// Returns the index and the size of the configuration that `node` offers with its snapshot at `base`.
+/// Returns the index and the size of the configuration that `node` offers with its snapshot at
+/// `base`.
 fn offered_config(node: &mut Replica, base: Base) -> (Index, usize) {
     node.snapshots.replace_all(base);
     node.retention.on_leader_report(base.index, Index(0));
     let requester = followers_of(node.node_id())[0];
     node.on_snapshot_request(Nanos(1), requester, node.promised(), Index(0));
     let as_offer = |msg| match msg {
-        Msg::SnapshotOffer { config, config_index, .. } => Some((config_index, config.members().len())),
+        Msg::SnapshotOffer { config, config_index, .. } => {
+            Some((config_index, config.members().len()))
+        }
         _ => None,
     };
     sent_messages(node).into_iter().find_map(as_offer).expect("the node offers its snapshot")
@@ -372,7 +439,10 @@ fn a_restarted_node_offers_the_configuration_of_its_snapshot() {
         let index = cluster.propose(leader);
         cluster.run(300);
         let node = cluster.node(leader);
-        snapshots.push((base_at(node, index.0), (node.log().config_index(), node.config().members().len())));
+        snapshots.push((
+            base_at(node, index.0),
+            (node.log().config_index(), node.config().members().len()),
+        ));
 
         cluster.isolated_nodes.push(NodeId(new_id));
         let config = cluster.node(leader).config().with_member(member(new_id, Role::Learner));
@@ -387,7 +457,12 @@ fn a_restarted_node_offers_the_configuration_of_its_snapshot() {
         node.rebase(Nanos(1), *base);
         node = restarted(original, node.hard_state());
         for (snapshot, expected) in &snapshots[position..] {
-            assert_eq!(offered_config(&mut node, *snapshot), *expected, "with the base {}", base.index);
+            assert_eq!(
+                offered_config(&mut node, *snapshot),
+                *expected,
+                "with the base {}",
+                base.index
+            );
         }
     }
 }

@@ -30,7 +30,14 @@ fn read_contacts_second_follower_only_if_first_is_slow() {
     let now = cluster.now;
     cluster.node(leader).on_tick(now);
     cluster.run_until_idle();
-    assert!(cluster.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()), "{:?}", cluster.reads);
+    assert!(
+        cluster.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()),
+        "{:?}",
+        cluster.reads
+    );
     let (later_targets, is_complete) = run_read(&mut cluster, 3);
-    assert!(is_complete && later_targets != first_targets, "a slow follower is not probed first: {later_targets:?}");
+    assert!(
+        is_complete && later_targets != first_targets,
+        "a slow follower is not probed first: {later_targets:?}"
+    );
 }

@@ -1,4 +1,5 @@
-//! Runs the data-driven tests in `stories/`. The README there describes the format and the commands.
+//! Runs the data-driven tests in `stories/`. The README there describes the format and the
+//! commands.
 
 use std::fs;
 use std::path::Path;
@@ -21,14 +22,21 @@ fn stories_match_expected_output() {
         if should_rewrite {
             fs::write(&path, actual).unwrap();
         } else if actual != expected {
-            let matching_line_count = expected.lines().zip(actual.lines()).take_while(|(a, b)| a == b).count();
-            let [expected_line, actual_line] =
-                [&expected, &actual].map(|text| text.lines().nth(matching_line_count).unwrap_or("(end)").trim());
+            let matching_line_count =
+                expected.lines().zip(actual.lines()).take_while(|(a, b)| a == b).count();
+            let [expected_line, actual_line] = [&expected, &actual]
+                .map(|text| text.lines().nth(matching_line_count).unwrap_or("(end)").trim());
             let location = format!("{}:{}", path.display(), matching_line_count + 1);
-            failures.push(format!("{location}\n  expected: {expected_line}\n  actual:   {actual_line}"));
+            failures.push(format!(
+                "{location}\n  expected: {expected_line}\n  actual:   {actual_line}"
+            ));
         }
     }
-    assert!(failures.is_empty(), "{}\nRun with REWRITE=1 and review `git diff`.", failures.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{}\nRun with REWRITE=1 and review `git diff`.",
+        failures.join("\n")
+    );
 }
 
 /// Runs the commands of a story. Returns the story with the actual output below each command.
@@ -76,7 +84,9 @@ impl Cluster {
             }
             ["propose", node] => _ = self.try_propose(parse_id(node))?,
             ["read", node, read] => self.read(parse_id(node), parse_number(read)),
-            ["transfer", node, transferee] => self.transfer_leadership(parse_id(node), parse_id(transferee))?,
+            ["transfer", node, transferee] => {
+                self.transfer_leadership(parse_id(node), parse_id(transferee))?
+            }
             ["remove", node, member] => {
                 _ = self.begin_plan(parse_id(node), &[Step::Remove { id: parse_id(member) }])?
             }
@@ -89,7 +99,9 @@ impl Cluster {
             ["isolate", node] => self.isolated_nodes.push(parse_id(node)),
             ["kill", node] => {
                 self.isolated_nodes.push(parse_id(node));
-                self.nodes.iter_mut().for_each(|other| other.on_link_down(now, parse_id(node), true));
+                self.nodes
+                    .iter_mut()
+                    .for_each(|other| other.on_link_down(now, parse_id(node), true));
             }
             ["reconnect", node] => {
                 let node = parse_id(node);
@@ -105,7 +117,9 @@ impl Cluster {
                 let node = self.node(stalled_node);
                 node.on_durable(now, node.last_index());
             }
-            ["slow-superblocks", ms] => self.superblock_delay = Nanos::from_millis(parse_number(ms)),
+            ["slow-superblocks", ms] => {
+                self.superblock_delay = Nanos::from_millis(parse_number(ms))
+            }
             ["damage", node, index] => {
                 let node = self.node(parse_id(node));
                 node.log.evict(node.last_index(), 0);
@@ -121,8 +135,10 @@ impl Cluster {
         let trace = self.trace.take().unwrap_or_default();
         let format_line = |(node, effect): &(NodeId, Effect)| match effect {
             Effect::Send { to, msg } => {
-                let is_lost = self.isolated_nodes.contains(node) || self.isolated_nodes.contains(to);
-                let is_routine = is_lost || matches!(msg, Msg::Append(_) | Msg::AppendResponse { .. });
+                let is_lost =
+                    self.isolated_nodes.contains(node) || self.isolated_nodes.contains(to);
+                let is_routine =
+                    is_lost || matches!(msg, Msg::Append(_) | Msg::AppendResponse { .. });
                 let is_hidden = msg.is_commit_notice() || words[0] == "wait" && is_routine;
                 let suffix = if is_lost { " (lost)" } else { "" };
                 (!is_hidden).then(|| format!("{node} -> {to} {}{suffix}", format_message(msg)))
@@ -147,16 +163,22 @@ fn format_status(node: &Replica) -> String {
         Some(leader) => format!("follows {leader}"),
         None => "no leader".to_owned(),
     };
-    let log = format_list((1..=node.last_index().0).map(Index).map(|index| match node.log().epoch(index) {
-        Some(epoch) if !node.log().is_unknown(index) => format!("{epoch}/{index}"),
-        _ => "?".to_owned(),
-    }));
+    let log =
+        format_list((1..=node.last_index().0).map(Index).map(
+            |index| match node.log().epoch(index) {
+                Some(epoch) if !node.log().is_unknown(index) => format!("{epoch}/{index}"),
+                _ => "?".to_owned(),
+            },
+        ));
     let voters = format_list(node.config().voters().map(|voter| voter.id.to_string()));
     let node_id = node.node_id();
     let epoch = node.promised();
     let durable = node.durable();
     let commit = node.commit();
-    format!("{node_id}: {role:9} epoch={epoch} durable={durable} commit={commit} voters={voters} log={log}")
+    format!(
+        "{node_id}: {role:9} epoch={epoch} durable={durable} commit={commit} voters={voters} \
+         log={log}"
+    )
 }
 
 fn format_effect(effect: &Effect) -> String {
@@ -169,7 +191,9 @@ fn format_effect(effect: &Effect) -> String {
         Effect::ReadFailed { id } => format!("fails read {id}"),
         Effect::Store(StoreIn::Append { batch, .. }) => format!("writes {}", format_batch(batch)),
         Effect::Store(StoreIn::Repair { batch }) => format!("repairs {}", format_batch(batch)),
-        Effect::Store(StoreIn::Truncate { after, .. }) => format!("cuts its log after index {after}"),
+        Effect::Store(StoreIn::Truncate { after, .. }) => {
+            format!("cuts its log after index {after}")
+        }
         Effect::Store(StoreIn::SaveHardState(hard_state)) => {
             let vote = hard_state.vote.map_or("none".to_owned(), |vote| vote.id.to_string());
             format!("writes its superblock: epoch={} vote={vote}", hard_state.promised)
@@ -183,10 +207,16 @@ fn format_message(msg: &Msg) -> String {
     let format_last = |entry: &LastEntry| format!("last={}/{}", entry.epoch, entry.index);
     let format_granted = |granted: &bool| if *granted { "granted" } else { "rejected" };
     match msg {
-        Msg::PreVote { epoch, last_entry } => format!("PreVote epoch={epoch} {}", format_last(last_entry)),
-        Msg::PreVoteResponse { granted, .. } => format!("PreVoteResponse {}", format_granted(granted)),
+        Msg::PreVote { epoch, last_entry } => {
+            format!("PreVote epoch={epoch} {}", format_last(last_entry))
+        }
+        Msg::PreVoteResponse { granted, .. } => {
+            format!("PreVoteResponse {}", format_granted(granted))
+        }
         Msg::Vote(vote) => format!("Vote epoch={} {}", vote.epoch, format_last(&vote.last_entry)),
-        Msg::VoteResponse { epoch, granted, .. } => format!("VoteResponse epoch={epoch} {}", format_granted(granted)),
+        Msg::VoteResponse { epoch, granted, .. } => {
+            format!("VoteResponse epoch={epoch} {}", format_granted(granted))
+        }
         Msg::Append(Append { prev, commit, batches, .. }) => {
             let batches = format_list(batches.iter().map(format_batch));
             format!("Append prev={}/{} commit={commit} {batches}", prev.epoch, prev.index)
@@ -198,7 +228,9 @@ fn format_message(msg: &Msg) -> String {
             format!("AppendRejected epoch={epoch} hint={hint_epoch}/{hint}")
         }
         Msg::ReadIndex { id, .. } => format!("ReadIndex read={id}"),
-        Msg::ReadIndexResponse { id, index, .. } => format!("ReadIndexResponse read={id} index={index}"),
+        Msg::ReadIndexResponse { id, index, .. } => {
+            format!("ReadIndexResponse read={id} index={index}")
+        }
         Msg::BatchRequest { index } => format!("BatchRequest index={index}"),
         Msg::BatchResponse { batch } => format!("BatchResponse {}", format_batch(batch)),
         // For other messages, the name of the variant is enough.

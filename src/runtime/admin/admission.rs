@@ -1,8 +1,9 @@
 //! Limits the connections to the admin port, so that slow clients do not delay others.
 //!
-//! A connection is *evictable* while it sends a request or receives a short response. An evictable connection has a deadline. If
-//! there are too many such connections, the oldest is closed. Slow clients therefore cannot delay a probe. Status requests are
-//! also evictable, because they may need no credentials. Requests that operate the cluster or read its data have a separate limit
+//! A connection is *evictable* while it sends a request or receives a short response. An evictable
+//! connection has a deadline. If there are too many such connections, the oldest is closed. Slow
+//! clients therefore cannot delay a probe. Status requests are also evictable, because they may
+//! need no credentials. Requests that operate the cluster or read its data have a separate limit
 //! and are never evicted.
 
 use std::cell::{Cell, RefCell};
@@ -17,24 +18,27 @@ use tokio::time::{self, Instant};
 /// The maximum number of connections that are sending a request or receiving a short response.
 const EVICTABLE_MAX: usize = 128;
 
-/// The maximum number of concurrent privileged requests, such as membership changes, snapshots and listings.
+/// The maximum number of concurrent privileged requests, such as membership changes, snapshots and
+/// listings.
 const PRIVILEGED_MAX: usize = 64;
 
-/// The time limit for each step of a connection. A step is the TLS handshake, one request (including the idle time before it), or
-/// one chunk of a download.
+/// The time limit for each step of a connection. A step is the TLS handshake, one request
+/// (including the idle time before it), or one chunk of a download.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Admission {
     next_queue_key: Cell<u64>,
-    /// The eviction queue: the deadlines of the evictable connections. The keys increase, so the oldest connection is first.
+    /// The eviction queue: the deadlines of the evictable connections. The keys increase, so the
+    /// oldest connection is first.
     evictable: RefCell<BTreeMap<u64, Rc<Deadline>>>,
     privileged_count: Cell<usize>,
 }
 
 #[derive(Default)]
 struct Deadline {
-    /// The time at which the connection expires, or `None` while the node executes a privileged request.
+    /// The time at which the connection expires, or `None` while the node executes a privileged
+    /// request.
     time: Cell<Option<Instant>>,
     eviction_signal: Notify,
 }
@@ -56,7 +60,8 @@ impl Admission {
         Permit { admission: self.clone(), deadline, queue_key }
     }
 
-    /// Appends a connection to the eviction queue, and returns its key. Evicts the oldest connection if the queue is full.
+    /// Appends a connection to the eviction queue, and returns its key. Evicts the oldest
+    /// connection if the queue is full.
     fn enqueue(&self, deadline: &Rc<Deadline>) -> u64 {
         let mut evictable = self.evictable.borrow_mut();
         if evictable.len() >= EVICTABLE_MAX
@@ -72,8 +77,8 @@ impl Admission {
 }
 
 impl Permit {
-    /// Restarts the timeout after the connection has completed a step. Also moves an evictable connection to the end of the
-    /// queue.
+    /// Restarts the timeout after the connection has completed a step. Also moves an evictable
+    /// connection to the end of the queue.
     pub fn renew(&self) {
         if let Some(queue_key) = self.queue_key.get() {
             self.admission.evictable.borrow_mut().remove(&queue_key);
@@ -82,8 +87,8 @@ impl Permit {
         self.deadline.time.set(Some(Instant::now() + TIMEOUT));
     }
 
-    /// Exempts the connection from eviction until it closes, and from the timeout until the next `renew`. Returns false if too
-    /// many connections are privileged.
+    /// Exempts the connection from eviction until it closes, and from the timeout until the next
+    /// `renew`. Returns false if too many connections are privileged.
     pub fn try_make_privileged(&self) -> bool {
         let count = &self.admission.privileged_count;
         if count.get() >= PRIVILEGED_MAX {
@@ -110,7 +115,8 @@ impl Permit {
                 if deadline <= now {
                     return None;
                 }
-                // Only an eviction moves the deadline to an earlier time, so `renew` does not have to wake this task.
+                // Only an eviction moves the deadline to an earlier time, so `renew` does not have
+                // to wake this task.
                 let _ = time::timeout_at(deadline, self.deadline.eviction_signal.notified()).await;
             }
         };

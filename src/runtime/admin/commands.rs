@@ -1,5 +1,6 @@
-//! Operator commands, which the leader executes. Any other node forwards a command to the leader and returns the leader's
-//! response. Forwarding uses the peer port, where nodes authenticate each other.
+//! Operator commands, which the leader executes. Any other node forwards a command to the leader
+//! and returns the leader's response. Forwarding uses the peer port, where nodes authenticate each
+//! other.
 
 use std::time::Duration;
 
@@ -13,15 +14,15 @@ use super::http::{self, Reply, Request};
 use super::routes::{self, Route, RouteMatch};
 use super::terminate::TerminationTarget;
 
-/// How long the leader waits for a forwarded command to complete. After that time, the leader responds with HTTP status 202, and
-/// the command continues to run.
+/// How long the leader waits for a forwarded command to complete. After that time, the leader
+/// responds with HTTP status 202, and the command continues to run.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time that the forwarding node waits for the response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Backend {
-    /// Executes an operator command. If another node is the leader, forwards `request_line` (the HTTP method and target) to that
-    /// node.
+    /// Executes an operator command. If another node is the leader, forwards `request_line` (the
+    /// HTTP method and target) to that node.
     pub async fn run_command(&self, command: AdminRequest, request_line: &str) -> Reply {
         match self.remote_leader().await {
             Some(leader) => self.forward_to(&leader, request_line).await,
@@ -29,10 +30,12 @@ impl Backend {
         }
     }
 
-    /// Whether TLS or a shared secret authenticates callers on the peer port. Unauthenticated callers may not send commands or
-    /// list sessions. Once the membership records a member's key, that key also authenticates the member.
+    /// Whether TLS or a shared secret authenticates callers on the peer port. Unauthenticated
+    /// callers may not send commands or list sessions. Once the membership records a member's key,
+    /// that key also authenticates the member.
     pub fn authenticates_peers(&self) -> bool {
-        let is_tls = self.peer_client.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
+        let is_tls =
+            self.peer_client.keys.as_ref().is_some_and(|keys| keys.current().outbound.is_some());
         is_tls || self.peer_client.secrets.is_some()
     }
 
@@ -45,33 +48,43 @@ impl Backend {
 
     /// Forwards a request to another node, and returns that node's response.
     pub async fn forward_to(&self, member: &Member, request_line: &str) -> Reply {
-        let response = self.peer_client.query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT).await;
+        let response = self
+            .peer_client
+            .query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT)
+            .await;
         let response = match response {
             Ok(response) => response,
             Err(error) => {
-                return Reply::error(503, format!("the request was forwarded to node {}: {error}", member.id));
+                return Reply::error(
+                    503,
+                    format!("the request was forwarded to node {}: {error}", member.id),
+                );
             }
         };
         let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());
         Reply::json(code.unwrap_or(503), response["said"].clone())
     }
 
-    /// Executes a request that another node has forwarded. That node has already checked the client's permissions.
+    /// Executes a request that another node has forwarded. That node has already checked the
+    /// client's permissions.
     pub async fn execute_forwarded(&self, method: &str, target: &str) -> Value {
         let request = Request::new(method, target);
-        let reply = match routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route) {
-            Ok(Route::Command(command)) => match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
-                Ok(response) => http::command_reply(response),
-                Err(_) => Reply::json(202, json!({ "done": false })),
-            },
-            Ok(Route::Terminate(connection @ TerminationTarget::Connection { .. })) => {
-                self.terminate(&connection, "").await
-            }
-            Ok(Route::DropLost(id)) => self.drop_lost(&id).await.unwrap_or_else(|reply| reply),
-            Ok(Route::MoveCommand(command)) => self.local_move_command(command),
-            Ok(_) => Reply::error(400, "this request cannot be forwarded"),
-            Err(reply) => reply,
-        };
+        let reply =
+            match routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route) {
+                Ok(Route::Command(command)) => {
+                    match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
+                        Ok(response) => http::command_reply(response),
+                        Err(_) => Reply::json(202, json!({ "done": false })),
+                    }
+                }
+                Ok(Route::Terminate(connection @ TerminationTarget::Connection { .. })) => {
+                    self.terminate(&connection, "").await
+                }
+                Ok(Route::DropLost(id)) => self.drop_lost(&id).await.unwrap_or_else(|reply| reply),
+                Ok(Route::MoveCommand(command)) => self.local_move_command(command),
+                Ok(_) => Reply::error(400, "this request cannot be forwarded"),
+                Err(reply) => reply,
+            };
         json!({ "code": reply.code, "said": serde_json::from_str::<Value>(&reply.body).unwrap_or_default() })
     }
 }

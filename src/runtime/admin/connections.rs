@@ -23,7 +23,8 @@ const RATE_WINDOW_MAX: Nanos = Nanos(10_000_000_000);
 /// How many times to check, `POLL_INTERVAL` apart, whether the edges have listed their connections.
 const POLLS_MAX: u32 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How long to wait for another member to list its connections. That member may first have to measure request rates.
+/// How long to wait for another member to list its connections. That member may first have to
+/// measure request rates.
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
@@ -37,7 +38,9 @@ pub struct ConnectionLister {
 }
 
 pub fn parse_sort_key(name: &str) -> Option<SortKey> {
-    [SortKey::Requests, SortKey::Watches, SortKey::Unread].into_iter().find(|key| sort_key_name(*key) == name)
+    [SortKey::Requests, SortKey::Watches, SortKey::Unread]
+        .into_iter()
+        .find(|key| sort_key_name(*key) == name)
 }
 
 fn sort_key_name(sort_key: SortKey) -> &'static str {
@@ -85,7 +88,8 @@ impl Backend {
     pub async fn local_connections(&self, sort_key: SortKey) -> Value {
         let _guard = self.connections.list_lock.lock().await;
         let node = self.node_client.cached_status().await.map_or(0, |status| status.node.0);
-        // Request rates are measured between two listings, so take a new baseline if the last listing is too old.
+        // Request rates are measured between two listings, so take a new baseline if the last
+        // listing is too old.
         if clock::now().since(self.connections.last_listed_at.get()) > RATE_WINDOW_MAX {
             self.list_by_edge(sort_key).await;
             time::sleep(RATE_WINDOW_MIN).await;
@@ -93,10 +97,13 @@ impl Backend {
         let mut rows = Vec::new();
         let mut count_by_door = BTreeMap::new();
         for (edge_index, list) in self.list_by_edge(sort_key).await.into_iter().enumerate() {
-            list.count_by_door.iter().for_each(|(door, count)| *count_by_door.entry(*door).or_insert(0) += count);
+            list.count_by_door
+                .iter()
+                .for_each(|(door, count)| *count_by_door.entry(*door).or_insert(0) += count);
             rows.extend(list.rows.into_iter().map(|row| {
                 let (ip, port) = row.remote_addr;
-                let session = Some(row.client.session).filter(|id| *id != 0).map(|id| format!("{id:x}"));
+                let session =
+                    Some(row.client.session).filter(|id| *id != 0).map(|id| format!("{id:x}"));
                 json!({
                     "id": format!("{node}-{edge_index}-{}-{}", row.conn.slot, row.conn.generation),
                     "node": node,
@@ -116,16 +123,26 @@ impl Backend {
     pub async fn connections(&self, sort_key: SortKey) -> Result<Value, NodeError> {
         let peers = self.node_client.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
-        let (local_report, results) =
-            zip(self.local_connections(sort_key), self.peer_client.query_all(&peers, &page, PEER_TIMEOUT)).await;
-        let unreachable_ids: Vec<u8> =
-            peers.iter().zip(&results).filter(|(_, result)| result.is_err()).map(|(member, _)| member.id.0).collect();
+        let (local_report, results) = zip(
+            self.local_connections(sort_key),
+            self.peer_client.query_all(&peers, &page, PEER_TIMEOUT),
+        )
+        .await;
+        let unreachable_ids: Vec<u8> = peers
+            .iter()
+            .zip(&results)
+            .filter(|(_, result)| result.is_err())
+            .map(|(member, _)| member.id.0)
+            .collect();
         let reports: Vec<Value> = results.into_iter().flatten().chain([local_report]).collect();
         let mut count_by_door: BTreeMap<&str, u64> = BTreeMap::new();
-        for (door, count) in reports.iter().filter_map(|report| report["protocols"].as_object()).flatten() {
+        for (door, count) in
+            reports.iter().filter_map(|report| report["protocols"].as_object()).flatten()
+        {
             *count_by_door.entry(door).or_default() += count.as_u64().unwrap_or(0);
         }
-        let mut rows: Vec<&Value> = reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
+        let mut rows: Vec<&Value> =
+            reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
         rows.truncate(ROWS_MAX);
         Ok(json!({ "rows": rows, "protocols": count_by_door, "unreachable": unreachable_ids }))

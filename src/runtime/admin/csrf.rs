@@ -1,5 +1,6 @@
-//! Protects against cross-site request forgery. In this attack, a page of another site makes a browser send a request, which then
-//! carries the user's certificate or comes from inside the network. Only browsers send the headers `Origin` and `Sec-Fetch-Site`.
+//! Protects against cross-site request forgery. In this attack, a page of another site makes a
+//! browser send a request, which then carries the user's certificate or comes from inside the
+//! network. Only browsers send the headers `Origin` and `Sec-Fetch-Site`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,8 +8,8 @@ use quorate_base::Permission;
 
 use super::http::Request;
 
-/// Returns the reason to reject a request, if any. Rejects requests from other sites and from health checks. Also rejects changes
-/// from the dashboard unless `can_write` is set.
+/// Returns the reason to reject a request, if any. Rejects requests from other sites and from
+/// health checks. Also rejects changes from the dashboard unless `can_write` is set.
 pub fn rejection_reason(
     request: &Request,
     permission: Permission,
@@ -20,19 +21,21 @@ pub fn rejection_reason(
         return Some("a health check may request only /healthz and /readyz".into());
     }
     let host = request.host.as_deref().unwrap_or_default();
-    // Prevent DNS rebinding, in which an attacker's domain resolves to this machine and so becomes same-origin. With TLS, the
-    // certificate check prevents this attack.
+    // Prevent DNS rebinding, in which an attacker's domain resolves to this machine and so becomes
+    // same-origin. With TLS, the certificate check prevents this attack.
     if !is_tls && from.ip().to_canonical().is_loopback() && !is_ip_or_localhost(host) {
-        return Some(format!("this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"));
+        return Some(format!(
+            "this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"
+        ));
     }
     if request.method == "GET" && permission != Permission::Operate {
         return None; // The same-origin policy hides the response from other sites.
     }
-    let is_same_origin = request
-        .origin
-        .as_deref()
-        .is_none_or(|origin| origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host)));
-    let is_cross_site = request.fetch_site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
+    let is_same_origin = request.origin.as_deref().is_none_or(|origin| {
+        origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
+    });
+    let is_cross_site =
+        request.fetch_site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
     let is_browser = request.origin.is_some() || request.fetch_site.is_some();
     if !is_same_origin || is_cross_site {
         Some("this request came from a page of another site; nothing was done".into())
@@ -47,13 +50,16 @@ pub fn rejection_reason(
     }
 }
 
-/// Whether `host` is an IP address or `localhost`. An empty host is accepted too, because browsers always send a host.
+/// Whether `host` is an IP address or `localhost`. An empty host is accepted too, because browsers
+/// always send a host.
 fn is_ip_or_localhost(host: &str) -> bool {
     let hostname = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
         None => host.split(':').next().unwrap_or_default(),
     };
-    host.is_empty() || hostname.parse::<IpAddr>().is_ok() || hostname.eq_ignore_ascii_case("localhost")
+    host.is_empty()
+        || hostname.parse::<IpAddr>().is_ok()
+        || hostname.eq_ignore_ascii_case("localhost")
 }
 
 #[cfg(test)]
@@ -62,10 +68,29 @@ mod tests {
 
     #[test]
     fn cross_site_requests_are_rejected() {
-        let is_accepted = |method: &str, host: &str, origin: &str, site: &str, permission: Permission, from: &str| {
-            let [host, origin, fetch_site] = [host, origin, site].map(|text| (!text.is_empty()).then(|| text.into()));
-            let request = Request { host, origin, fetch_site, is_from_dashboard: true, ..Request::new(method, "") };
-            rejection_reason(&request, permission, SocketAddr::new(from.parse().unwrap(), 9), false, true).is_none()
+        let is_accepted = |method: &str,
+                           host: &str,
+                           origin: &str,
+                           site: &str,
+                           permission: Permission,
+                           from: &str| {
+            let [host, origin, fetch_site] =
+                [host, origin, site].map(|text| (!text.is_empty()).then(|| text.into()));
+            let request = Request {
+                host,
+                origin,
+                fetch_site,
+                is_from_dashboard: true,
+                ..Request::new(method, "")
+            };
+            rejection_reason(
+                &request,
+                permission,
+                SocketAddr::new(from.parse().unwrap(), 9),
+                false,
+                true,
+            )
+            .is_none()
         };
         let loopback = "127.0.0.1";
         let remote = "10.0.0.7";
@@ -73,7 +98,15 @@ mod tests {
         for (method, host, origin, site, permission, from, is_allowed) in [
             ("POST", "127.0.0.1:7470", "", "", Operate, loopback, true),
             ("POST", "", "", "", Operate, loopback, true),
-            ("POST", "localhost:7470", "http://localhost:7470", "same-origin", Operate, loopback, true),
+            (
+                "POST",
+                "localhost:7470",
+                "http://localhost:7470",
+                "same-origin",
+                Operate,
+                loopback,
+                true,
+            ),
             ("POST", "localhost:7470", "http://localhost:3000", "", Operate, loopback, false),
             ("POST", "localhost:7470", "null", "", Operate, loopback, false),
             ("POST", "localhost:7470", "", "same-site", Operate, loopback, false),

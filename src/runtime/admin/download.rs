@@ -1,7 +1,7 @@
 //! Sends a snapshot of the node's state to a client.
 //!
-//! The snapshot is encoded from memory while it is sent, so it needs no disk I/O and no quorum. Until the download ends, the node
-//! retains the old version of every modified page.
+//! The snapshot is encoded from memory while it is sent, so it needs no disk I/O and no quorum.
+//! Until the download ends, the node retains the old version of every modified page.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,13 @@ use tokio::time;
 use super::http::Reply;
 use super::{Backend, lost};
 
-/// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write view of it.
+/// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write
+/// view of it.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The maximum number of concurrent downloads. Under write load, each slow download can pin a full copy of the state in memory.
+/// The maximum number of concurrent downloads. Under write load, each slow download can pin a full
+/// copy of the state in memory.
 pub const CONCURRENT_MAX: usize = 2;
 
 /// The number of records to process before yielding to other requests.
@@ -31,7 +33,8 @@ const RECORDS_PER_TURN: usize = 4096;
 pub struct Download {
     cluster: ClusterId,
     state: FrozenState,
-    /// The length of the snapshot data in bytes, without the two pages at the end of the file (see `seal_and_trailer`).
+    /// The length of the snapshot data in bytes, without the two pages at the end of the file (see
+    /// `seal_and_trailer`).
     data_len: u64,
     encoded_len: u64,
     hasher: checksum::Hasher,
@@ -42,8 +45,10 @@ pub struct Download {
 impl Download {
     pub async fn prepare(backend: &Backend) -> Result<Download, Reply> {
         if Arc::strong_count(&backend.downloads) > CONCURRENT_MAX {
-            let error =
-                format!("{CONCURRENT_MAX} downloads are running at this node; try again later, or ask another member");
+            let error = format!(
+                "{CONCURRENT_MAX} downloads are running at this node; try again later, or ask \
+                 another member"
+            );
             return Err(Reply::error(503, error));
         }
         let permit = backend.downloads.clone();
@@ -58,9 +63,11 @@ impl Download {
                 }
             }
         };
-        let timeout_message = "this node does not have its whole state in memory yet; try again, or ask another member";
-        let mut state =
-            time::timeout(FREEZE_TIMEOUT, state_future).await.map_err(|_| Reply::error(503, timeout_message))?;
+        let timeout_message = "this node does not have its whole state in memory yet; try again, \
+            or ask another member";
+        let mut state = time::timeout(FREEZE_TIMEOUT, state_future)
+            .await
+            .map_err(|_| Reply::error(503, timeout_message))?;
         let data_len = loop {
             match lost::catch(|| state.size_calculator.advance(RECORDS_PER_TURN))? {
                 Some(data_len) => break data_len,
@@ -68,7 +75,15 @@ impl Download {
             }
         };
         let hasher = checksum::Hasher::default();
-        Ok(Download { cluster, state, data_len, encoded_len: 0, hasher, is_finished: false, _permit: permit })
+        Ok(Download {
+            cluster,
+            state,
+            data_len,
+            encoded_len: 0,
+            hasher,
+            is_finished: false,
+            _permit: permit,
+        })
     }
 
     pub fn length(&self) -> u64 {

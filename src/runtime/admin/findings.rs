@@ -36,23 +36,33 @@ pub struct Finding {
     remedy: String,
 }
 
-/// Returns the findings, sorted by severity. `max_commit` is the highest commit index of any member. Certificates that expire
-/// before `expiry_cutoff`, an RFC 3339 time, are reported.
-pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, expiry_cutoff: &str) -> Vec<Finding> {
+/// Returns the findings, sorted by severity. `max_commit` is the highest commit index of any
+/// member. Certificates that expire before `expiry_cutoff`, an RFC 3339 time, are reported.
+pub fn diagnose(
+    members: &[MemberStatus],
+    leader: Option<u64>,
+    max_commit: u64,
+    expiry_cutoff: &str,
+) -> Vec<Finding> {
     let mut findings = Findings::default();
     match refused_node(members) {
         Some(node) => findings.critical(
             format!(
-                "The members ignore node {}, and refuse its queries: they do not know its data directory.",
+                "The members ignore node {}, and refuse its queries: they do not know its data \
+                 directory.",
                 node.id()
             ),
-            format!("Ask another member for the status. If this node has lost its disk: {}", replacement_steps(node)),
+            format!(
+                "Ask another member for the status. If this node has lost its disk: {}",
+                replacement_steps(node)
+            ),
         ),
         None => findings.check_quorum(members, leader),
     }
     members.iter().for_each(|node| findings.check_member(node, max_commit, expiry_cutoff));
     findings.check_doors(members);
-    let versions: BTreeSet<&str> = members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
+    let versions: BTreeSet<&str> =
+        members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
     if versions.len() > 1 {
         findings.add(
             Severity::Info,
@@ -64,9 +74,11 @@ pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, 
     findings.0
 }
 
-/// The queried node, if it has only its own report and a member has refused its query. It then knows nothing about the quorum.
+/// The queried node, if it has only its own report and a member has refused its query. It then
+/// knows nothing about the quorum.
 fn refused_node(members: &[MemberStatus]) -> Option<&MemberStatus> {
-    let is_refused = members.iter().any(|node| node.report.as_ref().is_err_and(PeerError::is_refusal));
+    let is_refused =
+        members.iter().any(|node| node.report.as_ref().is_err_and(PeerError::is_refusal));
     let is_alone = reports(members).count() == 1;
     members.iter().find(|node| node.report.is_ok()).filter(|_| is_refused && is_alone)
 }
@@ -75,8 +87,9 @@ fn replacement_steps(node: &MemberStatus) -> String {
     let id = node.id();
     let address = &node.member.address;
     format!(
-        "stop it, and run `quorate member remove {id}`. Move its data directory away, run `quorate format --join`, and start it. \
-         Then run `quorate member add {id} {address}` and `quorate member promote {id}`."
+        "stop it, and run `quorate member remove {id}`. Move its data directory away, run `quorate \
+         format --join`, and start it. Then run `quorate member add {id} {address}` and `quorate \
+         member promote {id}`."
     )
 }
 
@@ -97,7 +110,8 @@ impl Findings {
     }
 
     fn check_quorum(&mut self, members: &[MemberStatus], leader: Option<u64>) {
-        let voters: Vec<&MemberStatus> = members.iter().filter(|node| node.member.role == Role::Voter).collect();
+        let voters: Vec<&MemberStatus> =
+            members.iter().filter(|node| node.member.role == Role::Voter).collect();
         let reachable_count = voters.iter().filter(|node| node.report.is_ok()).count();
         let voter_count = voters.len();
         let quorum = voter_count / 2 + 1;
@@ -105,7 +119,8 @@ impl Findings {
         if is_quorum_lost {
             self.critical(
                 format!(
-                    "{reachable_count} of {voter_count} voters respond, and {quorum} are needed: nothing can be written."
+                    "{reachable_count} of {voter_count} voters respond, and {quorum} are needed: \
+                     nothing can be written."
                 ),
                 "Restart the other voters, or check the network between them.",
             );
@@ -114,11 +129,13 @@ impl Findings {
         match (leader, deadlock) {
             (None, Some(error)) => self.critical(
                 to_sentence(error),
-                "Bring back the disk or the member with the missing data; the cluster then elects a leader automatically.",
+                "Bring back the disk or the member with the missing data; the cluster then elects \
+                 a leader automatically.",
             ),
             (None, None) if !is_quorum_lost => self.critical(
                 "There is no leader: nothing can be written.",
-                "An election takes about a second. If this persists, check that the members can reach each other's peer addresses.",
+                "An election takes about a second. If this persists, check that the members can \
+                 reach each other's peer addresses.",
             ),
             _ => {}
         }
@@ -126,9 +143,13 @@ impl Findings {
             let Err(error) = &node.report else { continue };
             let impact = match reachable_count.saturating_sub(quorum) {
                 _ if is_quorum_lost => String::new(),
-                _ if node.member.role == Role::Learner => " It is a learner, so writes do not wait for it.".into(),
+                _ if node.member.role == Role::Learner => {
+                    " It is a learner, so writes do not wait for it.".into()
+                }
                 0 => " If one more voter fails, nothing can be written.".into(),
-                margin => format!(" Writes continue as long as no more than {margin} of the others fail."),
+                margin => {
+                    format!(" Writes continue as long as no more than {margin} of the others fail.")
+                }
             };
             let severity = if is_quorum_lost { Severity::Critical } else { Severity::Warning };
             let id = node.id();
@@ -157,13 +178,18 @@ impl Findings {
             );
         }
         if status["removed"] == true {
-            self.add(Severity::Info, format!("Node {id} is no longer a member."), "Stop its process.");
+            self.add(
+                Severity::Info,
+                format!("Node {id} is no longer a member."),
+                "Stop its process.",
+            );
         }
         let lag = max_commit.saturating_sub(node.status_number("applied"));
         if lag > LAG_MAX {
             self.warn(
                 format!("Node {id} is {lag} batches behind."),
-                "It catches up by itself. If the number grows, its disk or its network is too slow for this load.",
+                "It catches up by itself. If the number grows, its disk or its network is too slow \
+                 for this load.",
             );
         }
         let disk_stat = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
@@ -183,19 +209,28 @@ impl Findings {
             let used_mib = state_bytes >> 20;
             let max_mib = state_max_bytes >> 20;
             self.warn(
-                format!("The data takes {used_mib} MiB, and the disk of node {id} has space for {max_mib}."),
+                format!(
+                    "The data takes {used_mib} MiB, and the disk of node {id} has space for \
+                    {max_mib}."
+                ),
                 "Delete data, or give the node more space (--disk), before writes are rejected.",
             );
         }
         if disk_stat("lag_ms") >= SLOW_DISK_MS {
             self.warn(
-                format!("The disk of node {id} is slow: a batch has waited for it for {} ms.", disk_stat("lag_ms")),
+                format!(
+                    "The disk of node {id} is slow: a batch has waited for it for {} ms.",
+                    disk_stat("lag_ms")
+                ),
                 "Check whether other programs use the device of its data directory.",
             );
         }
         if node.status_number("damaged_batches") > 0 {
             self.warn(
-                format!("{} batches in the log of node {id} are damaged.", node.status_number("damaged_batches")),
+                format!(
+                    "{} batches in the log of node {id} are damaged.",
+                    node.status_number("damaged_batches")
+                ),
                 "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
@@ -203,13 +238,18 @@ impl Findings {
         if checkpoint_stat("memory_used_bytes") > checkpoint_stat("memory_budget_bytes") {
             self.warn(
                 format!("Node {id} takes more memory than its budget."),
-                "Compact the history, or raise --memory: leases, sessions and services cannot stay on disk.",
+                "Compact the history, or raise --memory: leases, sessions and services cannot stay \
+                 on disk.",
             );
         }
         if let count @ 1.. = checkpoint_stat("lost_ranges") {
             self.warn(
-                format!("Node {id} has lost {count} of its key ranges, and no member has an intact copy."),
-                "Requests for these keys fail. `quorate lost` lists them. Drop them, or restore a backup.",
+                format!(
+                    "Node {id} has lost {count} of its key ranges, and no member has an intact \
+                    copy."
+                ),
+                "Requests for these keys fail. `quorate lost` lists them. Drop them, or restore a \
+                 backup.",
             );
         } else if checkpoint_stat("damaged_leaves") > 0 {
             let locations = json::items(&status["damaged_locations"]).filter_map(Value::as_str);
@@ -217,26 +257,32 @@ impl Findings {
             let locations = locations.collect::<Vec<_>>().join(", ");
             self.warn(
                 format!("Node {id} cannot read {count} of its pages: {locations}."),
-                "The node requests them from other members, and its log names their keys. Check the disk: it may lose more data.",
+                "The node requests them from other members, and its log names their keys. Check \
+                 the disk: it may lose more data.",
             );
         } else if checkpoint_stat("damaged_extents") > 0 {
             self.warn(
                 format!("The page files of node {id} are damaged."),
-                "The node writes that data again with its next checkpoint. Check the disk: it may lose more data.",
+                "The node writes that data again with its next checkpoint. Check the disk: it may \
+                 lose more data.",
             );
         }
-        let skew_ms = node.report.as_ref().ok().and_then(|report| report["ahead_ms"].as_i64()).unwrap_or(0);
+        let skew_ms =
+            node.report.as_ref().ok().and_then(|report| report["ahead_ms"].as_i64()).unwrap_or(0);
         if skew_ms.unsigned_abs() >= CLOCK_SKEW_MAX_MS {
             let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
             let skew_s = skew_ms.unsigned_abs() as f64 / 1e3;
             self.warn(
                 format!("The clock of node {id} is {skew_s:.1} s {direction} the others'."),
-                "Synchronise the clocks of all hosts with chrony or systemd-timesyncd: certificate expiry depends on them.",
+                "Synchronise the clocks of all hosts with chrony or systemd-timesyncd: certificate \
+                 expiry depends on them.",
             );
         }
         for error in json::items(&status["reload_errors"]).filter_map(Value::as_str) {
             self.warn(
-                format!("Node {id} cannot use a new file, and keeps the previous version: {error}."),
+                format!(
+                    "Node {id} cannot use a new file, and keeps the previous version: {error}."
+                ),
                 "Correct the file: the node reloads it automatically.",
             );
         }
@@ -246,19 +292,26 @@ impl Findings {
                 let kind = cert["kind"].as_str().unwrap_or("certificate");
                 self.warn(
                     format!("A {kind} of node {id} expires at {expires_at}."),
-                    format!("Renew {}: the node reloads it automatically.", cert["file"].as_str().unwrap_or_default()),
+                    format!(
+                        "Renew {}: the node reloads it automatically.",
+                        cert["file"].as_str().unwrap_or_default()
+                    ),
                 );
             }
         }
     }
 
-    /// Adds the problems that the doors report. A problem that several nodes report is added only once.
+    /// Adds the problems that the doors report. A problem that several nodes report is added only
+    /// once.
     fn check_doors(&mut self, members: &[MemberStatus]) {
         let mut problems: Vec<&Value> = Vec::new();
         for problem in reports(members).flat_map(|report| json::items(&report["problems"])) {
             if !problems.contains(&problem) {
                 problems.push(problem);
-                self.critical(problem[0].as_str().unwrap_or_default(), problem[1].as_str().unwrap_or_default());
+                self.critical(
+                    problem[0].as_str().unwrap_or_default(),
+                    problem[1].as_str().unwrap_or_default(),
+                );
             }
         }
     }
@@ -280,7 +333,8 @@ mod tests {
 
     fn findings_for(members: &[MemberStatus], leader: Option<u64>) -> Vec<(Severity, String)> {
         let findings = super::diagnose(members, leader, 900, "2026-12-24T");
-        let is_punctuated = |finding: &Finding| finding.remedy.ends_with('.') && finding.message.ends_with('.');
+        let is_punctuated =
+            |finding: &Finding| finding.remedy.ends_with('.') && finding.message.ends_with('.');
         assert!(findings.iter().all(is_punctuated), "{findings:?}");
         findings.into_iter().map(|finding| (finding.severity, finding.message)).collect()
     }
@@ -288,22 +342,30 @@ mod tests {
     #[test]
     fn only_real_problems_are_reported() {
         let healthy_voter = |id| healthy_member(id, |_| {});
-        assert_eq!(findings_for(&[healthy_voter(1), healthy_voter(2), healthy_voter(3)], Some(1)), []);
+        assert_eq!(
+            findings_for(&[healthy_voter(1), healthy_voter(2), healthy_voter(3)], Some(1)),
+            []
+        );
         let findings_with_one_down =
             findings_for(&[healthy_voter(1), healthy_voter(2), unreachable_member(3)], Some(1));
-        let [(Severity::Warning, message)] = &findings_with_one_down[..] else { panic!("{findings_with_one_down:?}") };
+        let [(Severity::Warning, message)] = &findings_with_one_down[..] else {
+            panic!("{findings_with_one_down:?}")
+        };
         assert!(message.contains("one more voter"), "{message}");
         let findings_with_two_down =
             findings_for(&[healthy_voter(1), unreachable_member(2), unreachable_member(3)], None);
         assert!(
-            findings_with_two_down.len() == 3 && findings_with_two_down[0].1.contains("1 of 3 voters"),
+            findings_with_two_down.len() == 3
+                && findings_with_two_down[0].1.contains("1 of 3 voters"),
             "{findings_with_two_down:?}"
         );
-        let deadlocked =
-            healthy_member(1, |report| report["status"]["election_deadlock"] = "nobody can lead: why".into());
+        let deadlocked = healthy_member(1, |report| {
+            report["status"]["election_deadlock"] = "nobody can lead: why".into()
+        });
         let deadlocked = findings_for(&[deadlocked, healthy_voter(2), healthy_voter(3)], None);
         assert_eq!(deadlocked, [(Severity::Critical, "Nobody can lead: why.".into())]);
-        let certificate = json!({ "kind": "certificate", "file": "a.pem", "expires_at": "2026-12-23T" });
+        let certificate =
+            json!({ "kind": "certificate", "file": "a.pem", "expires_at": "2026-12-23T" });
         for (key, value, expected_text) in [
             ("halted", json!("the disk is gone"), "stopped permanently"),
             ("removed", json!(true), "no longer a member"),
@@ -318,17 +380,29 @@ mod tests {
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
             let faulty_member = healthy_member(2, |report| report["status"][key] = value);
-            let findings = findings_for(&[healthy_voter(1), faulty_member, healthy_voter(3)], Some(1));
-            assert_eq!(findings.len(), usize::from(!expected_text.is_empty()), "{key}: {findings:?}");
-            assert!(findings.iter().all(|(_, message)| message.contains(expected_text)), "{key}: {findings:?}");
+            let findings =
+                findings_for(&[healthy_voter(1), faulty_member, healthy_voter(3)], Some(1));
+            assert_eq!(
+                findings.len(),
+                usize::from(!expected_text.is_empty()),
+                "{key}: {findings:?}"
+            );
+            assert!(
+                findings.iter().all(|(_, message)| message.contains(expected_text)),
+                "{key}: {findings:?}"
+            );
         }
         let skewed_member = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
         assert!(
-            findings_for(&[healthy_voter(1), skewed_member, healthy_voter(3)], Some(1))[0].1.contains("2.5 s behind")
+            findings_for(&[healthy_voter(1), skewed_member, healthy_voter(3)], Some(1))[0]
+                .1
+                .contains("2.5 s behind")
         );
-        let member_with_alarm =
-            |id| healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]));
-        let findings = findings_for(&[member_with_alarm(1), member_with_alarm(2), healthy_voter(3)], Some(1));
+        let member_with_alarm = |id| {
+            healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]))
+        };
+        let findings =
+            findings_for(&[member_with_alarm(1), member_with_alarm(2), healthy_voter(3)], Some(1));
         assert_eq!(findings, [(Severity::Critical, "It is full.".into())]);
     }
 }

@@ -1,5 +1,6 @@
-//! A latency heatmap of the last hour, with one histogram (a column) per ten seconds. The heatmap of one kind of operation takes
-//! no memory until the first such operation, and up to 60 KiB afterwards.
+//! A latency heatmap of the last hour, with one histogram (a column) per ten seconds. The heatmap
+//! of one kind of operation takes no memory until the first such operation, and up to 60 KiB
+//! afterwards.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +9,8 @@ use serde_json::{Value, json};
 /// The time span of one column, in seconds.
 pub const COLUMN_SECS: u64 = 10;
 const COLUMNS: usize = 360;
-/// The number of latency buckets (rows). The upper bound of each bucket is sqrt(2) times that of the previous bucket.
+/// The number of latency buckets (rows). The upper bound of each bucket is sqrt(2) times that of
+/// the previous bucket.
 const ROWS: usize = 40;
 /// The upper bound of the first row, in nanoseconds.
 const FIRST_BUCKET_NANOS: f64 = 20_000.0;
@@ -20,7 +22,8 @@ type Column = [u32; ROWS];
 #[derive(Default)]
 pub struct Heatmap {
     columns: VecDeque<Column>,
-    /// The id of the newest column. A column's id is its Unix time divided by `COLUMN_SECS`, so the columns of all nodes align.
+    /// The id of the newest column. A column's id is its Unix time divided by `COLUMN_SECS`, so the
+    /// columns of all nodes align.
     newest_column: u64,
 }
 
@@ -30,7 +33,8 @@ fn row_index(nanos: u64) -> usize {
 }
 
 impl Heatmap {
-    /// Adds the samples of the second `wall_s` (Unix time). Each sample is a pair of a latency in nanoseconds and a count.
+    /// Adds the samples of the second `wall_s` (Unix time). Each sample is a pair of a latency in
+    /// nanoseconds and a count.
     pub fn add(&mut self, wall_s: u64, samples: &[(u64, u64)]) {
         if samples.is_empty() && self.columns.is_empty() {
             return;
@@ -41,8 +45,11 @@ impl Heatmap {
             self.columns.clear();
             self.newest_column = current_column;
         }
-        let new_column_count =
-            if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
+        let new_column_count = if self.columns.is_empty() {
+            1
+        } else {
+            current_column.saturating_sub(self.newest_column)
+        };
         for _ in 0..new_column_count.min(COLUMNS as u64) {
             if self.columns.len() == COLUMNS {
                 self.columns.pop_front();
@@ -57,14 +64,17 @@ impl Heatmap {
         }
     }
 
-    /// Encodes the heatmap as `[[column, [row, count, row, count, ...]], ...]`, omitting empty columns and rows.
+    /// Encodes the heatmap as `[[column, [row, count, row, count, ...]], ...]`, omitting empty
+    /// columns and rows.
     pub fn to_json(&self) -> Value {
         let first_column = self.newest_column + 1 - self.columns.len() as u64;
         let row_counts = |column: &Column| {
             let rows = column.iter().enumerate().filter(|(_, count)| **count > 0);
             rows.flat_map(|(row, count)| [row as u32, *count]).collect::<Vec<_>>()
         };
-        let columns = (first_column..).zip(&self.columns).map(|(column_id, column)| (column_id, row_counts(column)));
+        let columns = (first_column..)
+            .zip(&self.columns)
+            .map(|(column_id, column)| (column_id, row_counts(column)));
         json!(columns.filter(|(_, counts)| !counts.is_empty()).collect::<Vec<_>>())
     }
 }
@@ -110,7 +120,10 @@ mod tests {
         let node_b = node_b.to_json();
         let heatmap = merge([&node_a, &node_b].into_iter(), 1_000_040);
         let counts = heatmap["counts"].as_array().unwrap();
-        assert_eq!((counts.len(), &counts[0][0], &counts[0][1][0]), (2, &json!(100_000), &json!(8)));
+        assert_eq!(
+            (counts.len(), &counts[0][0], &counts[0][1][0]),
+            (2, &json!(100_000), &json!(8))
+        );
         assert_eq!((&counts[0][1][12], &counts[1][1][ROWS - 1]), (&json!(3), &json!(1)));
         let bound = heatmap["bounds"][12].as_f64().unwrap();
         assert!((0.001..0.0015).contains(&bound), "{bound}");
@@ -119,9 +132,15 @@ mod tests {
         (0..5_000).for_each(|second| full_hour.add(second * 10, &[(1, 1)]));
         full_hour.add(49_900, &[(1, 1)]); // The clock was set back.
         let first_column = full_hour.to_json()[0][0].as_u64();
-        assert_eq!((full_hour.columns.len(), first_column), (COLUMNS, Some(5_000 - COLUMNS as u64)));
+        assert_eq!(
+            (full_hour.columns.len(), first_column),
+            (COLUMNS, Some(5_000 - COLUMNS as u64))
+        );
         full_hour.add(u64::MAX / 2, &[(1, 1)]);
-        assert_eq!((full_hour.columns.len(), full_hour.to_json().as_array().unwrap().len()), (COLUMNS, 1));
+        assert_eq!(
+            (full_hour.columns.len(), full_hour.to_json().as_array().unwrap().len()),
+            (COLUMNS, 1)
+        );
         full_hour.add(7, &[(1, 1)]);
         assert_eq!((full_hour.columns.len(), full_hour.newest_column), (1, 0));
     }

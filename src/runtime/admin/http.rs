@@ -2,7 +2,9 @@
 
 use std::borrow::Cow;
 
-use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
 use hyper::http::request::Parts;
 use quorate_base::{Incarnation, Member, Role, Step};
 use quorate_doors::probe::CHECK_HEADER;
@@ -14,7 +16,8 @@ use serde_json::json;
 
 use crate::admin::node_client::NodeError;
 
-/// A node reports that it is ready only if at most this many committed batches remain to be applied.
+/// A node reports that it is ready only if at most this many committed batches remain to be
+/// applied.
 const READY_LAG_MAX: u64 = 100;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,13 +25,16 @@ pub struct Request {
     pub method: String,
     pub path: String,
     pub query: String,
-    /// The `Host` header. The module `csrf` uses it with `origin` and `fetch_site` to detect cross-site requests.
+    /// The `Host` header. The module `csrf` uses it with `origin` and `fetch_site` to detect
+    /// cross-site requests.
     pub host: Option<String>,
     pub origin: Option<String>,
     pub fetch_site: Option<String>,
-    /// Whether the request has the dashboard script's `X-Quorate` header. Links, forms and cross-site scripts cannot add it.
+    /// Whether the request has the dashboard script's `X-Quorate` header. Links, forms and
+    /// cross-site scripts cannot add it.
     pub is_from_dashboard: bool,
-    /// Whether a Consul health check sent the request. Any client that can register a check can cause such a request.
+    /// Whether a Consul health check sent the request. Any client that can register a check can
+    /// cause such a request.
     pub is_health_check: bool,
     /// The admin token that the client presents. Empty if there is none.
     pub token: String,
@@ -36,14 +42,19 @@ pub struct Request {
 
 impl Request {
     pub fn from_head(head: &Parts) -> Request {
-        let header =
-            |name: &str| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        // A download link cannot set a header, so the token may be a parameter. Remove that parameter, because the query is
-        // logged.
+        let header = |name: &str| {
+            head.headers
+                .get(name)
+                .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
+        };
+        // A download link cannot set a header, so the token may be a parameter. Remove that
+        // parameter, because the query is logged.
         let parameters = head.uri.query().unwrap_or_default().split('&');
-        let (tokens, parameters): (Vec<_>, Vec<_>) = parameters.partition(|part| part.starts_with("token="));
+        let (tokens, parameters): (Vec<_>, Vec<_>) =
+            parameters.partition(|part| part.starts_with("token="));
         let header_token = || Some(header("authorization")?.strip_prefix("Bearer ")?.to_owned());
-        let token = tokens.first().map(|part| part["token=".len()..].to_owned()).or_else(header_token);
+        let token =
+            tokens.first().map(|part| part["token=".len()..].to_owned()).or_else(header_token);
         Request {
             method: head.method.to_string(),
             path: head.uri.path().to_owned(),
@@ -60,7 +71,12 @@ impl Request {
     /// Creates a request without headers. `target` is the path, followed by an optional query.
     pub fn new(method: &str, target: &str) -> Request {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        Request { method: method.into(), path: path.into(), query: query.into(), ..Request::default() }
+        Request {
+            method: method.into(),
+            path: path.into(),
+            query: query.into(),
+            ..Request::default()
+        }
     }
 }
 
@@ -74,15 +90,26 @@ pub struct Reply {
 }
 
 /// A content security policy that lets the page load and run nothing.
-pub const CSP_DENY_ALL: Cow<'static, str> = Cow::Borrowed("default-src 'none'; frame-ancestors 'none'");
+pub const CSP_DENY_ALL: Cow<'static, str> =
+    Cow::Borrowed("default-src 'none'; frame-ancestors 'none'");
 
 impl Reply {
     pub fn text(code: u16, body: impl Into<String>) -> Reply {
-        Reply { code, content_type: "text/plain; version=0.0.4", body: body.into(), csp: CSP_DENY_ALL }
+        Reply {
+            code,
+            content_type: "text/plain; version=0.0.4",
+            body: body.into(),
+            csp: CSP_DENY_ALL,
+        }
     }
 
     pub fn json(code: u16, value: serde_json::Value) -> Reply {
-        Reply { code, content_type: "application/json", body: format!("{value}\n"), csp: CSP_DENY_ALL }
+        Reply {
+            code,
+            content_type: "application/json",
+            body: format!("{value}\n"),
+            csp: CSP_DENY_ALL,
+        }
     }
 
     pub fn error(code: u16, reason: impl Into<String>) -> Reply {
@@ -104,9 +131,11 @@ impl Reply {
             .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
             .header(REFERRER_POLICY, "no-referrer")
             .body(self.body);
-        // Building can fail, because other members supply the status code of a forwarded request and the URLs in the policy.
-        response
-            .unwrap_or_else(|error| Reply::error(503, format!("cannot build the response: {error}")).into_response())
+        // Building can fail, because other members supply the status code of a forwarded request
+        // and the URLs in the policy.
+        response.unwrap_or_else(|error| {
+            Reply::error(503, format!("cannot build the response: {error}")).into_response()
+        })
     }
 }
 
@@ -153,15 +182,17 @@ pub fn readyz(status: Result<Status, NodeError>) -> Reply {
         (None, Some(leader)) if !status.serving => {
             not_ready(&format!("node {leader} is the leader, but no quorum has confirmed it yet"))
         }
-        _ if !status.is_bootstrapped => {
-            not_ready("waiting until the founding members are recorded in the log, which requires all of them to run")
-        }
+        _ if !status.is_bootstrapped => not_ready(
+            "waiting until the founding members are recorded in the log, which requires all of \
+             them to run",
+        ),
         _ if status.is_stateless => not_ready("waiting for the state from a peer"),
         _ if lag > READY_LAG_MAX => not_ready(&format!("catching up, {lag} batches to go")),
         (None, Some(leader)) => {
             // A node with a full disk is still ready, because it serves reads and deletions.
             let warning = if status.disk.rejects_writes {
-                "; the disks are full, and writes that add data are rejected: delete data, or give the nodes more space"
+                "; the disks are full, and writes that add data are rejected: delete data, or give \
+                 the nodes more space"
             } else if status.disk.is_full {
                 "; the disk of this node is full: free some space on it"
             } else {
@@ -254,9 +285,13 @@ fn step_json(step: &Step) -> serde_json::Value {
 pub fn command_reply(response: Result<AdminResponse, NodeError>) -> Reply {
     match response {
         Ok(AdminResponse::Done) => Reply::json(200, json!({ "done": true })),
-        Ok(AdminResponse::ProposedAt(index)) => Reply::json(200, json!({ "done": true, "index": index.0 })),
+        Ok(AdminResponse::ProposedAt(index)) => {
+            Reply::json(200, json!({ "done": true, "index": index.0 }))
+        }
         Ok(AdminResponse::Rejected(reason)) => Reply::error(409, reason),
-        Ok(AdminResponse::Status(_) | AdminResponse::Traces(_)) => NodeError::UnexpectedResponse.into(),
+        Ok(AdminResponse::Status(_) | AdminResponse::Traces(_)) => {
+            NodeError::UnexpectedResponse.into()
+        }
         Err(error) => error.into(),
     }
 }
@@ -266,43 +301,81 @@ pub fn write_gauges(text: &mut MetricsWriter, status: &Status) {
     let stats = &status.replica_stats;
     let disk = &status.disk;
     for (name, help, value) in [
-        ("leader_id", "The leader's id, 0 without one.", status.leader.map_or(0, |id| u64::from(id.0))),
-        ("is_leader", "1 if this node is the leader.", u64::from(status.leader == Some(status.node))),
+        (
+            "leader_id",
+            "The leader's id, 0 without one.",
+            status.leader.map_or(0, |id| u64::from(id.0)),
+        ),
+        (
+            "is_leader",
+            "1 if this node is the leader.",
+            u64::from(status.leader == Some(status.node)),
+        ),
         ("epoch", "The current epoch (the term in Raft).", status.epoch.0),
         ("commit_index", "The last batch known to be committed.", status.commit.0),
         ("applied_index", "The last batch applied.", status.applied.0),
         ("durable_index", "The last batch on this node's disk.", status.durable.0),
         ("last_index", "The last batch of this node's log.", status.last_index.0),
         ("base_index", "The checkpoint after which the log begins.", status.base.0),
-        ("damaged_batches", "Damaged batches of the log that wait for repair from a peer.", status.unknown_slots),
+        (
+            "damaged_batches",
+            "Damaged batches of the log that wait for repair from a peer.",
+            status.unknown_slots,
+        ),
         (
             "damaged_superblocks",
             "Copies of the superblock that were damaged when this node started.",
             stats.bad_superblocks,
         ),
-        ("halted", "1 if this node has stopped permanently.", u64::from(status.halt_reason.is_some())),
+        (
+            "halted",
+            "1 if this node has stopped permanently.",
+            u64::from(status.halt_reason.is_some()),
+        ),
         ("removed", "1 if this node has been removed from the cluster.", u64::from(status.removed)),
         ("disk_limit_bytes", "Size limit of the data directory.", disk.limit_bytes),
         ("disk_used_bytes", "Space used by the data directory.", disk.used_bytes),
         ("state_bytes", "Size of a snapshot of the current state.", disk.state_bytes),
-        ("state_max_bytes", "Size of the largest state that fits on this node's disk.", disk.state_bytes_max),
+        (
+            "state_max_bytes",
+            "Size of the largest state that fits on this node's disk.",
+            disk.state_bytes_max,
+        ),
         (
             "disk_rejects_writes",
-            "1 on a leader that rejects writes that add data, because no majority has disk space for them.",
+            "1 on a leader that rejects writes that add data, because no majority has disk space \
+             for them.",
             u64::from(disk.rejects_writes),
         ),
-        ("disk_full", "1 on a node whose disk had no space for the last file that it needed.", disk.is_full.into()),
-        ("log_pending_bytes", "Size of the batches that wait in memory for this node's disk.", status.unwritten_bytes),
+        (
+            "disk_full",
+            "1 on a node whose disk had no space for the last file that it needed.",
+            disk.is_full.into(),
+        ),
+        (
+            "log_pending_bytes",
+            "Size of the batches that wait in memory for this node's disk.",
+            status.unwritten_bytes,
+        ),
         ("boot_count", "Times that this node has started on its data directory.", status.boot.0),
     ] {
         text.gauge(name, help, &[], value);
     }
     let disk_lag = status.disk_lag.0 as f64 / 1e9;
-    text.gauge("disk_lag_seconds", "How long the oldest batch has waited for this node's disk.", &[], disk_lag);
+    text.gauge(
+        "disk_lag_seconds",
+        "How long the oldest batch has waited for this node's disk.",
+        &[],
+        disk_lag,
+    );
     for (name, help, value) in [
         ("elections", "Elections that this node has started.", stats.elections),
         ("repaired_batches", "Damaged batches that were repaired from peers.", stats.repairs),
-        ("state_transfers", "Times that this node has installed the state of a peer.", stats.installs),
+        (
+            "state_transfers",
+            "Times that this node has installed the state of a peer.",
+            stats.installs,
+        ),
         ("resent_batches", "Batches that were sent to a peer again.", stats.resends),
         (
             "ignored_responses",
@@ -321,7 +394,12 @@ pub fn write_expiry_gauges(text: &mut MetricsWriter, certificates: &[CertInfo]) 
         let Some(expiry_ms) = date::parse(&cert.expires_at) else { continue };
         let file = cert.file.display().to_string();
         let help = "Expiry time of a loaded certificate or revocation list, in seconds since 1970.";
-        text.gauge("certificate_expiry_seconds", help, &[("kind", cert.kind), ("file", &file)], expiry_ms / 1000);
+        text.gauge(
+            "certificate_expiry_seconds",
+            help,
+            &[("kind", cert.kind), ("file", &file)],
+            expiry_ms / 1000,
+        );
     }
 }
 
@@ -334,7 +412,8 @@ mod tests {
 
     #[test]
     fn a_token_is_removed_from_the_query() {
-        let (head, ()) = hyper::Request::get("/snapshot?a=1&token=secret&b").body(()).unwrap().into_parts();
+        let (head, ()) =
+            hyper::Request::get("/snapshot?a=1&token=secret&b").body(()).unwrap().into_parts();
         let expected = Request { token: "secret".into(), ..Request::new("GET", "/snapshot?a=1&b") };
         assert_eq!(Request::from_head(&head), expected);
     }
@@ -351,28 +430,42 @@ mod tests {
         };
         assert_eq!(readyz(Ok(ready_status.clone())).code, 200);
         assert_eq!(readyz(Ok(Status { applied: Index(5), ..ready_status.clone() })).code, 503);
-        assert_eq!(readyz(Ok(Status { leader_commit: Index(99_999), ..ready_status.clone() })).code, 503);
+        assert_eq!(
+            readyz(Ok(Status { leader_commit: Index(99_999), ..ready_status.clone() })).code,
+            503
+        );
         assert_eq!(readyz(Ok(Status { leader: None, ..ready_status.clone() })).code, 503);
         assert_eq!(readyz(Ok(Status { is_stateless: true, ..ready_status.clone() })).code, 503);
-        let deadlock_status =
-            Status { leader: None, election_deadlock: Some("nobody can lead: why".into()), ..ready_status.clone() };
+        let deadlock_status = Status {
+            leader: None,
+            election_deadlock: Some("nobody can lead: why".into()),
+            ..ready_status.clone()
+        };
         assert!(readyz(Ok(deadlock_status.clone())).body.contains("nobody can lead"));
-        assert_eq!(status_json(&deadlock_status, &FileStatus::default())["election_deadlock"], "nobody can lead: why");
+        assert_eq!(
+            status_json(&deadlock_status, &FileStatus::default())["election_deadlock"],
+            "nobody can lead: why"
+        );
         let full_disk = DiskStatus { is_full: true, ..DiskStatus::default() };
         for disk in [full_disk, DiskStatus { rejects_writes: true, ..full_disk }] {
             let reply = readyz(Ok(Status { disk, ..ready_status.clone() }));
             assert!(reply.code == 200 && reply.body.contains("full"), "{reply:?}");
         }
-        // Regression test: a leader with a slow disk was reported as ready before its first batch was durable, but rejected
-        // clients.
+        // Regression test: a leader with a slow disk was reported as ready before its first batch
+        // was durable, but rejected clients.
         assert_eq!(readyz(Ok(Status { serving: false, ..ready_status.clone() })).code, 503);
-        // The node is not ready until the log records the founding members. Before that, one failed member blocks all others.
+        // The node is not ready until the log records the founding members. Before that, one failed
+        // member blocks all others.
         assert_eq!(readyz(Ok(Status { is_bootstrapped: false, ..ready_status.clone() })).code, 503);
         let reply = readyz(Ok(Status { removed: true, ..ready_status.clone() }));
         assert!(reply.code == 503 && reply.body.contains("removed"));
-        assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..ready_status.clone() })).code, 503);
+        assert_eq!(
+            readyz(Ok(Status { halt_reason: Some("disk".into()), ..ready_status.clone() })).code,
+            503
+        );
         assert_eq!(readyz(Err(NodeError::Unresponsive)).code, 503);
-        let replica_stats = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
+        let replica_stats =
+            quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };
         let json = status_json(&Status { replica_stats, ..ready_status }, &FileStatus::default());
         assert_eq!(["damaged_superblocks", "lag", "leader"].map(|key| &json[key]), [1, 50, 2]);
     }

@@ -1,4 +1,5 @@
-//! Recent latencies. The stages' histograms are cumulative, so recent values are the difference between two readings.
+//! Recent latencies. The stages' histograms are cumulative, so recent values are the difference
+//! between two readings.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::heatmap::Heatmap;
 
-/// The number of seconds over which percentiles are computed. Ten seconds yield a 99.9th percentile even on a quiet node.
+/// The number of seconds over which percentiles are computed. Ten seconds yield a 99.9th percentile
+/// even on a quiet node.
 pub const WINDOW_SECS: usize = 10;
 /// The number of seconds for which the per-second operation counts are kept.
 pub const HISTORY_SECS: usize = 180;
@@ -50,7 +52,8 @@ impl LatencyTracker {
         }
     }
 
-    /// Adds the operations since the last call to `recent_samples` and to the heatmap. Returns the number of these operations.
+    /// Adds the operations since the last call to `recent_samples` and to the heatmap. Returns the
+    /// number of these operations.
     fn sample(&mut self, wall_s: u64) -> u64 {
         let samples = self.take_samples();
         let count = samples.iter().map(|(_, count)| count).sum();
@@ -77,21 +80,33 @@ impl LatencyTracker {
         }
         self.last_count = total.len();
         self.previous_total = Some(total);
-        delta.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value())).collect()
+        delta
+            .iter_recorded()
+            .map(|step| (step.value_iterated_to(), step.count_at_value()))
+            .collect()
     }
 
     fn to_json(&self) -> Option<Value> {
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
-        self.recent_samples.iter().flatten().for_each(|(nanos, count)| *counts.entry(*nanos).or_default() += count);
+        self.recent_samples
+            .iter()
+            .flatten()
+            .for_each(|(nanos, count)| *counts.entry(*nanos).or_default() += count);
         let (component, op) = self.source.key;
-        (!counts.is_empty()).then(|| json!({ "source": component, "op": op, "histogram": Vec::from_iter(counts) }))
+        (!counts.is_empty())
+            .then(|| json!({ "source": component, "op": op, "histogram": Vec::from_iter(counts) }))
     }
 }
 
 impl LatencyTrackers {
     pub fn new(doors: Vec<LatencySource>, stages: Vec<LatencySource>) -> LatencyTrackers {
-        let new_trackers = |sources: Vec<LatencySource>| sources.into_iter().map(LatencyTracker::new).collect();
-        LatencyTrackers { doors: new_trackers(doors), stages: new_trackers(stages), op_counts: VecDeque::new() }
+        let new_trackers =
+            |sources: Vec<LatencySource>| sources.into_iter().map(LatencyTracker::new).collect();
+        LatencyTrackers {
+            doors: new_trackers(doors),
+            stages: new_trackers(stages),
+            op_counts: VecDeque::new(),
+        }
     }
 
     /// Samples all histograms. Must be called once per second.
@@ -105,15 +120,24 @@ impl LatencyTrackers {
 
     /// Returns the last hour's heatmap for one kind of operation.
     pub fn heatmap(&self, component: &str, op: &str) -> Value {
-        let tracker = self.doors.iter().chain(&self.stages).find(|tracker| tracker.source.key == (component, op));
+        let tracker = self
+            .doors
+            .iter()
+            .chain(&self.stages)
+            .find(|tracker| tracker.source.key == (component, op));
         tracker.map_or(Value::Null, |tracker| tracker.heatmap.to_json())
     }
 
     pub fn to_json(&self) -> Value {
-        let list_json =
-            |entries: &[LatencyTracker]| entries.iter().filter_map(LatencyTracker::to_json).collect::<Vec<_>>();
-        let kinds: Vec<_> =
-            self.doors.iter().filter(|tracker| tracker.last_count > 0).map(|tracker| tracker.source.key).collect();
+        let list_json = |entries: &[LatencyTracker]| {
+            entries.iter().filter_map(LatencyTracker::to_json).collect::<Vec<_>>()
+        };
+        let kinds: Vec<_> = self
+            .doors
+            .iter()
+            .filter(|tracker| tracker.last_count > 0)
+            .map(|tracker| tracker.source.key)
+            .collect();
         json!({
             "kinds": kinds,
             "seconds": self.op_counts.len().min(WINDOW_SECS),
@@ -126,7 +150,8 @@ impl LatencyTrackers {
 
 /// Merges the latency samples of several nodes into one histogram.
 pub fn merge_histograms<'a>(entries: impl Iterator<Item = &'a Value>) -> Histogram<u64> {
-    let mut histogram = Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid");
+    let mut histogram =
+        Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid");
     for pair in entries.filter_map(Value::as_array).flatten() {
         if let (Some(nanos), Some(count)) = (pair[0].as_u64(), pair[1].as_u64()) {
             histogram.saturating_record_n(nanos, count);
@@ -146,8 +171,10 @@ mod tests {
     fn only_the_last_seconds_are_shown() {
         let mut edges = [Latency::default(), Latency::default()];
         let latencies = edges.iter().map(Latency::published).collect();
-        let mut trackers =
-            LatencyTrackers::new(vec![LatencySource { key: ("toy", "write"), histograms: latencies }], Vec::new());
+        let mut trackers = LatencyTrackers::new(
+            vec![LatencySource { key: ("toy", "write"), histograms: latencies }],
+            Vec::new(),
+        );
         let mut tick = |millis: &[u64], now: u64| {
             for (edge, ms) in edges.iter_mut().zip(millis) {
                 edge.record_n(Nanos::from_millis(*ms), 10);
@@ -155,9 +182,11 @@ mod tests {
             }
             trackers.sample(now);
             let json = trackers.to_json();
-            let samples =
-                merge_histograms(json["protocols"].as_array().unwrap().iter().map(|entry| &entry["histogram"]));
-            let last_count = json["throughput_history"].as_array().unwrap().last().unwrap().as_u64();
+            let samples = merge_histograms(
+                json["protocols"].as_array().unwrap().iter().map(|entry| &entry["histogram"]),
+            );
+            let last_count =
+                json["throughput_history"].as_array().unwrap().last().unwrap().as_u64();
             (samples.len(), samples.max() / 1_000_000, last_count)
         };
         assert_eq!(tick(&[500, 5], 1), (20, 501, Some(20)));

@@ -1,4 +1,5 @@
-//! Lists the key ranges of which no member has an intact copy, and drops them once all members agree that they are lost.
+//! Lists the key ranges of which no member has an intact copy, and drops them once all members
+//! agree that they are lost.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ pub fn catch<R>(read: impl FnOnce() -> R) -> Result<R, Reply> {
 pub fn report_json(status: &Status) -> Value {
     let mut ranges = Vec::new();
     status.loss_report.losses.iter().for_each(|loss| loss.range.encode(&mut ranges));
-    let blocked_command = status.loss_report.blocked_command.map(|command| [command.index.0, command.offset]);
+    let blocked_command =
+        status.loss_report.blocked_command.map(|command| [command.index.0, command.offset]);
     json!({ "ranges": hex::encode(ranges), "blocked_command": blocked_command, "reachable_index": status.reachable_index.0 })
 }
 
@@ -50,8 +52,9 @@ struct Reports(Vec<(NodeId, Option<MemberReport>)>);
 
 impl Reports {
     fn ranges(&self) -> Vec<LostRange> {
-        let mut ranges =
-            Vec::from_iter(self.0.iter().flat_map(|(_, report)| report).flat_map(|report| report.ranges.clone()));
+        let mut ranges = Vec::from_iter(
+            self.0.iter().flat_map(|(_, report)| report).flat_map(|report| report.ranges.clone()),
+        );
         ranges.sort();
         ranges.dedup();
         ranges
@@ -66,7 +69,8 @@ impl Reports {
 
     /// The command at which the most advanced member waits. No member has applied it.
     fn blocked_command(&self) -> Option<CommandPosition> {
-        let commands: Option<Vec<_>> = self.0.iter().map(|(_, report)| report.as_ref()?.blocked_command).collect();
+        let commands: Option<Vec<_>> =
+            self.0.iter().map(|(_, report)| report.as_ref()?.blocked_command).collect();
         commands?.into_iter().max()
     }
 
@@ -76,17 +80,22 @@ impl Reports {
         self.0.iter().find_map(|(id, report)| {
             let Some(report) = report else {
                 return Some(format!(
-                    "node {id} does not respond, and may have an intact copy; start it, or remove it"
+                    "node {id} does not respond, and may have an intact copy; start it, or remove \
+                     it"
                 ));
             };
             let is_confirmed = |range: &LostRange| {
-                report
-                    .ranges
-                    .iter()
-                    .any(|other| other.table == range.table && other.keys.overlaps(&range.keys.start, &range.keys.end))
+                report.ranges.iter().any(|other| {
+                    other.table == range.table
+                        && other.keys.overlaps(&range.keys.start, &range.keys.end)
+                })
             };
-            (!ranges.iter().all(is_confirmed))
-                .then(|| format!("node {id} has not confirmed the loss; try again in a minute, and see its log"))
+            (!ranges.iter().all(is_confirmed)).then(|| {
+                format!(
+                    "node {id} has not confirmed the loss; try again in a minute, and \
+                    see its log"
+                )
+            })
         })
     }
 }
@@ -96,14 +105,21 @@ impl Backend {
         let status = self.node_client.status().await?;
         let members = status.other_members();
         let responses = self.peer_client.query_all(&members, "lost", QUERY_TIMEOUT).await;
-        let responses =
-            members.iter().map(|member| member.id).zip(responses).chain([(status.node, Ok(report_json(&status)))]);
-        // A member that must fetch a state can neither confirm a loss nor repair it. It gets that state after the drop.
-        let needs_state =
-            |report: &Value| report["reachable_index"].as_u64().is_some_and(|index| index < status.base.0);
+        let responses = members
+            .iter()
+            .map(|member| member.id)
+            .zip(responses)
+            .chain([(status.node, Ok(report_json(&status)))]);
+        // A member that must fetch a state can neither confirm a loss nor repair it. It gets that
+        // state after the drop.
+        let needs_state = |report: &Value| {
+            report["reachable_index"].as_u64().is_some_and(|index| index < status.base.0)
+        };
         let responses = responses.filter(|(_, response)| !response.as_ref().is_ok_and(needs_state));
         Ok(Reports(
-            responses.map(|(id, response)| (id, response.ok().as_ref().and_then(MemberReport::parse))).collect(),
+            responses
+                .map(|(id, response)| (id, response.ok().as_ref().and_then(MemberReport::parse)))
+                .collect(),
         ))
     }
 
@@ -133,7 +149,9 @@ impl Backend {
             return Err(Reply::error(409, "the lost ranges have changed; list them again"));
         }
         Ok(http::command_reply(
-            self.node_client.call(AdminRequest::Drop(reports.ranges(), reports.blocked_command())).await,
+            self.node_client
+                .call(AdminRequest::Drop(reports.ranges(), reports.blocked_command()))
+                .await,
         ))
     }
 }

@@ -11,9 +11,12 @@ pub fn parse_id(text: &str) -> Result<NodeId, BadRequest> {
     }
 }
 
-/// Parses `/member/ID?address=A&role=R&incarnation=I`, which adds a member or replaces the member with that id. A new member
-/// starts as a learner.
-pub fn parse_change<'a>(id: &str, param: impl Fn(&str) -> Option<&'a str>) -> Result<Vec<Step>, BadRequest> {
+/// Parses `/member/ID?address=A&role=R&incarnation=I`, which adds a member or replaces the member
+/// with that id. A new member starts as a learner.
+pub fn parse_change<'a>(
+    id: &str,
+    param: impl Fn(&str) -> Option<&'a str>,
+) -> Result<Vec<Step>, BadRequest> {
     let id = parse_id(id)?;
     let is_voter = match param("role") {
         Some("learner") => false,
@@ -36,16 +39,17 @@ pub fn parse_change<'a>(id: &str, param: impl Fn(&str) -> Option<&'a str>) -> Re
     Ok(steps)
 }
 
-/// Parses `/member?add=ID=ADDRESS&add-learner=ID=ADDRESS&promote=ID&remove=ID`. The query may have any number of changes, which
-/// are applied in the given order.
+/// Parses `/member?add=ID=ADDRESS&add-learner=ID=ADDRESS&promote=ID&remove=ID`. The query may have
+/// any number of changes, which are applied in the given order.
 pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
     let mut steps = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (action, argument) = pair.split_once('=').unwrap_or((pair, ""));
         match action {
             "add" | "add-learner" => {
-                let (text, address) =
-                    argument.split_once('=').ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
+                let (text, address) = argument
+                    .split_once('=')
+                    .ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
                 let id = parse_id(text)?;
                 let address = validate_address(address)?;
                 steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
@@ -53,7 +57,11 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
             }
             "promote" => steps.push(Step::Promote { id: parse_id(argument)? }),
             "remove" => steps.push(Step::Remove { id: parse_id(argument)? }),
-            _ => return Err(BadRequest(format!("{action}: the actions are add, add-learner, promote and remove"))),
+            _ => {
+                return Err(BadRequest(format!(
+                    "{action}: the actions are add, add-learner, promote and remove"
+                )));
+            }
         }
     }
     if steps.is_empty() {

@@ -15,7 +15,9 @@ impl Backend {
     pub fn local_move_report(&self) -> Value {
         self.mover
             .as_ref()
-            .map_or(json!({ "phase": null, "errors": NOT_CONFIGURED_MESSAGE }), |mailbox| mailbox.report())
+            .map_or(json!({ "phase": null, "errors": NOT_CONFIGURED_MESSAGE }), |mailbox| {
+                mailbox.report()
+            })
     }
 
     /// Returns the report of the leader's mover.
@@ -25,12 +27,16 @@ impl Backend {
         };
         match self.peer_client.query_one(&leader, "move".into(), PEER_TIMEOUT).await {
             Ok(report) => Reply::json(200, report),
-            Err(error) => Reply::error(503, format!("the request to the leader, node {}, failed: {error}", leader.id)),
+            Err(error) => Reply::error(
+                503,
+                format!("the request to the leader, node {}, failed: {error}", leader.id),
+            ),
         }
     }
 
-    /// Returns the sensitive data of the move: the sampled reads whose results differed from etcd's, and the password with which
-    /// the mover locks other clients out of etcd. Both are replicated, so any node can serve them.
+    /// Returns the sensitive data of the move: the sampled reads whose results differed from
+    /// etcd's, and the password with which the mover locks other clients out of etcd. Both are
+    /// replicated, so any node can serve them.
     pub fn move_data(&self) -> Reply {
         let Some(mailbox) = &self.mover else { return Reply::error(409, NOT_CONFIGURED_MESSAGE) };
         Reply::json(200, mailbox.sensitive_data())
@@ -44,7 +50,8 @@ impl Backend {
         }
     }
 
-    /// Submits a command to this node's mover. The reply contains the id under which the report shows the command's progress.
+    /// Submits a command to this node's mover. The reply contains the id under which the report
+    /// shows the command's progress.
     pub fn local_move_command(&self, command: MoveCommand) -> Reply {
         let id = crate::random() as u32;
         let Some(mailbox) = &self.mover else { return Reply::error(409, NOT_CONFIGURED_MESSAGE) };

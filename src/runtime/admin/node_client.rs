@@ -1,5 +1,6 @@
-//! The admin thread's client for the `order` stage. Several requests may be pending at once. A membership change, for example,
-//! gets its response only when its last step commits, and must not block other requests until then.
+//! The admin thread's client for the `order` stage. Several requests may be pending at once. A
+//! membership change, for example, gets its response only when its last step commits, and must not
+//! block other requests until then.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,14 +18,15 @@ use crate::waker::LoopWaker;
 /// The timeout for an ordinary request.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout for a membership change. It is long because a new member must first receive all data. After the timeout, the error
-/// message refers the operator to `/status`.
+/// The timeout for a membership change. It is long because a new member must first receive all
+/// data. After the timeout, the error message refers the operator to `/status`.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The lifetime of the cached status.
 const STATUS_MAX_AGE: Nanos = Nanos(20_000_000);
 
-/// The upper limit of the polling interval for a response. The interval starts small and doubles after each poll.
+/// The upper limit of the polling interval for a response. The interval starts small and doubles
+/// after each poll.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -43,7 +45,8 @@ pub struct NodeClient {
     /// Wakes the event loop that runs the `order` stage.
     waker: Arc<LoopWaker>,
     last_request_id: Cell<u64>,
-    /// The requests whose caller is still waiting, by request id. An entry holds the response once the response has arrived.
+    /// The requests whose caller is still waiting, by request id. An entry holds the response once
+    /// the response has arrived.
     pending_requests: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
     /// The node's most recent status, which concurrent probes share.
     cached_status: ResponseCache<Result<Status, NodeError>>,
@@ -104,7 +107,8 @@ impl NodeClient {
         let mut interval = Duration::from_micros(100);
         loop {
             self.dispatch_responses();
-            let response = self.pending_requests.borrow_mut().get_mut(&request_id).and_then(Option::take);
+            let response =
+                self.pending_requests.borrow_mut().get_mut(&request_id).and_then(Option::take);
             if let Some(response) = response {
                 return Ok(response);
             }
@@ -117,7 +121,8 @@ impl NodeClient {
         }
     }
 
-    /// Delivers received responses to their callers. Drops a response if its caller has stopped waiting.
+    /// Delivers received responses to their callers. Drops a response if its caller has stopped
+    /// waiting.
     fn dispatch_responses(&self) {
         let mut responses = self.responses.borrow_mut();
         while let Some((request_id, response)) = responses.try_recv() {

@@ -1,5 +1,5 @@
-//! Reports readiness in the log and to systemd (for units of `Type=notify`). Also stops the node after its removal from the
-//! cluster, if `exit-on-removal` is set.
+//! Reports readiness in the log and to systemd (for units of `Type=notify`). Also stops the node
+//! after its removal from the cluster, if `exit-on-removal` is set.
 
 use std::ffi::OsStr;
 use std::os::linux::net::SocketAddrExt;
@@ -15,7 +15,8 @@ use super::{http, server::Server};
 use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The interval between two checks of whether this node has been removed. Also the delay between that finding and the exit.
+/// The interval between two checks of whether this node has been removed. Also the delay between
+/// that finding and the exit.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn notify_when_ready(server: Rc<Server>) {
@@ -39,13 +40,17 @@ pub async fn exit_when_removed(server: Rc<Server>) {
         time::sleep(REMOVAL_DELAY).await;
     }
     time::sleep(REMOVAL_DELAY).await;
-    tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
+    tracing::warn!(
+        error = "the member has been permanently removed from the cluster",
+        "server error"
+    );
     tracing::warn!("data-dir used by this member must be removed");
     server.backend.is_removed.store(true, Ordering::Release);
     threads::request_stop();
 }
 
-/// Parses the address of a Unix socket: either a path, or `@` followed by a name in the abstract namespace.
+/// Parses the address of a Unix socket: either a path, or `@` followed by a name in the abstract
+/// namespace.
 fn parse_socket_address(text: &[u8]) -> std::io::Result<SocketAddr> {
     match text.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),

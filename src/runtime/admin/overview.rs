@@ -17,14 +17,21 @@ use super::{Backend, heatmap, json};
 use crate::clock;
 
 impl Backend {
-    /// Returns this node's status report, which becomes part of the cluster overview on this node and on the other members.
+    /// Returns this node's status report, which becomes part of the cluster overview on this node
+    /// and on the other members.
     pub async fn local_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let member = status.config.members().iter().find(|member| member.id == status.node);
         let peer_address = member.map_or("", |member| &member.address);
-        let admin_url = self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
-        let problems: Vec<_> =
-            self.doors.browser.problems().into_iter().map(|(message, remedy)| [message, remedy]).collect();
+        let admin_url =
+            self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
+        let problems: Vec<_> = self
+            .doors
+            .browser
+            .problems()
+            .into_iter()
+            .map(|(message, remedy)| [message, remedy])
+            .collect();
         Ok(json!({
             "status": http::status_json(&status, &self.file_status()),
             "clock_ms": clock::wall_ms(),
@@ -35,15 +42,20 @@ impl Backend {
     }
 
     pub fn file_status(&self) -> FileStatus {
-        let certificates = self.tls.as_ref().map(|tls| tls.current().cert_info.clone()).unwrap_or_default();
+        let certificates =
+            self.tls.as_ref().map(|tls| tls.current().cert_info.clone()).unwrap_or_default();
         FileStatus { certificates, reload_errors: self.reload_errors.current() }
     }
 
-    /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable members.
+    /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable
+    /// members.
     pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let peers = status.other_members();
-        let mut reports = self.peer_client.query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT).await;
+        let mut reports = self
+            .peer_client
+            .query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT)
+            .await;
         reports.push(Ok(json!({ "hour": self.trackers.borrow().heatmap(component, op) })));
         let heatmaps = reports.iter().flatten().map(|report| &report["hour"]);
         Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
@@ -55,7 +67,11 @@ impl Backend {
         let local_report = self.local_status().await?;
         let config = &status.config;
         let is_local = |id: NodeId| id == status.node;
-        let mut reports = self.peer_client.query_all(&status.other_members(), "node", PEER_TIMEOUT).await.into_iter();
+        let mut reports = self
+            .peer_client
+            .query_all(&status.other_members(), "node", PEER_TIMEOUT)
+            .await
+            .into_iter();
         let to_status = |member: &Member| {
             let report = if is_local(member.id) {
                 Ok(local_report.clone())
@@ -76,25 +92,29 @@ impl Backend {
     }
 }
 
-/// Returns the URL under which a browser reaches the admin port. If the port listens on a wildcard address, the URL contains the
-/// host of `peer_address`, the node's address for other members.
+/// Returns the URL under which a browser reaches the admin port. If the port listens on a wildcard
+/// address, the URL contains the host of `peer_address`, the node's address for other members.
 fn url(address: SocketAddr, is_tls: bool, peer_address: &str) -> String {
     let scheme = if is_tls { "https" } else { "http" };
     match host_of(peer_address) {
-        host if host.is_empty() || !address.ip().is_unspecified() => format!("{scheme}://{address}"),
+        host if host.is_empty() || !address.ip().is_unspecified() => {
+            format!("{scheme}://{address}")
+        }
         host if host.contains(':') => format!("{scheme}://[{host}]:{}", address.port()),
         host => format!("{scheme}://{host}:{}", address.port()),
     }
 }
 
-/// Builds the response of `/cluster`. Certificates that expire before `expiry_cutoff` are reported as findings.
+/// Builds the response of `/cluster`. Certificates that expire before `expiry_cutoff` are reported
+/// as findings.
 fn cluster_json(queried_node: NodeId, statuses: &[MemberStatus], expiry_cutoff: &str) -> Value {
     let max_commit = statuses.iter().map(|node| node.status_number("commit")).max().unwrap_or(0);
     let epoch = statuses.iter().map(|node| node.status_number("epoch")).max().unwrap_or(0);
     // Ignore nodes in an older epoch, because they have missed the last election.
     let current_nodes = statuses.iter().filter(|node| node.status_number("epoch") == epoch);
     let leader = current_nodes.filter_map(|node| node.status()?["leader"].as_u64()).next();
-    let members: Vec<Value> = statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
+    let members: Vec<Value> =
+        statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
     let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())));
     let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
     json!({
@@ -130,7 +150,8 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
         Role::Voter => "follower",
     };
     let trackers = json::items(&report["latencies"]["protocols"]);
-    let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker)); // `sum` would give -0.0 for an empty list.
+    // `sum` would give -0.0 for an empty list.
+    let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker));
     json!({
         "id": id.0,
         "role": role,
@@ -150,19 +171,24 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
     })
 }
 
-/// Returns the operations per second in `tracker`, which is the entry for one kind of operation in a node's `report`.
+/// Returns the operations per second in `tracker`, which is the entry for one kind of operation in
+/// a node's `report`.
 fn rate(report: &Value, tracker: &Value) -> f64 {
     let count: u64 = json::items(&tracker["histogram"]).filter_map(|pair| pair[1].as_u64()).sum();
     count as f64 / report["latencies"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
 }
 
-/// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent batches. The remaining client
-/// latency comes from edges, queues and forwarding to the leader.
+/// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent
+/// batches. The remaining client latency comes from edges, queues and forwarding to the leader.
 fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
-    let leader_report = statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
-    let stage_seconds = |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
-    let total =
-        mean_seconds(reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"])), "write")?;
+    let leader_report =
+        statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
+    let stage_seconds =
+        |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
+    let total = mean_seconds(
+        reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"])),
+        "write",
+    )?;
     let commit = stage_seconds("commit")?;
     let disk = stage_seconds("disk")?;
     let apply = stage_seconds("apply")?;
@@ -171,13 +197,17 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))
 }
 
-/// Returns the mean latency of the operation `op`, or `None` if `trackers` contain no samples of that operation.
+/// Returns the mean latency of the operation `op`, or `None` if `trackers` contain no samples of
+/// that operation.
 fn mean_seconds<'a>(trackers: impl Iterator<Item = &'a Value>, op: &str) -> Option<f64> {
-    let latency = merge_histograms(trackers.filter(|tracker| tracker["op"] == op).map(|tracker| &tracker["histogram"]));
+    let latency = merge_histograms(
+        trackers.filter(|tracker| tracker["op"] == op).map(|tracker| &tracker["histogram"]),
+    );
     (!latency.is_empty()).then(|| latency.mean() / 1e9)
 }
 
-/// Returns the cluster-wide rate (per second) and latency percentiles (in seconds) of each kind of operation.
+/// Returns the cluster-wide rate (per second) and latency percentiles (in seconds) of each kind of
+/// operation.
 fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
     for report in reports(statuses) {
@@ -209,7 +239,9 @@ fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
 fn throughput_history(statuses: &[MemberStatus]) -> Vec<u64> {
     let mut totals = Vec::new();
     for report in reports(statuses) {
-        for (seconds_ago, count) in json::items(&report["latencies"]["throughput_history"]).rev().enumerate() {
+        for (seconds_ago, count) in
+            json::items(&report["latencies"]["throughput_history"]).rev().enumerate()
+        {
             totals.resize(totals.len().max(seconds_ago + 1), 0);
             totals[seconds_ago] += count.as_u64().unwrap_or(0);
         }
@@ -237,7 +269,8 @@ pub mod tests {
             ] },
         });
         modify(&mut report);
-        let member = Member::new(NodeId(id), Incarnation(1), Role::Voter, format!("10.0.0.{id}:7400"));
+        let member =
+            Member::new(NodeId(id), Incarnation(1), Role::Voter, format!("10.0.0.{id}:7400"));
         MemberStatus { member, report: Ok(report) }
     }
 
@@ -248,15 +281,27 @@ pub mod tests {
     #[test]
     fn members_are_listed_together_and_their_operations_are_summed() {
         let lagging_member = healthy_member(2, |report| report["status"]["applied"] = 860.into());
-        let page = cluster_json(NodeId(2), &[healthy_member(1, |_| {}), lagging_member, unreachable_member(3)], "");
-        let roles: Vec<_> = page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
+        let page = cluster_json(
+            NodeId(2),
+            &[healthy_member(1, |_| {}), lagging_member, unreachable_member(3)],
+            "",
+        );
+        let roles: Vec<_> =
+            page["members"].as_array().unwrap().iter().map(|node| node["role"].as_str()).collect();
         assert_eq!(roles, [Some("leader"), Some("follower"), Some("unreachable")]);
-        assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));
+        assert_eq!(
+            (page["members"][1]["lag"].as_u64(), page["leader"].as_u64()),
+            (Some(40), Some(1))
+        );
         assert_eq!(page["throughput_history"], json!([10, 3]));
         let write_stats = &page["operations"][0];
-        assert_eq!((write_stats["source"].as_str(), write_stats["rate"].as_f64()), (Some("toy"), Some(20.0)));
+        assert_eq!(
+            (write_stats["source"].as_str(), write_stats["rate"].as_f64()),
+            (Some("toy"), Some(20.0))
+        );
         assert!(
-            write_stats["p50"].as_f64().unwrap() < 0.0011 && write_stats["max"].as_f64().unwrap() > 0.19,
+            write_stats["p50"].as_f64().unwrap() < 0.0011
+                && write_stats["max"].as_f64().unwrap() > 0.19,
             "{write_stats}"
         );
     }
@@ -270,11 +315,13 @@ pub mod tests {
         };
         let leader_status = healthy_member(1, |report| {
             report["latencies"]["stages"] = stages(5, 3, 1);
-            report["latencies"]["protocols"] = json!([{ "source": "toy", "op": "write", "histogram": latency(10) }]);
+            report["latencies"]["protocols"] =
+                json!([{ "source": "toy", "op": "write", "histogram": latency(10) }]);
         });
         let follower = healthy_member(2, |report| {
             report["latencies"]["stages"] = stages(50, 50, 50);
-            report["latencies"]["protocols"] = json!([{ "source": "toy", "op": "read", "histogram": latency(500) }]);
+            report["latencies"]["protocols"] =
+                json!([{ "source": "toy", "op": "read", "histogram": latency(500) }]);
         });
         let statuses = [leader_status, follower];
         let breakdown = write_latency_breakdown(&statuses, Some(1)).unwrap();

@@ -8,10 +8,12 @@ use super::Backend;
 use super::http::{CSP_DENY_ALL, Reply};
 use crate::clock;
 
-/// How many times to check, `PAGE_POLL_INTERVAL` apart, whether the event loops have collected the data for a page.
+/// How many times to check, `PAGE_POLL_INTERVAL` apart, whether the event loops have collected the
+/// data for a page.
 const PAGE_POLLS_MAX: u32 = 200;
 const PAGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How many times to check, `VIEW_POLL_INTERVAL` apart, whether a requested view of the replicated state is ready.
+/// How many times to check, `VIEW_POLL_INTERVAL` apart, whether a requested view of the replicated
+/// state is ready.
 const VIEW_POLLS_MAX: u32 = 1_000;
 const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -34,7 +36,10 @@ impl Backend {
     pub async fn data_page(&self, name: &str, query: &str) -> Result<Reply, Reply> {
         let view = self.read_view(name).await?;
         let page = super::lost::catch(|| view.render(name, query))?;
-        Ok(page.map_or_else(|| Reply::error(404, "there is no such page or record"), |page| Reply::json(200, page)))
+        Ok(page.map_or_else(
+            || Reply::error(404, "there is no such page or record"),
+            |page| Reply::json(200, page),
+        ))
     }
 
     /// Obtains a read view of the replicated data for the page `name`.

@@ -1,4 +1,5 @@
-//! Sends admin queries to other members. The queries go to the peer ports, because admin ports usually listen only on loopback.
+//! Sends admin queries to other members. The queries go to the peer ports, because admin ports
+//! usually listen only on loopback.
 
 use std::io::{self, ErrorKind};
 use std::net::ToSocketAddrs;
@@ -14,12 +15,12 @@ use crate::clock;
 use crate::key_ring::KeyRing;
 use crate::peer_query::{QueryTarget, query_peer};
 
-/// The timeout for each network operation of a status query. It is short because open dashboards repeat the query anyway. A
-/// member that takes longer is shown as unreachable.
+/// The timeout for each network operation of a status query. It is short because open dashboards
+/// repeat the query anyway. A member that takes longer is shown as unreachable.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason why a member has no usable response to a query. The texts follow a mention of the member, so they refer to it as
-/// "it".
+/// The reason why a member has no usable response to a query. The texts follow a mention of the
+/// member, so they refer to it as "it".
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("its process does not run")]
@@ -37,7 +38,8 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Whether the member has refused the query, because it does not know this node's data directory.
+    /// Whether the member has refused the query, because it does not know this node's data
+    /// directory.
     pub fn is_refusal(&self) -> bool {
         matches!(self, PeerError::Other(error) if error.to_string().starts_with("it responds only to members"))
     }
@@ -59,15 +61,22 @@ pub struct PeerClient {
     /// The TLS keys, or `None` if peer connections do not use TLS.
     pub keys: Option<Arc<KeyRing>>,
     pub secrets: Option<Secrets>,
-    /// The private key that is stored in this node's data directory. The node uses it to authenticate itself to other members.
+    /// The private key that is stored in this node's data directory. The node uses it to
+    /// authenticate itself to other members.
     pub key: Option<Arc<DirKey>>,
 }
 
 impl PeerClient {
-    /// Queries all members concurrently, so that a hung member does not delay the others. Returns the responses in the order of
-    /// `members`.
-    pub async fn query_all(&self, members: &[Member], page: &str, timeout: Duration) -> Vec<Result<Value, PeerError>> {
-        let queries: Vec<_> = members.iter().map(|member| self.query_one(member, page.to_owned(), timeout)).collect();
+    /// Queries all members concurrently, so that a hung member does not delay the others. Returns
+    /// the responses in the order of `members`.
+    pub async fn query_all(
+        &self,
+        members: &[Member],
+        page: &str,
+        timeout: Duration,
+    ) -> Vec<Result<Value, PeerError>> {
+        let queries: Vec<_> =
+            members.iter().map(|member| self.query_one(member, page.to_owned(), timeout)).collect();
         let mut results = Vec::new();
         for query in queries {
             results.push(query.await);
@@ -89,7 +98,8 @@ impl PeerClient {
         let thread = crate::thread_quota::PEER_QUERIES.acquire().and_then(|permit| {
             crate::threads::spawn("peer-query", move || {
                 let _permit = permit;
-                let _ = sender.send(client.query_blocking(&member, &PeerQuery::Page(page), timeout));
+                let _ =
+                    sender.send(client.query_blocking(&member, &PeerQuery::Page(page), timeout));
             })
         });
         async move {
@@ -98,12 +108,19 @@ impl PeerClient {
         }
     }
 
-    fn query_blocking(&self, member: &Member, query: &PeerQuery, timeout: Duration) -> io::Result<Value> {
+    fn query_blocking(
+        &self,
+        member: &Member,
+        query: &PeerQuery,
+        timeout: Duration,
+    ) -> io::Result<Value> {
         let mut addresses = member.address.to_socket_addrs()?;
-        let address = addresses.next().ok_or_else(|| io::Error::other("its host name does not resolve"))?;
+        let address =
+            addresses.next().ok_or_else(|| io::Error::other("its host name does not resolve"))?;
         let keys = self.keys.as_ref().map(|keys| keys.current());
         let tls = keys.as_ref().and_then(|keys| keys.outbound.as_ref());
-        // `host` is a placeholder. The host name is not checked, because the certificate and the response identify the node.
+        // `host` is a placeholder. The host name is not checked, because the certificate and the
+        // response identify the node.
         let secrets = self.secrets.as_ref();
         let key = self.key.as_deref();
         let target = QueryTarget { address, host: "0.0.0.0", tls, secrets, node: member.id, key };
@@ -116,16 +133,17 @@ impl PeerClient {
             return Err(io::Error::other(error));
         }
         match response["status"]["node"].as_u64() {
-            Some(id) if id != u64::from(member.id.0) => {
-                Err(io::Error::other(format!("node {id} responds at its address, {}", member.address)))
-            }
+            Some(id) if id != u64::from(member.id.0) => Err(io::Error::other(format!(
+                "node {id} responds at its address, {}",
+                member.address
+            ))),
             _ => Ok(response),
         }
     }
 }
 
-/// Returns the smallest clock offset that is consistent with `remote_ms` having been read between `sent_ms` and `received_ms`.
-/// The offset is positive if the remote clock is ahead.
+/// Returns the smallest clock offset that is consistent with `remote_ms` having been read between
+/// `sent_ms` and `received_ms`. The offset is positive if the remote clock is ahead.
 fn clock_skew_ms(remote_ms: u64, sent_ms: u64, received_ms: u64) -> i64 {
     remote_ms as i64 - remote_ms.clamp(sent_ms, received_ms.max(sent_ms)) as i64
 }
@@ -136,7 +154,8 @@ mod tests {
 
     #[test]
     fn clock_skew_excludes_the_network_delay() {
-        let skews_ms = [990, 1000, 1015, 1020, 5000].map(|remote_ms| clock_skew_ms(remote_ms, 1000, 1020));
+        let skews_ms =
+            [990, 1000, 1015, 1020, 5000].map(|remote_ms| clock_skew_ms(remote_ms, 1000, 1020));
         assert_eq!(skews_ms, [-10, 0, 0, 0, 3980]);
         assert_eq!(clock_skew_ms(700, 1000, 900), -300, "this clock was set back meanwhile");
     }

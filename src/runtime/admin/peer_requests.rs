@@ -1,4 +1,5 @@
-//! Serves admin queries from other nodes. They arrive on the peer port, and the admin thread handles them.
+//! Serves admin queries from other nodes. They arrive on the peer port, and the admin thread
+//! handles them.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,12 +33,16 @@ impl ChannelWaker for NotifyWaker {
 }
 
 impl Mailbox {
-    /// Returns both ends of the mailbox. `peer_waker` wakes the event loop that runs the `peer` stage.
+    /// Returns both ends of the mailbox. `peer_waker` wakes the event loop that runs the `peer`
+    /// stage.
     pub fn open(peer_waker: Arc<LoopWaker>) -> (Mailbox, peer::Mailbox) {
         let waker = Arc::new(NotifyWaker::default());
         let (request_tx, requests) = channel_with_waker(CHANNEL_CAPACITY, waker.clone());
         let (responses, response_rx) = channel_with_waker(CHANNEL_CAPACITY, peer_waker);
-        (Mailbox { waker, requests, responses }, peer::Mailbox { requests: request_tx, responses: response_rx })
+        (
+            Mailbox { waker, requests, responses },
+            peer::Mailbox { requests: request_tx, responses: response_rx },
+        )
     }
 }
 

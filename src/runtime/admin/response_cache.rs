@@ -7,7 +7,8 @@ use crate::clock;
 
 pub struct ResponseCache<T> {
     ttl: Nanos,
-    /// The last response and the time of its arrival. A caller holds the lock while it fetches a new response.
+    /// The last response and the time of its arrival. A caller holds the lock while it fetches a
+    /// new response.
     entry: Mutex<Option<(Nanos, T)>>,
 }
 
@@ -16,7 +17,8 @@ impl<T: Clone> ResponseCache<T> {
         ResponseCache { ttl, entry: Mutex::default() }
     }
 
-    /// Returns the cached response if it is fresh, and calls `fetch` otherwise. Only one caller fetches at a time.
+    /// Returns the cached response if it is fresh, and calls `fetch` otherwise. Only one caller
+    /// fetches at a time.
     pub async fn get_or_fetch(&self, fetch: impl AsyncFn() -> T) -> T {
         let mut entry = self.entry.lock().await;
         if let Some((fetched_at, response)) = &*entry

@@ -18,10 +18,11 @@ pub enum Route {
     Status,
     /// The status of all members, side by side.
     Cluster,
-    /// The latencies of one operation over the last hour. Holds the component (a door's name or `batch`) and the operation's
-    /// name.
+    /// The latencies of one operation over the last hour. Holds the component (a door's name or
+    /// `batch`) and the operation's name.
     LatencyHistory(String, String),
-    /// The traces of the batches that the given selector chooses. The module `traces` describes the selectors.
+    /// The traces of the batches that the given selector chooses. The module `traces` describes the
+    /// selectors.
     Traces(String),
     /// The newest lines of the process's diagnostic log.
     Log,
@@ -39,7 +40,8 @@ pub enum Route {
     Terminate(TerminationTarget),
     /// The status of the live move from etcd.
     Move,
-    /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's password for etcd.
+    /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's
+    /// password for etcd.
     MoveData,
     MoveCommand(quorate_mover::MoveCommand),
     /// The key ranges of which no member has an intact copy.
@@ -75,8 +77,10 @@ pub const ENDPOINTS: [Endpoint; 25] = [
     endpoint("GET /status", Some(Permission::View), |_, _| Ok(Route::Status)),
     endpoint("GET /cluster", Some(Permission::View), |_, _| Ok(Route::Cluster)),
     endpoint("GET /heatmap", Some(Permission::View), |_, query| {
-        let word_param =
-            |name| query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
+        let word_param = |name| {
+            query_param(query, name)
+                .filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
+        };
         let (source, op) = word_param("source")
             .zip(word_param("op"))
             .ok_or("specify the operations, for example source=batch&op=disk")?;
@@ -88,8 +92,11 @@ pub const ENDPOINTS: [Endpoint; 25] = [
     // `View` is not enough, because the log may contain names of keys and clients.
     endpoint("GET /log", Some(Permission::Operate), |_, _| Ok(Route::Log)),
     endpoint("GET /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Download)),
-    endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| Ok(Route::Data(name.into(), query.into()))),
-    // The listing needs `ReadAll`, because it contains session ids, and an id can be enough to resume a session.
+    endpoint("GET /data/ID", Some(Permission::ReadAll), |name, query| {
+        Ok(Route::Data(name.into(), query.into()))
+    }),
+    // The listing needs `ReadAll`, because it contains session ids, and an id can be enough to
+    // resume a session.
     endpoint("GET /connections", Some(Permission::ReadAll), |_, query| {
         let sort_key = connections::parse_sort_key(query_param(query, "by").unwrap_or("requests"));
         Ok(Route::Connections(sort_key.ok_or("by: requests, watches or unread")?))
@@ -98,7 +105,8 @@ pub const ENDPOINTS: [Endpoint; 25] = [
         Ok(Route::Terminate(TerminationTarget::parse_connection(id)?))
     }),
     endpoint("DELETE /session/ID", Some(Permission::Operate), |id, _| {
-        let session = SessionRef::parse_session(id).ok_or("expected a session id, as shown by /connections")?;
+        let session = SessionRef::parse_session(id)
+            .ok_or("expected a session id, as shown by /connections")?;
         Ok(Route::Terminate(TerminationTarget::Session(session)))
     }),
     endpoint("DELETE /lease/ID", Some(Permission::Operate), |id, _| {
@@ -106,13 +114,21 @@ pub const ENDPOINTS: [Endpoint; 25] = [
         Ok(Route::Terminate(TerminationTarget::Session(lease)))
     }),
     // Taking a backup does not require permission to change the cluster.
-    endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| Ok(Route::Command(AdminRequest::Snapshot))),
-    endpoint("POST /transfer", Some(Permission::Operate), |_, query| match query_param(query, "to").map(str::parse) {
-        None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
-        Some(Ok(id @ 1..)) => Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id))))),
-        Some(_) => Err("to: a node's id, 1 to 255".into()),
+    endpoint("POST /snapshot", Some(Permission::ReadAll), |_, _| {
+        Ok(Route::Command(AdminRequest::Snapshot))
     }),
-    endpoint("POST /member", Some(Permission::Operate), |_, query| members::parse_plan(query).map(change_members)),
+    endpoint("POST /transfer", Some(Permission::Operate), |_, query| {
+        match query_param(query, "to").map(str::parse) {
+            None => Ok(Route::Command(AdminRequest::TransferLeadership(None))),
+            Some(Ok(id @ 1..)) => {
+                Ok(Route::Command(AdminRequest::TransferLeadership(Some(NodeId(id)))))
+            }
+            Some(_) => Err("to: a node's id, 1 to 255".into()),
+        }
+    }),
+    endpoint("POST /member", Some(Permission::Operate), |_, query| {
+        members::parse_plan(query).map(change_members)
+    }),
     endpoint("POST /member/ID", Some(Permission::Operate), |id, query| {
         members::parse_change(id, |name| query_param(query, name)).map(change_members)
     }),
@@ -125,7 +141,8 @@ pub const ENDPOINTS: [Endpoint; 25] = [
     endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
     endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
     endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
-        let command = quorate_mover::MoveCommand::parse(name, query).map_err(|error| BadRequest(error.to_string()))?;
+        let command = quorate_mover::MoveCommand::parse(name, query)
+            .map_err(|error| BadRequest(error.to_string()))?;
         Ok(Route::MoveCommand(command))
     }),
 ];
@@ -135,10 +152,15 @@ fn change_members(steps: Vec<Step>) -> Route {
 }
 
 fn query_param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
-    query.split('&').filter_map(|pair| pair.split_once('=')).find(|(key, _)| *key == name).map(|(_, value)| value)
+    query
+        .split('&')
+        .filter_map(|pair| pair.split_once('='))
+        .find(|(key, _)| *key == name)
+        .map(|(_, value)| value)
 }
 
-/// The endpoint that matches a request. The caller checks `permission` before `into_route` parses the arguments.
+/// The endpoint that matches a request. The caller checks `permission` before `into_route` parses
+/// the arguments.
 pub struct RouteMatch<'a> {
     /// The name of the endpoint, such as `GET /status`.
     pub name: &'static str,
@@ -155,13 +177,15 @@ impl RouteMatch<'_> {
 pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMatch<'a>, Reply> {
     let path = request.path.trim_end_matches('/');
     if dashboard::has_file(path) && request.method == "GET" {
-        // The static files need no permission, because they reveal nothing about the cluster. The dashboard can therefore load,
-        // and tell the user why other requests are denied.
+        // The static files need no permission, because they reveal nothing about the cluster. The
+        // dashboard can therefore load, and tell the user why other requests are denied.
         let parse = Box::new(move || Ok(Route::File(path.to_owned())));
         return Ok(RouteMatch { name: "GET /", permission: None, parse });
     }
     for (door, root) in doors.pages() {
-        let Some(page) = path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/')) else {
+        let Some(page) =
+            path.strip_prefix(root).filter(|page| page.is_empty() || page.starts_with('/'))
+        else {
             continue;
         };
         let page = page.trim_start_matches('/');
@@ -175,9 +199,12 @@ pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMat
     let mut is_known_path = false;
     let mut paths = Vec::new();
     for endpoint in &ENDPOINTS {
-        let (method, pattern) = endpoint.name.split_once(' ').expect("the name has a method and a path");
+        let (method, pattern) =
+            endpoint.name.split_once(' ').expect("the name has a method and a path");
         let id = match pattern.strip_suffix("ID") {
-            Some(prefix) => path.strip_prefix(prefix).filter(|id| !id.is_empty() && !id.contains('/')),
+            Some(prefix) => {
+                path.strip_prefix(prefix).filter(|id| !id.is_empty() && !id.contains('/'))
+            }
             None => (path == pattern).then_some(""),
         };
         if let Some(id) = id.filter(|_| method == request.method) {
@@ -229,13 +256,15 @@ mod tests {
             ("DELETE /member/4", "Command(ChangeMembers([Remove { id: NodeId(4) }]))"),
             (
                 "POST /member/4?role=learner&address=127.0.0.1:7403&incarnation=00000000000000ff",
-                "Command(ChangeMembers([AddLearner { id: NodeId(4), incarnation: 00000000000000ff, address: \"127.0.0.1:7403\" }]))",
+                "Command(ChangeMembers([AddLearner { id: NodeId(4), incarnation: 00000000000000ff, \
+                 address: \"127.0.0.1:7403\" }]))",
             ),
             ("POST /member/4?role=voter", "Command(ChangeMembers([Promote { id: NodeId(4) }]))"),
             (
                 "POST /member?add=4=127.0.0.1:7403&remove=1",
-                "Command(ChangeMembers([AddLearner { id: NodeId(4), incarnation: 0000000000000000, address: \"127.0.0.1:7403\" }, \
-                 Promote { id: NodeId(4) }, Remove { id: NodeId(1) }]))",
+                "Command(ChangeMembers([AddLearner { id: NodeId(4), incarnation: 0000000000000000, \
+                 address: \"127.0.0.1:7403\" }, Promote { id: NodeId(4) }, Remove { id: NodeId(1) \
+                 }]))",
             ),
             ("DELETE /plan", "Command(ChangeMembers([]))"),
             ("POST /member", "400"),
@@ -263,7 +292,8 @@ mod tests {
             ("DELETE /lease/x", "400"),
             (
                 "DELETE /connection/2-0-5-7",
-                "Terminate(Connection { node: NodeId(2), edge_index: 0, conn: ConnId { slot: 5, generation: 7 } })",
+                "Terminate(Connection { node: NodeId(2), edge_index: 0, conn: ConnId { slot: 5, \
+                 generation: 7 } })",
             ),
             ("DELETE /connection/2", "400"),
             ("GET /data/keys?at=a", "Data(\"keys\", \"at=a\")"),

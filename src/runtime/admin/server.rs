@@ -44,7 +44,8 @@ pub struct Client {
 /// An authorized request.
 pub struct Job {
     route: Route,
-    /// The name of the endpoint, such as `GET /status`. Unlike the request line, this name contains no text from the client.
+    /// The name of the endpoint, such as `GET /status`. Unlike the request line, this name contains
+    /// no text from the client.
     endpoint: &'static str,
     /// The required permission, or `None` for a public endpoint.
     permission: Option<Permission>,
@@ -66,15 +67,21 @@ impl Job {
 impl Client {
     pub fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
         let identity = self.identity.as_ref().filter(|identity| !identity.subject.is_empty());
-        let principal =
-            identity.map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| &identity.subject);
+        let principal = identity
+            .map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| {
+                &identity.subject
+            });
         AuditEvent { door: "admin", user: principal, from: self.from, action }
     }
 }
 
 impl Server {
     pub fn new(backend: Backend) -> Server {
-        Server { backend, audit: RefCell::default(), cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL) }
+        Server {
+            backend,
+            audit: RefCell::default(),
+            cluster_cache: ResponseCache::new(CLUSTER_CACHE_TTL),
+        }
     }
 
     /// Samples latencies once per second and serves peer queries, until the process exits.
@@ -92,9 +99,11 @@ impl Server {
     /// Handles a query from another node's admin port.
     pub async fn handle_peer_query(&self, query: &AdminQuery) -> Value {
         let page = &query.page[..];
-        let is_public = !page.starts_with("order ") && !page.starts_with("connections ") && page != "lost";
+        let is_public =
+            !page.starts_with("order ") && !page.starts_with("connections ") && page != "lost";
         if !is_public && query.signer.is_none() && !self.backend.authenticates_peers() {
-            return json!({ "error": "members of this cluster do not authenticate each other; use that node's own admin port" });
+            return json!({ "error": "members of this cluster do not authenticate each other; use \
+                that node's own admin port" });
         }
         self.peer_page(query).await.unwrap_or_else(|error| json!({ "error": error.to_string() }))
     }
@@ -106,10 +115,14 @@ impl Server {
             ["lost"] => Ok(super::lost::report_json(&self.backend.node_client.status().await?)),
             ["move"] => Ok(self.backend.local_move_report()),
             ["trace", selector] => Ok(self.backend.local_traces(selector).await?),
-            ["hour", component, op] => Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(component, op) })),
+            ["hour", component, op] => {
+                Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(component, op) }))
+            }
             ["connections", sort_key] => match connections::parse_sort_key(sort_key) {
                 Some(sort_key) => Ok(self.backend.local_connections(sort_key).await),
-                None => Err("connections can be sorted by requests, watches or unread bytes".into()),
+                None => {
+                    Err("connections can be sorted by requests, watches or unread bytes".into())
+                }
             },
             ["order", method, target] => {
                 let response = self.backend.execute_forwarded(method, target).await;
@@ -124,14 +137,15 @@ impl Server {
         self.cluster_cache.get_or_fetch(async || self.backend.cluster_status().await).await
     }
 
-    /// Returns the admin URLs of the other members, to which a dashboard can fail over. Returns an empty list if the client lacks
-    /// `Permission::View`.
+    /// Returns the admin URLs of the other members, to which a dashboard can fail over. Returns an
+    /// empty list if the client lacks `Permission::View`.
     async fn peer_admin_urls(&self, client: &Client) -> Vec<String> {
         if !self.is_allowed(client, Permission::View) {
             return Vec::new();
         }
         let status = self.cluster_status().await.unwrap_or_default();
-        let peers = json::items(&status["members"]).filter(|member| member["id"] != status["queried_node"]);
+        let peers =
+            json::items(&status["members"]).filter(|member| member["id"] != status["queried_node"]);
         peers.filter_map(|member| member["admin"].as_str().map(str::to_owned)).collect()
     }
 
@@ -156,14 +170,16 @@ impl Server {
 
     fn is_allowed(&self, client: &Client, permission: Permission) -> bool {
         let permissions = self.backend.permissions.current();
-        client.has_token && permissions.is_by_token() || permissions.allows(client.identity.as_deref(), permission)
+        client.has_token && permissions.is_by_token()
+            || permissions.allows(client.identity.as_deref(), permission)
     }
 
     /// Routes a request and checks the client's permission.
     pub fn authorize(&self, request: &Request, client: &Client) -> Result<Job, Reply> {
         let route_match = routes::match_route(request, &self.backend.doors)?;
         let separator = if request.query.is_empty() { "" } else { "?" };
-        let request_line = format!("{} {}{separator}{}", request.method, request.path, request.query);
+        let request_line =
+            format!("{} {}{separator}{}", request.method, request.path, request.query);
         let endpoint = route_match.name;
         let permission = route_match.permission;
         if let Some(permission) = permission {
@@ -173,55 +189,77 @@ impl Server {
             };
             let is_tls = self.backend.tls.is_some();
             let can_write = self.can_dashboard_write();
-            if let Some(reason) = csrf::rejection_reason(request, permission, client.from, is_tls, can_write) {
+            if let Some(reason) =
+                csrf::rejection_reason(request, permission, client.from, is_tls, can_write)
+            {
                 log_denial(("browser", &b""[..]), &reason);
                 return Err(Reply::error(403, reason));
             }
             if !self.is_allowed(client, permission) {
                 let identity = client.identity.as_deref();
                 let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
-                let needs_token = permission != Permission::View && self.backend.permissions.current().is_by_token();
+                let needs_token = permission != Permission::View
+                    && self.backend.permissions.current().is_by_token();
                 // Do not log a missing token, because the CLI always tries without the token first.
                 if !needs_token || !request.token.is_empty() {
                     log_denial((endpoint, subject), &format!("lacks {}", permission.config_key()));
                 }
                 return Err(match needs_token {
                     true => self.backend.token.challenge(clock::now(), permission),
-                    false => Reply::error(403, permissions::denied_message(identity, permission, is_tls)),
+                    false => {
+                        Reply::error(403, permissions::denied_message(identity, permission, is_tls))
+                    }
                 });
             }
         }
         Ok(Job { route: route_match.into_route()?, endpoint, permission, request_line })
     }
 
-    /// Executes a job. Writes an audit line for a privileged job, except for a download, which is audited when it ends.
+    /// Executes a job. Writes an audit line for a privileged job, except for a download, which is
+    /// audited when it ends.
     pub async fn run(&self, job: Job, client: &Client) -> Outcome {
         let is_privileged = job.is_privileged();
         let span = tracing::error_span!("request", endpoint = job.endpoint);
-        let outcome =
-            self.execute(job.route, &job.request_line, client).instrument(span).await.unwrap_or_else(Outcome::Reply);
+        let outcome = self
+            .execute(job.route, &job.request_line, client)
+            .instrument(span)
+            .await
+            .unwrap_or_else(Outcome::Reply);
         if is_privileged && let Outcome::Reply(reply) = &outcome {
-            client.audit_event(&job.request_line).log(audit_result(reply.code.into()), &reply.error_text());
+            client
+                .audit_event(&job.request_line)
+                .log(audit_result(reply.code.into()), &reply.error_text());
         }
         outcome
     }
 
-    async fn execute(&self, route: Route, request_line: &str, client: &Client) -> Result<Outcome, Reply> {
+    async fn execute(
+        &self,
+        route: Route,
+        request_line: &str,
+        client: &Client,
+    ) -> Result<Outcome, Reply> {
         let backend = &self.backend;
         Ok(Outcome::Reply(match route {
             Route::Healthz => Reply::text(200, "ok\n"),
             Route::Readyz => match http::readyz(backend.node_client.cached_status().await) {
                 reply if self.is_allowed(client, Permission::View) => reply,
-                // A client without the `View` permission learns whether the node is ready, but not the reason.
-                Reply { code, .. } => Reply::text(code, if code == 200 { "ready\n" } else { "not ready\n" }),
+                // A client without the `View` permission learns whether the node is ready, but not
+                // the reason.
+                Reply { code, .. } => {
+                    Reply::text(code, if code == 200 { "ready\n" } else { "not ready\n" })
+                }
             },
             Route::File(path) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),
             Route::Cluster => self.cluster_page(client).await?,
             Route::Metrics => Reply::text(200, self.metrics().await),
-            Route::Status => {
-                Reply::json(200, http::status_json(&backend.node_client.status().await?, &backend.file_status()))
+            Route::Status => Reply::json(
+                200,
+                http::status_json(&backend.node_client.status().await?, &backend.file_status()),
+            ),
+            Route::LatencyHistory(component, op) => {
+                Reply::json(200, backend.heatmap(&component, &op).await?)
             }
-            Route::LatencyHistory(component, op) => Reply::json(200, backend.heatmap(&component, &op).await?),
             Route::Traces(selector) => match backend.traces(&selector).await {
                 Ok(traces) => Reply::json(200, traces),
                 Err(error) => Reply::error(503, error.to_string()),
@@ -240,7 +278,9 @@ impl Server {
             Route::Log => Reply::text(200, recent_log_text()),
             Route::Page(door, name) => backend.page(door, &name).await,
             Route::Data(name, query) => backend.data_page(&name, &query).await?,
-            Route::Download => return Ok(Outcome::Download(Box::new(Download::prepare(backend).await?))),
+            Route::Download => {
+                return Ok(Outcome::Download(Box::new(Download::prepare(backend).await?)));
+            }
         }))
     }
 
@@ -267,7 +307,12 @@ impl Server {
             http::write_expiry_gauges(&mut writer, &tls.current().cert_info);
         }
         let has_alarm = self.backend.local_move_report()["alarm"].is_string();
-        writer.gauge("move_alarm", "1 if a live move needs an operator.", &[], u64::from(has_alarm));
+        writer.gauge(
+            "move_alarm",
+            "1 if a live move needs an operator.",
+            &[],
+            u64::from(has_alarm),
+        );
         self.backend.metrics_sources.iter().for_each(|source| source(&mut writer));
         writer.finish()
     }
@@ -278,7 +323,10 @@ fn log_forwarded_command(query: &AdminQuery, request_line: &str, response: &Valu
     let principal = query.signer.map_or("a member".to_owned(), |id| format!("node {id}"));
     let from = SocketAddr::new(query.remote_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0);
     let event = AuditEvent { door: "peer", user: &principal, from, action: request_line };
-    event.log(audit_result(response["code"].as_u64().unwrap_or(0)), response["said"]["error"].as_str().unwrap_or(""));
+    event.log(
+        audit_result(response["code"].as_u64().unwrap_or(0)),
+        response["said"]["error"].as_str().unwrap_or(""),
+    );
 }
 
 fn audit_result(code: u64) -> &'static str {
@@ -292,5 +340,8 @@ fn audit_result(code: u64) -> &'static str {
 /// Formats the most recent lines of this process's log.
 fn recent_log_text() -> String {
     let (_, lines) = recent_log::since(0);
-    lines.iter().map(|log_line| format!("{} {:>5} {}\n", log_line.time, log_line.level, log_line.text)).collect()
+    lines
+        .iter()
+        .map(|log_line| format!("{} {:>5} {}\n", log_line.time, log_line.level, log_line.text))
+        .collect()
 }

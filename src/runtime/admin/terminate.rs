@@ -11,7 +11,8 @@ use tokio::time;
 use super::Backend;
 use super::http::{BadRequest, Reply};
 
-/// How many times to check, `POLL_INTERVAL` apart, whether this node has applied the command that ends a session.
+/// How many times to check, `POLL_INTERVAL` apart, whether this node has applied the command that
+/// ends a session.
 const POLLS_MAX: u32 = 40;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -42,21 +43,28 @@ impl TerminationTarget {
 }
 
 impl Backend {
-    /// Terminates `target`. If the connection belongs to another node, forwards `request_line` to that node.
+    /// Terminates `target`. If the connection belongs to another node, forwards `request_line` to
+    /// that node.
     pub async fn terminate(&self, target: &TerminationTarget, request_line: &str) -> Reply {
         match target {
-            TerminationTarget::Session(session) => self.terminate_session(session).await.unwrap_or_else(|reply| reply),
-            TerminationTarget::Connection { node, edge_index, conn } => match self.node_client.cached_status().await {
-                Ok(status) if status.node == *node => {
-                    self.send_to_edge(*edge_index, EdgeCommand::Disconnect(*conn));
-                    Reply::json(200, json!({ "done": true }))
+            TerminationTarget::Session(session) => {
+                self.terminate_session(session).await.unwrap_or_else(|reply| reply)
+            }
+            TerminationTarget::Connection { node, edge_index, conn } => {
+                match self.node_client.cached_status().await {
+                    Ok(status) if status.node == *node => {
+                        self.send_to_edge(*edge_index, EdgeCommand::Disconnect(*conn));
+                        Reply::json(200, json!({ "done": true }))
+                    }
+                    Ok(status) => {
+                        match status.config.members().iter().find(|member| member.id == *node) {
+                            Some(member) => self.forward_to(member, request_line).await,
+                            None => Reply::error(404, format!("node {} is not a member", node.0)),
+                        }
+                    }
+                    Err(error) => error.into(),
                 }
-                Ok(status) => match status.config.members().iter().find(|member| member.id == *node) {
-                    Some(member) => self.forward_to(member, request_line).await,
-                    None => Reply::error(404, format!("node {} is not a member", node.0)),
-                },
-                Err(error) => error.into(),
-            },
+            }
         }
     }
 
@@ -72,6 +80,9 @@ impl Backend {
                 return Ok(Reply::json(200, json!({ "done": true })));
             }
         }
-        Err(Reply::error(503, format!("{session} still exists; it will end when the command is committed")))
+        Err(Reply::error(
+            503,
+            format!("{session} still exists; it will end when the command is committed"),
+        ))
     }
 }

@@ -1,7 +1,8 @@
 //! Collects per-batch traces from all members, which show where slow writes spent their time.
 //!
-//! HTTP and peer requests choose batches with one of these selectors: `slowest` (of the last hour), `last`, `minute-N` (counted
-//! from the Unix epoch) or `batches-N-M`. The selector `timeline` returns only this node's traces, in a short form.
+//! HTTP and peer requests choose batches with one of these selectors: `slowest` (of the last hour),
+//! `last`, `minute-N` (counted from the Unix epoch) or `batches-N-M`. The selector `timeline`
+//! returns only this node's traces, in a short form.
 
 use quorate_base::{Index, Nanos};
 use quorate_observe::{Step, Trace, TraceQuery};
@@ -17,7 +18,9 @@ const BATCHES_MAX: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
-    #[error("{0:?} is not a selection of batches; use slowest, last, timeline, minute-N or batches-N-M")]
+    #[error(
+        "{0:?} is not a selection of batches; use slowest, last, timeline, minute-N or batches-N-M"
+    )]
     InvalidSelector(String),
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -53,8 +56,8 @@ fn describe_step(node: u8, step: Step) -> (&'static str, u8) {
     }
 }
 
-/// The start in milliseconds since the Unix epoch, the duration in microseconds, whether the node led, the longest step, and the
-/// background tasks.
+/// The start in milliseconds since the Unix epoch, the duration in microseconds, whether the node
+/// led, the longest step, and the background tasks.
 fn timeline_json(batch: &Trace) -> Value {
     let start_ms = batch.wall_ms.saturating_sub(batch.queue_time.as_millis());
     let (step, _) = describe_step(0, batch.longest_step().0);
@@ -86,18 +89,22 @@ fn trace_json(node: u8, batch: &Trace) -> Value {
 impl Backend {
     /// Returns this node's traces for `selector`.
     pub async fn local_traces(&self, selector: &str) -> Result<Value, TraceError> {
-        let query = parse_selector(selector).ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
+        let query = parse_selector(selector)
+            .ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
         let node = self.node_client.cached_status().await?.node.0;
         match self.node_client.call(AdminRequest::Traces(query)).await? {
-            AdminResponse::Traces(traces) if selector == "timeline" => Ok(traces.iter().map(timeline_json).collect()),
-            AdminResponse::Traces(traces) => {
-                Ok(json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }))
+            AdminResponse::Traces(traces) if selector == "timeline" => {
+                Ok(traces.iter().map(timeline_json).collect())
             }
+            AdminResponse::Traces(traces) => Ok(
+                json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }),
+            ),
             _ => Err(NodeError::UnexpectedResponse.into()),
         }
     }
 
-    /// Returns the leader's trace of each selected batch, joined with the other members' traces of that batch.
+    /// Returns the leader's trace of each selected batch, joined with the other members' traces of
+    /// that batch.
     pub async fn traces(&self, selector: &str) -> Result<Value, TraceError> {
         if selector == "timeline" {
             return self.local_traces(selector).await;
@@ -115,14 +122,18 @@ impl Backend {
     async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, TraceError> {
         let peers = self.node_client.cached_status().await?.other_members();
         let local_response = self.local_traces(selector).await?;
-        let results = self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
+        let results =
+            self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
         let responses = results.iter().flatten().chain([&local_response]);
-        Ok(responses.flat_map(|response| super::json::items(&response["traces"])).cloned().collect())
+        Ok(responses
+            .flat_map(|response| super::json::items(&response["traces"]))
+            .cloned()
+            .collect())
     }
 }
 
-/// Returns up to `BATCHES_MAX` of the traces that a leader recorded. The slowest come first, or the newest if `newest_first` is
-/// set.
+/// Returns up to `BATCHES_MAX` of the traces that a leader recorded. The slowest come first, or the
+/// newest if `newest_first` is set.
 fn leader_traces(mut traces: Vec<Value>, newest_first: bool) -> Vec<Value> {
     traces.retain(|batch| batch["is_leader"] == true);
     let sort_field = if newest_first { "batch" } else { "total" };
@@ -152,24 +163,45 @@ mod tests {
     fn batch_selectors_are_parsed() {
         assert_eq!(parse_selector("slowest"), Some(TraceQuery::Slowest));
         assert_eq!(parse_selector("minute-29000000"), Some(TraceQuery::Minute(29_000_000)));
-        assert_eq!(parse_selector("batches-7-9"), Some(TraceQuery::Batches(vec![Index(7), Index(9)])));
-        assert_eq!(["minute-", "slowest-1", "batches-7-", "all"].map(parse_selector), [const { None }; 4]);
+        assert_eq!(
+            parse_selector("batches-7-9"),
+            Some(TraceQuery::Batches(vec![Index(7), Index(9)]))
+        );
+        assert_eq!(
+            ["minute-", "slowest-1", "batches-7-", "all"].map(parse_selector),
+            [const { None }; 4]
+        );
     }
 
     #[test]
     fn the_trace_of_the_leader_comes_first_followed_by_the_others() {
         let trace = |node: u8, index: u64, is_leader: bool, ms: u64| {
             let applied_after = Some(Nanos::from_millis(ms));
-            trace_json(node, &Trace { index: Index(index), is_leader, applied_after, ..Trace::default() })
+            trace_json(
+                node,
+                &Trace { index: Index(index), is_leader, applied_after, ..Trace::default() },
+            )
         };
-        let traces = vec![trace(1, 7, true, 5), trace(2, 7, false, 90), trace(1, 8, true, 40), trace(3, 9, true, 1)];
+        let traces = vec![
+            trace(1, 7, true, 5),
+            trace(2, 7, false, 90),
+            trace(1, 8, true, 40),
+            trace(3, 9, true, 1),
+        ];
         let batches = leader_traces(traces.clone(), false);
-        let indexes =
-            |traces: &[Value]| traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>();
-        assert_eq!((indexes(&batches), indexes(&leader_traces(traces.clone(), true))), (vec![8, 7, 9], vec![9, 8, 7]));
+        let indexes = |traces: &[Value]| {
+            traces.iter().map(|entry| entry["batch"].as_u64().unwrap()).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            (indexes(&batches), indexes(&leader_traces(traces.clone(), true))),
+            (vec![8, 7, 9], vec![9, 8, 7])
+        );
         let joined_traces = join_member_traces(batches, &traces);
         assert_eq!(joined_traces[1]["members"][0]["total"], 0.09);
         assert_eq!(joined_traces[0]["members"], json!([]));
-        assert_eq!(joined_traces[0]["longest"], json!({ "step": "apply", "node": 1, "duration": 0.04 }));
+        assert_eq!(
+            joined_traces[0]["longest"],
+            json!({ "step": "apply", "node": 1, "duration": 0.04 })
+        );
     }
 }

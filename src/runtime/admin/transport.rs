@@ -33,8 +33,8 @@ struct Connection {
     server: Rc<Server>,
     permit: Permit,
     client: Client,
-    /// The client, the request line and the total size in bytes of the download on this connection. They are kept for the audit
-    /// log.
+    /// The client, the request line and the total size in bytes of the download on this connection.
+    /// They are kept for the audit log.
     download: RefCell<Option<(Client, String, u64)>>,
     downloaded_bytes: Cell<u64>,
     /// Whether the connection sent all its output before it ended.
@@ -44,7 +44,8 @@ struct Connection {
 /// Serves requests until the client closes the connection, or `permit` expires.
 pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: SocketAddr) {
     let mut client = Client { from, identity: None, has_token: false };
-    let Some(config) = server.backend.tls.as_ref().and_then(|tls| tls.current().admin.clone()) else {
+    let Some(config) = server.backend.tls.as_ref().and_then(|tls| tls.current().admin.clone())
+    else {
         return serve_http(server, permit, client, stream).await;
     };
     match permit.run(TlsAcceptor::from(config).accept(stream)).await {
@@ -54,7 +55,9 @@ pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: 
             serve_http(server, permit, client, stream).await;
         }
         Some(Err(error)) => {
-            if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>()) {
+            if let Some(error) =
+                error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>())
+            {
                 server.log_failed_handshake(&client, &tls::describe_error(error));
             }
         }
@@ -62,19 +65,28 @@ pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: 
     }
 }
 
-async fn serve_http(server: Rc<Server>, permit: Permit, client: Client, stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn serve_http(
+    server: Rc<Server>,
+    permit: Permit,
+    client: Client,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+) {
     let (download, downloaded_bytes, is_flushed) = Default::default();
-    let connection = Rc::new(Connection { server, permit, client, download, downloaded_bytes, is_flushed });
+    let connection =
+        Rc::new(Connection { server, permit, client, download, downloaded_bytes, is_flushed });
     let http_future = http1::Builder::new()
         .max_buf_size(REQUEST_BYTES_MAX)
         .max_header_size(REQUEST_BYTES_MAX)
         .header_read_timeout(None) // The permit enforces all timeouts.
         .half_close(true)
         .title_case_headers(true)
-        .serve_connection(TokioIo::new(stream), service_fn(|request| connection.clone().respond(request)));
+        .serve_connection(
+            TokioIo::new(stream),
+            service_fn(|request| connection.clone().respond(request)),
+        );
     if let Some(result) = connection.permit.run(http_future).await {
-        // A shutdown error is harmless: it occurs if the client closes first, which it may do as soon as it has the whole
-        // response.
+        // A shutdown error is harmless: it occurs if the client closes first, which it may do as
+        // soon as it has the whole response.
         connection.is_flushed.set(result.err().is_none_or(|error| error.is_shutdown()));
     }
 }
@@ -85,19 +97,23 @@ impl Drop for Connection {
         let Some((client, request_line, length)) = self.download.take() else { return };
         let sent_bytes = self.downloaded_bytes.get();
         let result = if self.is_flushed.get() && sent_bytes == length { "done" } else { "failed" };
-        client.audit_event(&request_line).log(result, &format!("{sent_bytes} of {length} bytes were sent"));
+        client
+            .audit_event(&request_line)
+            .log(result, &format!("{sent_bytes} of {length} bytes were sent"));
     }
 }
 
 impl Connection {
     async fn respond(self: Rc<Self>, request: hyper::Request<Incoming>) -> io::Result<Response> {
         let (head, body) = request.into_parts();
-        // No route reads a body. Discard the body, so that the connection can serve the next request.
+        // No route reads a body. Discard the body, so that the connection can serve the next
+        // request.
         let rejection = match body.size_hint().exact() {
             None => Some(Reply::error(400, "chunked bodies are not supported")),
-            Some(length) if length > REQUEST_BYTES_MAX as u64 => {
-                Some(Reply::error(413, format!("a request may have at most {REQUEST_BYTES_MAX} bytes")))
-            }
+            Some(length) if length > REQUEST_BYTES_MAX as u64 => Some(Reply::error(
+                413,
+                format!("a request may have at most {REQUEST_BYTES_MAX} bytes"),
+            )),
             Some(_) => body.collect().await.map(|_| None).map_err(io::Error::other)?,
         };
         if let Some(reply) = rejection {
@@ -122,7 +138,8 @@ impl Connection {
         if !self.permit.try_make_privileged() {
             return Ok(to_response(Reply::error(503, "too many requests are pending; try again")));
         }
-        // Use a separate task, so that the client cannot cancel the request and its audit line by breaking the connection.
+        // Use a separate task, so that the client cannot cancel the request and its audit line by
+        // breaking the connection.
         let connection = self.clone();
         Ok(spawn_local(async move { connection.run(job, client).await }).await?)
     }
@@ -140,15 +157,21 @@ impl Connection {
 
     fn download_response(self: &Rc<Self>, download: Box<Download>) -> Response {
         let length = download.length();
-        // hyper polls for a chunk only after it has sent the previous one, so each poll means that the client made progress.
-        let chunks = stream::unfold((download, self.clone()), |(mut download, connection)| async move {
-            let chunk = download.next_chunk().await?;
-            connection.permit.renew();
-            connection.downloaded_bytes.set(connection.downloaded_bytes.get() + chunk.len() as u64);
-            Some((Ok(Frame::data(chunk)), (download, connection)))
-        });
+        // hyper polls for a chunk only after it has sent the previous one, so each poll means that
+        // the client made progress.
+        let chunks =
+            stream::unfold((download, self.clone()), |(mut download, connection)| async move {
+                let chunk = download.next_chunk().await?;
+                connection.permit.renew();
+                connection
+                    .downloaded_bytes
+                    .set(connection.downloaded_bytes.get() + chunk.len() as u64);
+                Some((Ok(Frame::data(chunk)), (download, connection)))
+            });
         let mut response = Response::new(Either::Right(StreamBody::new(chunks.boxed_local())));
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
         response
     }

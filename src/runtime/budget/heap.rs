@@ -1,7 +1,8 @@
 //! The server's allocator, which wraps glibc's allocator and counts the bytes in use.
 //!
-//! When memory is short, the heap enters *compact mode*, in which glibc maps each large allocation separately. Every page of a
-//! new mapping costs a page fault, so a few freed blocks are cached for reuse.
+//! When memory is short, the heap enters *compact mode*, in which glibc maps each large allocation
+//! separately. Every page of a new mapping costs a page fault, so a few freed blocks are cached for
+//! reuse.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -10,16 +11,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::padded::{self, is_padded};
 
-/// An event loop adds its thread-local count of allocated bytes to `ALLOCATED` once that count has changed by this much.
+/// An event loop adds its thread-local count of allocated bytes to `ALLOCATED` once that count has
+/// changed by this much.
 const FLUSH_BYTES: i64 = 32 << 10;
-/// The minimum size of a *large* allocation. Typical large allocations are log batches and checkpoint extents.
+/// The minimum size of a *large* allocation. Typical large allocations are log batches and
+/// checkpoint extents.
 const LARGE_ALLOC_BYTES: usize = 32 << 10;
 /// The size in bytes of the largest block that `BlockCache` accepts.
 const CACHED_SIZE_MAX: usize = 1 << 20;
 /// The capacity of `BlockCache`, in blocks.
 const CACHED_BLOCKS_MAX: usize = 128;
 
-/// The bytes in use: in small allocations at index 0, and in large allocations (including cached blocks) at index 1.
+/// The bytes in use: in small allocations at index 0, and in large allocations (including cached
+/// blocks) at index 1.
 static ALLOCATED: [AtomicI64; 2] = [const { AtomicI64::new(0) }; 2];
 /// The recent peak of the bytes in large allocations.
 static LARGE_PEAK: AtomicI64 = AtomicI64::new(0);
@@ -31,13 +35,15 @@ static IS_COMPACT: AtomicBool = AtomicBool::new(false);
 static BLOCK_CACHE: Mutex<BlockCache> = Mutex::new(BlockCache::new(0));
 
 thread_local! {
-    /// This thread's change in allocated bytes that is not in `ALLOCATED` yet. It is added once it reaches `FLUSH_THRESHOLD`.
+    /// This thread's change in allocated bytes that is not in `ALLOCATED` yet. It is added once it
+    /// reaches `FLUSH_THRESHOLD`.
     static UNFLUSHED_BYTES: Cell<i64> = const { Cell::new(0) };
     static FLUSH_THRESHOLD: Cell<i64> = const { Cell::new(0) };
 }
 
-/// Lets this thread update the process-wide count of allocated bytes in batches, instead of on every allocation. The last batch
-/// is lost when the thread exits, so only threads that live as long as the process may call this function.
+/// Lets this thread update the process-wide count of allocated bytes in batches, instead of on
+/// every allocation. The last batch is lost when the thread exits, so only threads that live as
+/// long as the process may call this function.
 pub fn count_in_batches() {
     FLUSH_THRESHOLD.set(FLUSH_BYTES);
 }
@@ -63,15 +69,18 @@ impl BlockCache {
         address
     }
 
-    /// Removes the most recently freed block that fits `layout` and is less than 1.5 times as large. Returns the block's address.
+    /// Removes the most recently freed block that fits `layout` and is less than 1.5 times as
+    /// large. Returns the block's address.
     fn take(&mut self, layout: Layout) -> Option<usize> {
         let fits = |(address, size): &(usize, usize)| {
-            (layout.size()..layout.size() / 2 * 3).contains(size) && address.is_multiple_of(layout.align())
+            (layout.size()..layout.size() / 2 * 3).contains(size)
+                && address.is_multiple_of(layout.align())
         };
         self.blocks[..self.count].iter().rposition(fits).map(|index| self.remove(index))
     }
 
-    /// Caches a block. While the cache exceeds its limits, evicts the oldest block and passes its address to `free`.
+    /// Caches a block. While the cache exceeds its limits, evicts the oldest block and passes its
+    /// address to `free`.
     fn put(&mut self, address: usize, size: usize, mut free: impl FnMut(usize)) {
         self.blocks[self.count] = (address, size);
         self.count += 1;
@@ -91,7 +100,8 @@ fn is_cacheable(size: usize) -> bool {
     (LARGE_ALLOC_BYTES..=CACHED_SIZE_MAX).contains(&size) && IS_COMPACT.load(Ordering::Relaxed)
 }
 
-/// Adds the memory that glibc uses for a block of `size` bytes to the counts (`sign` is 1), or subtracts it (`sign` is -1).
+/// Adds the memory that glibc uses for a block of `size` bytes to the counts (`sign` is 1), or
+/// subtracts it (`sign` is -1).
 ///
 /// # Safety
 /// `ptr` must be null or a live glibc allocation.
@@ -104,20 +114,23 @@ unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
         return;
     }
     // A glibc chunk has an 8-byte header, is a multiple of 16 bytes, and has at least 32 bytes.
-    let mut unflushed_bytes = UNFLUSHED_BYTES.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
+    let mut unflushed_bytes =
+        UNFLUSHED_BYTES.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
     if unflushed_bytes.abs() >= FLUSH_THRESHOLD.get() {
         ALLOCATED[0].fetch_add(std::mem::take(&mut unflushed_bytes), Ordering::Relaxed);
     }
     UNFLUSHED_BYTES.set(unflushed_bytes);
 }
 
-/// The system's allocator, with a count of the bytes in use. Its methods are not `#[inline]`, because they would then be compiled with
-/// the root crate, which the profile `release` does not optimise.
+/// The system's allocator, with a count of the bytes in use. Its methods are not `#[inline]`,
+/// because they would then be compiled with the root crate, which the profile `release` does not
+/// optimise.
 pub struct CountingAllocator;
 
-// SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without knowing its layout. A cached
-// block has been freed by its owner. The cache returns it once, and only for a layout whose size and alignment it satisfies.
-// A padded block lies within such a block. These methods do not panic, and recurse only for the allocation around a padded block.
+// SAFETY: every block comes from `System`, which is glibc's allocator and frees a block without
+// knowing its layout. A cached block has been freed by its owner. The cache returns it once, and
+// only for a layout whose size and alignment it satisfies. A padded block lies within such a block.
+// These methods do not panic, and recurse only for the allocation around a padded block.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, mut layout: Layout) -> *mut u8 {
         if is_padded(layout) {
@@ -156,7 +169,8 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
-        // SAFETY: the caller owns `ptr`, and the cache owns each of its blocks until it evicts that block.
+        // SAFETY: the caller owns `ptr`, and the cache owns each of its blocks until it evicts that
+        // block.
         unsafe {
             if is_padded(layout) {
                 return padded::dealloc(self, ptr, layout);
@@ -167,8 +181,9 @@ unsafe impl GlobalAlloc for CountingAllocator {
             };
             if is_cacheable(layout.size()) {
                 let size = libc::malloc_usable_size(ptr.cast());
-                block_cache()
-                    .put(ptr.expose_provenance(), size, |evicted| free(std::ptr::with_exposed_provenance_mut(evicted)));
+                block_cache().put(ptr.expose_provenance(), size, |evicted| {
+                    free(std::ptr::with_exposed_provenance_mut(evicted))
+                });
             } else {
                 free(ptr);
             }
@@ -176,7 +191,8 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller owns `ptr`, and guarantees that the new size is valid for its alignment.
+        // SAFETY: the caller owns `ptr`, and guarantees that the new size is valid for its
+        // alignment.
         unsafe {
             let new_layout = Layout::from_size_align_unchecked(size, layout.align());
             if is_cacheable(size) || is_padded(layout) || is_padded(new_layout) {
@@ -199,22 +215,26 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
-/// Sets the budget of the heap, at half of which compact mode starts, and the capacity of the block cache.
+/// Sets the budget of the heap, at half of which compact mode starts, and the capacity of the block
+/// cache.
 pub fn configure(heap_bytes: u64, cache_bytes: u64) {
     let heap_bytes = i64::try_from(heap_bytes).unwrap_or(i64::MAX);
-    // This excess makes the node evict data. A larger one would make it reject writes long after a peak.
+    // This excess makes the node evict data. A larger one would make it reject writes long after a
+    // peak.
     ESTIMATE_MAX.store(heap_bytes.saturating_add(heap_bytes / 20), Ordering::Relaxed);
     block_cache().bytes_max = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
     COMPACT_THRESHOLD.store(heap_bytes / 2, Ordering::Relaxed);
 }
 
-/// Returns the bytes that this process has allocated, or 0 if `CountingAllocator` is not the global allocator. Enters compact
-/// mode if the heap has exceeded the threshold.
+/// Returns the bytes that this process has allocated, or 0 if `CountingAllocator` is not the global
+/// allocator. Enters compact mode if the heap has exceeded the threshold.
 ///
-/// Large allocations are counted at their recent peak. Otherwise, cached table leaves would fill the memory budget between two
-/// peaks, and the next peak would exceed the budget, because evicting leaves does not shrink the heap.
+/// Large allocations are counted at their recent peak. Otherwise, cached table leaves would fill
+/// the memory budget between two peaks, and the next peak would exceed the budget, because evicting
+/// leaves does not shrink the heap.
 pub fn allocated() -> u64 {
-    let [small_bytes, large_bytes] = ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
+    let [small_bytes, large_bytes] =
+        ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
     let peak = LARGE_PEAK.load(Ordering::Relaxed);
     if large_bytes > peak {
         LARGE_PEAK.store(large_bytes, Ordering::Relaxed);
@@ -223,7 +243,10 @@ pub fn allocated() -> u64 {
         COMPACT_THRESHOLD.store(i64::MAX, Ordering::Relaxed);
         enable_compact_mode();
     }
-    (small_bytes + peak).min(ESTIMATE_MAX.load(Ordering::Relaxed)).max(small_bytes + large_bytes).max(0) as u64
+    (small_bytes + peak)
+        .min(ESTIMATE_MAX.load(Ordering::Relaxed))
+        .max(small_bytes + large_bytes)
+        .max(0) as u64
 }
 
 /// Lowers the recorded peak of large allocations by 1/64. Call this function every few seconds.
@@ -231,13 +254,16 @@ pub fn decay_peak() {
     LARGE_PEAK.fetch_sub(LARGE_PEAK.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
 }
 
-/// Makes glibc map large allocations separately. Evicting table leaves frees only small holes in the heap, and a large allocation
-/// that fits in no hole would grow the heap permanently. Separate mappings cost page faults, so this mode starts only when memory
-/// is short.
+/// Makes glibc map large allocations separately. Evicting table leaves frees only small holes in
+/// the heap, and a large allocation that fits in no hole would grow the heap permanently. Separate
+/// mappings cost page faults, so this mode starts only when memory is short.
 fn enable_compact_mode() {
     IS_COMPACT.store(true, Ordering::Relaxed);
-    for (option, value) in [(libc::M_MMAP_THRESHOLD, LARGE_ALLOC_BYTES as i32), (libc::M_TOP_PAD, 2 << 20)] {
-        // SAFETY: glibc sets the option while it holds the lock of the heap, and both values are valid at any time.
+    for (option, value) in
+        [(libc::M_MMAP_THRESHOLD, LARGE_ALLOC_BYTES as i32), (libc::M_TOP_PAD, 2 << 20)]
+    {
+        // SAFETY: glibc sets the option while it holds the lock of the heap, and both values are
+        // valid at any time.
         unsafe { libc::mallopt(option, value) };
     }
 }
@@ -256,12 +282,15 @@ mod tests {
         assert_eq!(freed_addresses, [0x1000]);
         let mut take = |size, align| cache.take(Layout::from_size_align(size, align).unwrap());
         assert_eq!([take(101, 8), take(60, 8)], [None, None]);
-        assert_eq!([take(90, 4096), take(90, 4096), take(90, 8)], [Some(0x2000), None, Some(0x3010)]);
+        assert_eq!(
+            [take(90, 4096), take(90, 4096), take(90, 8)],
+            [Some(0x2000), None, Some(0x3010)]
+        );
         assert_eq!(cache.bytes, 50);
     }
 
-    /// Reused blocks keep their contents and are counted correctly. The counters are static, but no other test changes them,
-    /// because the test binary does not install `CountingAllocator`.
+    /// Reused blocks keep their contents and are counted correctly. The counters are static, but no
+    /// other test changes them, because the test binary does not install `CountingAllocator`.
     #[test]
     fn blocks_keep_their_bytes_and_their_count_through_reuse() {
         configure(0, 4 << 20);
@@ -284,13 +313,16 @@ mod tests {
                 let ptr = CountingAllocator.realloc(ptr, layout, size);
                 let preserved_bytes = std::slice::from_raw_parts(ptr, size.min(layout.size()));
                 assert!(preserved_bytes.iter().rev().step_by(61).all(|actual| *actual == byte));
-                CountingAllocator.dealloc(ptr, Layout::from_size_align(size, layout.align()).unwrap());
+                CountingAllocator
+                    .dealloc(ptr, Layout::from_size_align(size, layout.align()).unwrap());
             }
         }
         LARGE_PEAK.store(1 << 40, Ordering::Relaxed);
         assert!(allocated() < 1 << 30, "an old peak must not exceed the budget");
         // SAFETY: each remaining block is freed once, with its own layout.
-        live_blocks.into_iter().for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
+        live_blocks
+            .into_iter()
+            .for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
         assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), block_cache().bytes as i64);
 
         // A short-lived thread frees what this thread has allocated.
@@ -299,8 +331,9 @@ mod tests {
             // SAFETY: the size is not zero.
             let address = unsafe { CountingAllocator.alloc(layout) }.expose_provenance();
             // SAFETY: the block has this layout, and is freed once.
-            let free =
-                move || unsafe { CountingAllocator.dealloc(std::ptr::with_exposed_provenance_mut(address), layout) };
+            let free = move || unsafe {
+                CountingAllocator.dealloc(std::ptr::with_exposed_provenance_mut(address), layout)
+            };
             std::thread::spawn(free).join().unwrap();
         }
         assert!(ALLOCATED[0].load(Ordering::Relaxed).abs() < FLUSH_BYTES, "the count drifts");

@@ -1,8 +1,9 @@
 //! Aligns a large block inside an ordinary allocation, instead of asking glibc for the alignment.
 //!
-//! glibc takes an aligned block from a hole that is larger by the alignment, and returns both ends to the heap. Small, long-lived
-//! allocations such as table leaves then fill those ends. When the block is freed, its hole is too small for the next block of
-//! that size, so the heap grows with each batch of the log. A padded block keeps its ends, and the next block fits its hole.
+//! glibc takes an aligned block from a hole that is larger by the alignment, and returns both ends
+//! to the heap. Small, long-lived allocations such as table leaves then fill those ends. When the
+//! block is freed, its hole is too small for the next block of that size, so the heap grows with
+//! each batch of the log. A padded block keeps its ends, and the next block fits its hole.
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -20,7 +21,8 @@ fn outer_layout(layout: Layout) -> Option<Layout> {
     Layout::from_size_align(layout.size() + layout.align(), MALLOC_ALIGN).ok()
 }
 
-/// Allocates a block for which `is_padded` is true. The word before the block holds its offset in the allocation.
+/// Allocates a block for which `is_padded` is true. The word before the block holds its offset in
+/// the allocation.
 pub fn alloc(allocator: &impl GlobalAlloc, layout: Layout) -> *mut u8 {
     let Some(outer_layout) = outer_layout(layout) else { return std::ptr::null_mut() };
     // SAFETY: the size is not zero.
@@ -30,8 +32,8 @@ pub fn alloc(allocator: &impl GlobalAlloc, layout: Layout) -> *mut u8 {
     }
 
     let offset = layout.align() - start.addr() % layout.align();
-    // SAFETY: `offset` is a multiple of `MALLOC_ALIGN`, and is at least that and at most the padding. So the block and the word
-    // before it are aligned, and lie within the allocation.
+    // SAFETY: `offset` is a multiple of `MALLOC_ALIGN`, and is at least that and at most the
+    // padding. So the block and the word before it are aligned, and lie within the allocation.
     unsafe {
         let block = start.add(offset);
         block.cast::<usize>().sub(1).write(offset);
@@ -40,7 +42,8 @@ pub fn alloc(allocator: &impl GlobalAlloc, layout: Layout) -> *mut u8 {
 }
 
 /// # Safety
-/// `block` must come from `alloc` with the same allocator and layout, and must not be used afterwards.
+/// `block` must come from `alloc` with the same allocator and layout, and must not be used
+/// afterwards.
 pub unsafe fn dealloc(allocator: &impl GlobalAlloc, block: *mut u8, layout: Layout) {
     // SAFETY: `alloc` has computed the same outer layout, and has written the offset.
     unsafe {
@@ -55,7 +58,8 @@ mod tests {
 
     use super::*;
 
-    /// This file uses only the standard library, so it also compiles alone for Miri and for sanitizers.
+    /// This file uses only the standard library, so it also compiles alone for Miri and for
+    /// sanitizers.
     #[test]
     fn a_padded_block_is_aligned_and_can_be_filled() {
         for align in [32, 512, 4096] {

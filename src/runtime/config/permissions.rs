@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use quorate_base::Permissions;
 
-/// A handle to the admin port's permissions. All clones share one value, so a reload through any clone takes effect at the port.
+/// A handle to the admin port's permissions. All clones share one value, so a reload through any
+/// clone takes effect at the port.
 #[derive(Clone, Debug)]
 pub struct SharedPermissions(Arc<Mutex<Arc<Permissions>>>);
 

@@ -21,19 +21,37 @@ fn parse_flags(flags: &[&str]) -> Args {
 fn every_key_is_a_flag_and_flags_win() {
     let file = Args::from_toml(
         "node = 2\ndata = 'd'\ncluster = '0123456789abcdef0123456789abcdef'\n\
-         members = ['1=127.0.0.1:7400', '2=127.0.0.1:7401']\npeer = '127.0.0.1:9'\nnative = '127.0.0.1:1'\n\
+         members = ['1=127.0.0.1:7400', '2=127.0.0.1:7401']\npeer = '127.0.0.1:9'\nnative = \
+         '127.0.0.1:1'\n\
          admin = '127.0.0.1:2'\nzk-tls = '127.0.0.1:3'\nplaintext = false\ntls-cert = 'c'\n\
-         tls-key = 'k'\ntls-ca = 'a'\ntls-client-auth = 'optional'\ncores = 1\npin = 'no'\nruntime = 'io_uring'\n\
+         tls-key = 'k'\ntls-ca = 'a'\ntls-client-auth = 'optional'\ncores = 1\npin = 'no'\nruntime \
+         = 'io_uring'\n\
          max-connections = 7\nheartbeat-ms = 50\nelection-timeout-ms = 500\nlog = 'warn'",
     );
     let config = file.clone().unwrap().check(Topology::uniform(8)).unwrap();
-    assert_eq!(config.listen[1], (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()), "on unless switched off");
+    assert_eq!(
+        config.listen[1],
+        (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()),
+        "on unless switched off"
+    );
     assert_eq!((config.node, config.loops.len(), config.connections_max), (NodeId(2), 1, Some(7)));
     assert_eq!(config.listen[2], (zk::TLS_LISTENER, "127.0.0.1:3".parse().unwrap()));
     assert_eq!(config.listen[3], (Listener::PEERS, "127.0.0.1:9".parse().unwrap()));
-    let flags = parse_flags(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
+    let flags = parse_flags(&[
+        "--node",
+        "1",
+        "--cores",
+        "4",
+        "--log",
+        "debug",
+        "--members",
+        "1=[::1]:1,3=[::1]:3",
+    ]);
     let config = flags.or(file.unwrap()).check(Topology::uniform(8)).unwrap();
-    assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 5, tracing::Level::DEBUG));
+    assert_eq!(
+        (config.node, config.loops.len(), config.log),
+        (NodeId(1), 5, tracing::Level::DEBUG)
+    );
     assert_eq!(config.members[1], (NodeId(3), "[::1]:3".into()));
 
     for (text, bytes) in [("7", 7), ("500M", 500 << 20), ("2 GiB", 2 << 30), ("1t", 1 << 40)] {
@@ -42,7 +60,9 @@ fn every_key_is_a_flag_and_flags_win() {
 
     // Every flag must also be a known key of the configuration file.
     let command = Args::augment_args(clap::Command::new("t"));
-    for flag in command.get_arguments().filter_map(|arg| arg.get_long()).filter(|name| *name != "help") {
+    for flag in
+        command.get_arguments().filter_map(|arg| arg.get_long()).filter(|name| *name != "help")
+    {
         let message = Args::from_toml(&format!("{flag} = {{}}")).unwrap_err().reason;
         assert!(!message.contains("unknown field"), "{flag}: {message}");
     }
@@ -61,8 +81,15 @@ fn outside_loopback_permissions_must_be_granted_explicitly() {
     let no_permissions = Permissions::Granted { view: vec![], operate: vec![], read_all: vec![] };
     assert_eq!(permissions(""), token_permissions(false));
     assert_eq!(permissions(TLS), token_permissions(true));
-    assert_eq!(permissions(&format!("{TLS}tls-client-auth = 'optional'")), token_permissions(false));
-    assert_eq!(permissions("admin-viewers = []"), no_permissions, "an empty list also disables the default");
+    assert_eq!(
+        permissions(&format!("{TLS}tls-client-auth = 'optional'")),
+        token_permissions(false)
+    );
+    assert_eq!(
+        permissions("admin-viewers = []"),
+        no_permissions,
+        "an empty list also disables the default"
+    );
     assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
     assert_eq!(permissions(&format!("{TLS}admin = '[::]:1'")), no_permissions);
     let flags = parse_flags(&["--admin-viewers", "CN=ann,O=acme", "--admin-viewers", "anybody"]);
@@ -116,13 +143,25 @@ fn invalid_settings_are_rejected_with_a_remedy() {
     let public_ports = "native = '0.0.0.0:7411'\nadmin = '0.0.0.0:7470'\n";
     let check = |text: String| check(&text).map(drop);
     assert_eq!(check(format!("{public_ports}plaintext = true")), Ok(()));
-    assert_eq!(check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")), Ok(()));
+    assert_eq!(
+        check(format!("{public_ports}plaintext = true\npeer = '0.0.0.0:7400'\npeer-secret = 's'")),
+        Ok(())
+    );
     assert_eq!(check(format!("{public_ports}{TLS}")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{TLS}tls-client-auth = 'optional'")).unwrap_err().key, "plaintext");
-    assert_eq!(check(format!("{public_ports}{TLS}zk = '0.0.0.0:2181'")).unwrap_err().key, "plaintext");
+    assert_eq!(
+        check(format!("{public_ports}{TLS}tls-client-auth = 'optional'")).unwrap_err().key,
+        "plaintext"
+    );
+    assert_eq!(
+        check(format!("{public_ports}{TLS}zk = '0.0.0.0:2181'")).unwrap_err().key,
+        "plaintext"
+    );
     assert_eq!(check(format!("{public_ports}{TLS}zk = 'off'")), Ok(()));
     assert_eq!(check(format!("{public_ports}{TLS}zk-tls = '0.0.0.0:2281'")), Ok(()));
-    assert_eq!(check(format!("{public_ports}{TLS}consul = '0.0.0.0:8500'")).unwrap_err().key, "plaintext");
+    assert_eq!(
+        check(format!("{public_ports}{TLS}consul = '0.0.0.0:8500'")).unwrap_err().key,
+        "plaintext"
+    );
     assert_eq!(check(format!("{public_ports}{TLS}consul-tls = '0.0.0.0:8501'")), Ok(()));
     assert_eq!(check(format!("{TLS}tls-client-auth = 'optional'\nadmin = '0.0.0.0:1'")), Ok(()));
 }

@@ -7,9 +7,14 @@ use quorate_base::ports::Datagrams;
 use super::*;
 
 impl TestStage {
-    /// Echoes every datagram. A datagram "ask ADDRESS" also sends a request to that address, whose response is relayed to the
-    /// original sender.
-    pub(super) fn on_datagrams<P: Ports>(&mut self, listener: Listener, datagrams: &Datagrams, ports: &mut P) {
+    /// Echoes every datagram. A datagram "ask ADDRESS" also sends a request to that address, whose
+    /// response is relayed to the original sender.
+    pub(super) fn on_datagrams<P: Ports>(
+        &mut self,
+        listener: Listener,
+        datagrams: &Datagrams,
+        ports: &mut P,
+    ) {
         let mut replies = Datagrams::default();
         for (from, bytes) in datagrams.iter() {
             let to = if listener.is_outbound() { self.relay_client.take().unwrap() } else { from };
@@ -35,7 +40,12 @@ fn socket() -> UdpSocket {
 fn start_with_udp_socket(runtime: Runtime) -> (Harness, SocketAddr) {
     let server_socket = socket();
     let address = server_socket.local_addr().unwrap();
-    (start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket))), address)
+    (
+        start_harness(runtime, TestStage::default(), |setup| {
+            setup.datagrams.push((ECHO, server_socket))
+        }),
+        address,
+    )
 }
 
 #[test]
@@ -55,7 +65,10 @@ fn datagram_responses_return_to_their_sender() {
                     .map(|_| {
                         let mut bytes = [0; 9];
                         let (length, from) = client.recv_from(&mut bytes).unwrap();
-                        assert_eq!((length, from, bytes[0], bytes[2]), (3, address, round, client_id));
+                        assert_eq!(
+                            (length, from, bytes[0], bytes[2]),
+                            (3, address, round, client_id)
+                        );
                         bytes[1]
                     })
                     .collect();
@@ -71,14 +84,16 @@ fn datagram_responses_return_to_their_sender() {
     }
 }
 
-/// A response must come from the address that the client sent to, because a client treats each address of this host as a
-/// different server.
+/// A response must come from the address that the client sent to, because a client treats each
+/// address of this host as a different server.
 #[test]
 fn responses_use_the_destination_address_of_the_request() {
     for runtime in RUNTIMES {
         let server_socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         let port = server_socket.local_addr().unwrap().port();
-        let harness = start_harness(runtime, TestStage::default(), |setup| setup.datagrams.push((ECHO, server_socket)));
+        let harness = start_harness(runtime, TestStage::default(), |setup| {
+            setup.datagrams.push((ECHO, server_socket))
+        });
         let client = socket();
         for target in [[127, 0, 0, 1], [127, 0, 0, 2], [127, 9, 9, 9]] {
             let target = SocketAddr::from((target, port));
@@ -95,7 +110,9 @@ fn an_outgoing_datagram_request_has_its_own_port() {
         let (harness, address) = start_with_udp_socket(runtime);
         let client = socket();
         let target = socket();
-        client.send_to(format!("ask {}", target.local_addr().unwrap()).as_bytes(), address).unwrap();
+        client
+            .send_to(format!("ask {}", target.local_addr().unwrap()).as_bytes(), address)
+            .unwrap();
         let mut bytes = [0; 99];
         let (length, from) = target.recv_from(&mut bytes).unwrap();
         assert!(&bytes[..length] == b"question" && from != address, "{from}");

@@ -4,9 +4,12 @@ use super::*;
 
 #[test]
 fn a_flood_evicts_neither_early_nor_authenticated_clients() {
-    let log_in = |stream: &mut TcpStream| stream.write_all(b"!").and_then(|()| stream.read_exact(&mut [0])).is_ok();
+    let log_in = |stream: &mut TcpStream| {
+        stream.write_all(b"!").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+    };
     for runtime in RUNTIMES {
-        let harness = start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(32));
+        let harness =
+            start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(32));
         let mut streams: Vec<_> = (0..40).map(|_| connect_until_served(harness.echo)).collect();
         assert!(log_in(&mut streams[39]));
         streams.extend((40..140).map(|_| connect_until_served(harness.echo)));

@@ -3,7 +3,11 @@
 use super::*;
 
 /// Starts a harness with a peer listener.
-fn start_with_peer_listener(runtime: Runtime, stage: TestStage, clients_max: usize) -> (Harness, SocketAddr) {
+fn start_with_peer_listener(
+    runtime: Runtime,
+    stage: TestStage,
+    clients_max: usize,
+) -> (Harness, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let harness = start_harness(runtime, stage, |setup| {
@@ -13,12 +17,16 @@ fn start_with_peer_listener(runtime: Runtime, stage: TestStage, clients_max: usi
     (harness, address)
 }
 
-/// Regression test: 10,000 idle client connections once kept a node from accepting and opening peer connections.
+/// Regression test: 10,000 idle client connections once kept a node from accepting and opening peer
+/// connections.
 #[test]
 fn clients_cannot_take_the_slots_reserved_for_peers() {
     for runtime in RUNTIMES {
         let peer_listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let stage = TestStage { dial_on_peer_data: Some(peer_listener.local_addr().unwrap()), ..TestStage::default() };
+        let stage = TestStage {
+            dial_on_peer_data: Some(peer_listener.local_addr().unwrap()),
+            ..TestStage::default()
+        };
         let log = stage.log.clone();
         let (harness, peer_address) = start_with_peer_listener(runtime, stage, 2);
         let clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
@@ -29,8 +37,8 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
     }
 }
 
-/// A peer that stops reading must not be treated as dead. Its kernel still sends acknowledgements, although it keeps the receive
-/// window closed for longer than the timeout for unacknowledged data.
+/// A peer that stops reading must not be treated as dead. Its kernel still sends acknowledgements,
+/// although it keeps the receive window closed for longer than the timeout for unacknowledged data.
 #[test]
 fn a_peer_that_is_only_slow_keeps_its_link() {
     for runtime in RUNTIMES {

@@ -1,5 +1,6 @@
-//! The private key of a data directory, with which a node authenticates itself to its peers. The file `key` holds the key's
-//! 32-byte random seed. Anyone who can read that file can impersonate the node.
+//! The private key of a data directory, with which a node authenticates itself to its peers. The
+//! file `key` holds the key's 32-byte random seed. Anyone who can read that file can impersonate
+//! the node.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,15 +13,17 @@ use crate::entropy::random_bytes;
 pub(super) const KEY_FILE: &str = "key";
 
 impl DataDir {
-    /// Reads the key, or generates one if the directory was created by a release without keys. Returns `None` if the file system
-    /// has no space for a new key. The next start then tries again.
+    /// Reads the key, or generates one if the directory was created by a release without keys.
+    /// Returns `None` if the file system has no space for a new key. The next start then tries
+    /// again.
     pub fn key(&self) -> Result<Option<DirKey>, DirError> {
         let contents = match fs::read(self.path.join(KEY_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.generate_key(),
             contents => contents.map_err(|error| self.open_error(error))?,
         };
         let seed = contents.as_slice().try_into();
-        let seed = seed.map_err(|_| DirError::InvalidKey { dir: self.path.clone(), length: contents.len() })?;
+        let seed = seed
+            .map_err(|_| DirError::InvalidKey { dir: self.path.clone(), length: contents.len() })?;
         Ok(Some(DirKey::from_seed(seed)))
     }
 
@@ -38,7 +41,8 @@ impl DataDir {
         if let Err(error) = write_key_file() {
             ignore_disk_full(error).map_err(|error| self.open_error(error))?;
             tracing::warn!(
-                "{} has no space for a key, so other members will reject admin commands from this node",
+                "{} has no space for a key, so other members will reject admin commands from this \
+                 node",
                 self.path.display()
             );
             return Ok(None);

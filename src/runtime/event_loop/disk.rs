@@ -1,8 +1,9 @@
 //! The event loop's implementation of `Disk`: concurrent direct reads and synced direct writes.
 //!
-//! Neither files nor buffers are registered with io_uring. According to `bench append`, registration would save only about 2 of
-//! the 18 microseconds of CPU time per write, and one write carries a whole batch. Registration would also pin the log's memory,
-//! which counts against the locked-memory limit.
+//! Neither files nor buffers are registered with io_uring. According to `bench append`,
+//! registration would save only about 2 of the 18 microseconds of CPU time per write, and one write
+//! carries a whole batch. Registration would also pin the log's memory, which counts against the
+//! locked-memory limit.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -126,10 +127,13 @@ impl EventLoop {
         self.files.as_mut().expect("a loop that uses the disk has a data directory")
     }
 
-    /// Submits the queued writes. Merges adjacent blocks, such as a backlog of log batches, because one large write takes only
-    /// slightly longer than a small write.
+    /// Submits the queued writes. Merges adjacent blocks, such as a backlog of log batches, because
+    /// one large write takes only slightly longer than a small write.
     pub(super) fn start_writes(&mut self) {
-        let Some(files) = self.files.as_mut().filter(|files| !files.queued_writes.is_empty()) else { return };
+        let Some(files) = self.files.as_mut().filter(|files| !files.queued_writes.is_empty())
+        else {
+            return;
+        };
         let mut queued_writes = std::mem::take(&mut files.queued_writes);
         queued_writes.sort_unstable_by_key(|write| (write.file, write.offset));
         let mut writes = queued_writes.drain(..).peekable();
@@ -147,9 +151,10 @@ impl EventLoop {
                         blocks.push((next.token, next.block));
                         Payload::MergedWrites(blocks, iovecs)
                     }
-                    Payload::Write(first) => {
-                        Payload::MergedWrites(vec![(token, first), (next.token, next.block)], Vec::new())
-                    }
+                    Payload::Write(first) => Payload::MergedWrites(
+                        vec![(token, first), (next.token, next.block)],
+                        Vec::new(),
+                    ),
                     Payload::Read(_) => unreachable!("only writes are queued"),
                 };
             }
@@ -168,13 +173,25 @@ impl EventLoop {
         );
         match self.files().handle(file) {
             Ok(handle) => {
-                let slot =
-                    self.files().insert(DiskOp { token, file, offset, transferred_bytes: 0, len, payload, handle });
+                let slot = self.files().insert(DiskOp {
+                    token,
+                    file,
+                    offset,
+                    transferred_bytes: 0,
+                    len,
+                    payload,
+                    handle,
+                });
                 self.submit_op(slot);
             }
             Err(e) => {
-                let result = Err(DiskFault { operation: payload.op_name(), ..disk_fault("open", file, offset, e) });
-                payload.emit_events(token, result, |event| self.local_events.push_back(LocalEvent::Disk(event)));
+                let result = Err(DiskFault {
+                    operation: payload.op_name(),
+                    ..disk_fault("open", file, offset, e)
+                });
+                payload.emit_events(token, result, |event| {
+                    self.local_events.push_back(LocalEvent::Disk(event))
+                });
             }
         }
     }
@@ -202,22 +219,33 @@ impl EventLoop {
                 }
                 Request::WriteVectored { iovecs: iovecs.as_ptr(), count: iovecs.len(), offset }
             }
-            Payload::Read(buf) => {
-                Request::Read { buf: buf.bytes_mut()[op.transferred_bytes..].as_mut_ptr(), len, offset }
-            }
+            Payload::Read(buf) => Request::Read {
+                buf: buf.bytes_mut()[op.transferred_bytes..].as_mut_ptr(),
+                len,
+                offset,
+            },
         };
-        // SAFETY: the operation stays in `ops` until its completion, and owns its file handle and its memory. That memory is
-        // either immutable blocks with their iovecs, or a read buffer that has no other user.
+        // SAFETY: the operation stays in `ops` until its completion, and owns its file handle and
+        // its memory. That memory is either immutable blocks with their iovecs, or a read buffer
+        // that has no other user.
         unsafe { self.kernel.enqueue(op.handle.as_raw_fd(), slot, request) };
         self.pending_disk_ops += 1;
     }
 
-    pub(super) fn on_disk<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+    pub(super) fn on_disk<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
         self.pending_disk_ops -= 1;
-        let op = self.files().ops[completion.slot as usize].as_mut().expect("the slot holds a pending operation");
+        let op = self.files().ops[completion.slot as usize]
+            .as_mut()
+            .expect("the slot holds a pending operation");
         if completion.result > 0 {
             op.transferred_bytes += completion.result as usize;
-            // Continue a short transfer only at a page boundary, because direct I/O requires alignment.
+            // Continue a short transfer only at a page boundary, because direct I/O requires
+            // alignment.
             if op.transferred_bytes < op.len && op.transferred_bytes.is_multiple_of(PAGE) {
                 return self.submit_op(completion.slot);
             }
@@ -228,7 +256,10 @@ impl EventLoop {
         } else {
             let error = match completion.result {
                 ..0 => io::Error::from_raw_os_error(-completion.result),
-                _ => io::Error::other(format!("only {} of {} bytes were transferred", op.transferred_bytes, op.len)),
+                _ => io::Error::other(format!(
+                    "only {} of {} bytes were transferred",
+                    op.transferred_bytes, op.len
+                )),
             };
             Err(disk_fault(op.payload.op_name(), op.file, op.offset, error))
         };
@@ -245,13 +276,22 @@ impl Payload {
     }
 
     /// Emits one completion event for each request that this operation covers.
-    fn emit_events(self, token: u64, result: Result<(), DiskFault>, mut emit: impl FnMut(DiskEvent)) {
+    fn emit_events(
+        self,
+        token: u64,
+        result: Result<(), DiskFault>,
+        mut emit: impl FnMut(DiskEvent),
+    ) {
         match self {
             Payload::Write(_) => emit(DiskEvent::Written { token, result }),
             Payload::MergedWrites(blocks, _) => {
-                blocks.iter().for_each(|(token, _)| emit(DiskEvent::Written { token: *token, result: result.clone() }));
+                blocks.iter().for_each(|(token, _)| {
+                    emit(DiskEvent::Written { token: *token, result: result.clone() })
+                });
             }
-            Payload::Read(buf) => emit(DiskEvent::Read { token, result: result.map(|()| buf.freeze()) }),
+            Payload::Read(buf) => {
+                emit(DiskEvent::Read { token, result: result.map(|()| buf.freeze()) })
+            }
         }
     }
 }

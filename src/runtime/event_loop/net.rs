@@ -15,7 +15,8 @@ use crate::kernel::{BufferPool, Completion, Request, RequestKind};
 use crate::socket::{ACCEPT_BACKOFF, LINGER};
 use crate::{clock, descriptors, socket};
 
-/// The maximum size of a *small* send. Such a send fits into the socket buffer immediately, unless the receiver has stalled.
+/// The maximum size of a *small* send. Such a send fits into the socket buffer immediately, unless
+/// the receiver has stalled.
 const SMALL_SEND_BYTES_MAX: usize = 16 << 10;
 
 impl Net for EventLoop {
@@ -97,7 +98,9 @@ impl Net for EventLoop {
 
     fn dial(&mut self, token: u64, to: SocketAddr) {
         let fd = socket::new_tcp(to).ok();
-        let Some(slot) = fd.and_then(|fd| self.sockets.insert(fd, ConnClass::Peer, Phase::Dialling(token))) else {
+        let Some(slot) =
+            fd.and_then(|fd| self.sockets.insert(fd, ConnClass::Peer, Phase::Dialling(token)))
+        else {
             return self.local_events.push_back(LocalEvent::DialFailed(token));
         };
         let socket = self.sockets.get_mut(slot);
@@ -105,13 +108,16 @@ impl Net for EventLoop {
         let address = socket.address.insert(Box::new(socket::RawAddr::new(to)));
         let request = Request::Connect { address: &raw const **address };
         socket.pending_ops += 1;
-        // SAFETY: the address stays in its box until the slot is released, after the last completion.
+        // SAFETY: the address stays in its box until the slot is released, after the last
+        // completion.
         unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
-        self.dial_deadlines.push_back((clock::now().plus(self.dial_timeout), self.sockets.conn_id(slot)));
+        self.dial_deadlines
+            .push_back((clock::now().plus(self.dial_timeout), self.sockets.conn_id(slot)));
     }
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
-        // If no socket can be created, the datagrams are dropped, and the request that they carry times out.
+        // If no socket can be created, the datagrams are dropped, and the request that they carry
+        // times out.
         if let Ok(Some(new_socket)) = self.datagrams.send(listener, datagrams) {
             self.await_datagrams(new_socket);
         }
@@ -122,16 +128,31 @@ impl EventLoop {
     pub(super) fn start_accept(&mut self, listener_index: usize) {
         // SAFETY: listeners stay open for as long as the loop runs.
         unsafe {
-            self.kernel.enqueue(self.listeners[listener_index].1.as_raw_fd(), listener_index as u32, Request::Accept)
+            self.kernel.enqueue(
+                self.listeners[listener_index].1.as_raw_fd(),
+                listener_index as u32,
+                Request::Accept,
+            )
         };
     }
 
     pub(super) fn await_datagrams(&mut self, socket_index: usize) {
         // SAFETY: these sockets stay open for as long as the loop runs.
-        unsafe { self.kernel.enqueue(self.datagrams.fd(socket_index), socket_index as u32, Request::Datagrams) };
+        unsafe {
+            self.kernel.enqueue(
+                self.datagrams.fd(socket_index),
+                socket_index as u32,
+                Request::Datagrams,
+            )
+        };
     }
 
-    pub(super) fn on_datagrams<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+    pub(super) fn on_datagrams<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
         let socket_index = completion.slot as usize;
         let mut received_datagrams = std::mem::take(&mut self.received_datagrams);
         self.datagrams.receive(socket_index, &mut received_datagrams);
@@ -150,13 +171,22 @@ impl EventLoop {
         self.received_datagrams = received_datagrams;
     }
 
-    pub(super) fn on_accept<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+    pub(super) fn on_accept<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
         let listener_index = completion.slot as usize;
         if completion.result < 0 {
             self.counters.accept_errors.add(1);
             let transient_errors = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
             if !completion.has_more {
-                let backoff = if transient_errors.contains(&-completion.result) { Nanos(0) } else { ACCEPT_BACKOFF };
+                let backoff = if transient_errors.contains(&-completion.result) {
+                    Nanos(0)
+                } else {
+                    ACCEPT_BACKOFF
+                };
                 self.accept_retries.push((now.plus(backoff), listener_index));
             }
             return;
@@ -168,7 +198,8 @@ impl EventLoop {
         }
         self.has_accepted = true;
         socket::set_nodelay(fd.as_fd());
-        let Ok(from) = socket::peer_addr(fd.as_fd()) else { return }; // The client has disconnected already.
+        // The client has disconnected already.
+        let Ok(from) = socket::peer_addr(fd.as_fd()) else { return };
         let listener = self.listeners[listener_index].0;
         if !descriptors::is_allowed(&fd, listener.into()) {
             self.counters.accepts_rejected.add(1);
@@ -179,7 +210,12 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn add_client<S: StageGroup>(&mut self, now: Nanos, client: NewClient, stage_group: &mut S) {
+    pub(super) fn add_client<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        client: NewClient,
+        stage_group: &mut S,
+    ) {
         let NewClient { listener, fd, from, reservation } = client;
         socket::limit_unsent(fd.as_fd());
         if let Some(evicted_slot) = self.sockets.evict() {
@@ -193,16 +229,27 @@ impl EventLoop {
         stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
     }
 
-    fn add_peer<S: StageGroup>(&mut self, now: Nanos, fd: OwnedFd, from: SocketAddr, stage_group: &mut S) {
+    fn add_peer<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        fd: OwnedFd,
+        from: SocketAddr,
+        stage_group: &mut S,
+    ) {
         if self.sockets.is_full(ConnClass::Peer) {
             self.abort_oldest_closing_peer();
         }
         let Some(conn) = self.add_socket(fd, ConnClass::Peer) else { return };
         self.link_monitor.watch(conn, self.sockets.get_mut(conn.slot).borrow_fd());
-        stage_group.on_net(now, NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None }, self);
+        stage_group.on_net(
+            now,
+            NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None },
+            self,
+        );
     }
 
-    /// Starts receiving on an accepted socket. Closes the socket and returns `None` if its class is full.
+    /// Starts receiving on an accepted socket. Closes the socket and returns `None` if its class is
+    /// full.
     fn add_socket(&mut self, fd: OwnedFd, class: ConnClass) -> Option<ConnId> {
         let Some(slot) = self.sockets.insert(fd, class, Phase::Open) else {
             self.counters.accepts_rejected.add(1);
@@ -213,10 +260,17 @@ impl EventLoop {
         Some(self.sockets.conn_id(slot))
     }
 
-    pub(super) fn on_connect<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+    pub(super) fn on_connect<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
         let socket = self.sockets.get_mut(completion.slot);
         socket.pending_ops -= 1;
-        let Phase::Dialling(token) = socket.phase else { unreachable!("only a dialling socket has a connect request") };
+        let Phase::Dialling(token) = socket.phase else {
+            unreachable!("only a dialling socket has a connect request")
+        };
         if completion.result == 0 {
             socket.phase = Phase::Open;
             let conn = self.sockets.conn_id(completion.slot);
@@ -225,8 +279,11 @@ impl EventLoop {
             stage_group.on_net(now, NetEvent::Dialled { token, conn, identity: None }, self);
         } else {
             self.sockets.release(completion.slot);
-            let reason =
-                if -completion.result == libc::ECONNREFUSED { CloseReason::Refused } else { CloseReason::Broken };
+            let reason = if -completion.result == libc::ECONNREFUSED {
+                CloseReason::Refused
+            } else {
+                CloseReason::Broken
+            };
             stage_group.on_net(now, NetEvent::DialFailed { token, reason }, self);
         }
     }
@@ -267,7 +324,9 @@ impl EventLoop {
             self.counters.bytes_in.add(bytes.len() as u64);
             socket.received_bytes += bytes.len() as u64;
             if socket.phase == Phase::Open && !bytes.is_empty() {
-                if socket.is_paused && !socket.delivers_while_paused || !socket.paused_input.is_empty() {
+                if socket.is_paused && !socket.delivers_while_paused
+                    || !socket.paused_input.is_empty()
+                {
                     socket.paused_input.extend_from_slice(bytes);
                 } else {
                     let conn = self.sockets.conn_id(slot);
@@ -279,7 +338,9 @@ impl EventLoop {
         match -completion.result {
             0 if self.sockets.get_mut(slot).defers_end_of_input() => {
                 self.sockets.get_mut(slot).is_half_closed = true;
-                return self.close_deadlines.push_back((clock::now().plus(LINGER), self.sockets.conn_id(slot)));
+                return self
+                    .close_deadlines
+                    .push_back((clock::now().plus(LINGER), self.sockets.conn_id(slot)));
             }
             0 => self.on_closed(now, slot, CloseReason::Closed, stage_group),
             ..0 | libc::ECANCELED => {}
@@ -299,8 +360,14 @@ impl EventLoop {
         }
     }
 
-    /// Delivers the input that was buffered during a pause, followed by the close event if the connection has ended.
-    pub(super) fn on_resumed<S: StageGroup>(&mut self, now: Nanos, conn: ConnId, stage_group: &mut S) {
+    /// Delivers the input that was buffered during a pause, followed by the close event if the
+    /// connection has ended.
+    pub(super) fn on_resumed<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        conn: ConnId,
+        stage_group: &mut S,
+    ) {
         let Some(slot) = self.sockets.find(conn) else { return };
         let socket = self.sockets.get_mut(slot);
         if socket.is_paused {
@@ -330,13 +397,21 @@ impl EventLoop {
             Request::Send { buf: unsent_bytes.as_ptr(), len: unsent_bytes.len(), is_small }
         } else {
             let unsent_slices = socket.send_buffer.slices_after(socket.sent_bytes);
-            Request::SendVectored { message: socket.message.get_or_insert_default().fill(unsent_slices) }
+            Request::SendVectored {
+                message: socket.message.get_or_insert_default().fill(unsent_slices),
+            }
         };
-        // SAFETY: `send_buffer` and `message` are neither changed nor dropped before the completion: `is_sending` guards them.
+        // SAFETY: `send_buffer` and `message` are neither changed nor dropped before the
+        // completion: `is_sending` guards them.
         unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
     }
 
-    pub(super) fn on_send<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+    pub(super) fn on_send<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        stage_group: &mut S,
+    ) {
         let slot = completion.slot;
         let socket = self.sockets.get_mut(slot);
         socket.pending_ops -= 1;
@@ -363,9 +438,16 @@ impl EventLoop {
         }
     }
 
-    /// Handles the end of a connection. Notifies the stage group, unless the group has closed the connection itself. If input
-    /// from a pause is still buffered, the notification is deferred until that input has been delivered.
-    fn on_closed<S: StageGroup>(&mut self, now: Nanos, slot: u32, reason: CloseReason, stage_group: &mut S) {
+    /// Handles the end of a connection. Notifies the stage group, unless the group has closed the
+    /// connection itself. If input from a pause is still buffered, the notification is deferred
+    /// until that input has been delivered.
+    fn on_closed<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        slot: u32,
+        reason: CloseReason,
+        stage_group: &mut S,
+    ) {
         let socket = self.sockets.get_mut(slot);
         match socket.phase {
             Phase::Open if !socket.paused_input.is_empty() => {
@@ -381,7 +463,8 @@ impl EventLoop {
         }
     }
 
-    /// Stops all events for this connection. Shuts down both directions, so that its pending requests complete immediately.
+    /// Stops all events for this connection. Shuts down both directions, so that its pending
+    /// requests complete immediately.
     fn mark_dead(&mut self, slot: u32) {
         let socket = self.sockets.get_mut(slot);
         socket.phase = Phase::Dead;
@@ -399,8 +482,8 @@ impl EventLoop {
         }
     }
 
-    /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers could exhaust the peer slots by
-    /// never closing their side.
+    /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers
+    /// could exhaust the peer slots by never closing their side.
     fn abort_oldest_closing_peer(&mut self) {
         let oldest_conn = self.close_deadlines.iter().map(|(_, conn)| *conn).find(|conn| {
             let socket = self.sockets.get_mut(conn.slot);
@@ -412,15 +495,20 @@ impl EventLoop {
         }
     }
 
-    /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials, and retries failed listeners.
+    /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials,
+    /// and retries failed listeners.
     pub(super) fn run_timers(&mut self, now: Nanos) {
         self.link_monitor.check(now, |conn| self.sockets.open_fd(conn));
         while let Some(conn) = pop_expired(&mut self.close_deadlines, now) {
             let socket = self.sockets.get_mut(conn.slot);
             if socket.generation == conn.generation && socket.phase == Phase::Closing {
                 self.mark_dead(conn.slot);
-            } else if socket.generation == conn.generation && socket.phase == Phase::Open && !socket.is_receiving {
-                self.start_receive(conn.slot); // The connection is half-closed, so this request reports its end again.
+            } else if socket.generation == conn.generation
+                && socket.phase == Phase::Open
+                && !socket.is_receiving
+            {
+                // The connection is half-closed, so this request reports its end again.
+                self.start_receive(conn.slot);
             }
         }
         while let Some(conn) = pop_expired(&mut self.dial_deadlines, now) {
@@ -429,7 +517,9 @@ impl EventLoop {
                 self.kernel.cancel(RequestKind::Connect, conn.slot);
             }
         }
-        while let Some(index) = self.accept_retries.iter().position(|&(deadline, _)| deadline <= now) {
+        while let Some(index) =
+            self.accept_retries.iter().position(|&(deadline, _)| deadline <= now)
+        {
             let (_, listener_index) = self.accept_retries.swap_remove(index);
             self.start_accept(listener_index);
         }
@@ -437,8 +527,9 @@ impl EventLoop {
 
     /// Returns the time at which `run_timers` must be called next.
     pub(super) fn next_deadline(&self) -> Nanos {
-        let deadlines =
-            [&self.close_deadlines, &self.dial_deadlines].into_iter().filter_map(|queue| Some(queue.front()?.0));
+        let deadlines = [&self.close_deadlines, &self.dial_deadlines]
+            .into_iter()
+            .filter_map(|queue| Some(queue.front()?.0));
         let retry_times = self.accept_retries.iter().map(|(retry_at, _)| *retry_at);
         retry_times.chain(deadlines).fold(self.link_monitor.next_check(), Nanos::min)
     }

@@ -1,8 +1,8 @@
-//! An event loop's table of connections. Each slot counts its pending kernel requests, and has a generation number that increases
-//! whenever the slot is released.
+//! An event loop's table of connections. Each slot counts its pending kernel requests, and has a
+//! generation number that increases whenever the slot is released.
 //!
-//! A slot is reused only after the kernel has completed all requests of its last connection. The slot index alone therefore
-//! identifies the connection of a completion.
+//! A slot is reused only after the kernel has completed all requests of its last connection. The
+//! slot index alone therefore identifies the connection of a completion.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
@@ -21,8 +21,8 @@ pub enum Phase {
     /// The socket is connecting. Holds the stage group's token for the dial.
     Dialling(u64),
     Open,
-    /// The stage group has closed the connection. Pending output is still sent, and input is discarded until the remote side
-    /// closes too.
+    /// The stage group has closed the connection. Pending output is still sent, and input is
+    /// discarded until the remote side closes too.
     Closing,
     /// The connection has ended, and the slot waits for its last completions.
     Dead,
@@ -33,7 +33,8 @@ pub enum Phase {
 pub enum ConnClass {
     #[default]
     Client,
-    /// A connection that this node has opened to another node, or that was accepted on the peer port.
+    /// A connection that this node has opened to another node, or that was accepted on the peer
+    /// port.
     Peer,
     /// A client that was evicted in favour of a new connection.
     Evicted,
@@ -55,9 +56,11 @@ pub struct Socket {
     pub is_paused: bool,
     /// Input that arrived after a pause, before the receive request was cancelled.
     pub paused_input: Vec<u8>,
-    /// Whether input that arrives during a pause is delivered instead of buffered. See `Net::throttle`.
+    /// Whether input that arrives during a pause is delivered instead of buffered. See
+    /// `Net::throttle`.
     pub delivers_while_paused: bool,
-    /// Why the connection has ended, if the stage group has not been told yet because `paused_input` must be delivered first.
+    /// Why the connection has ended, if the stage group has not been told yet because
+    /// `paused_input` must be delivered first.
     pub close_reason: Option<CloseReason>,
     pub received_bytes: u64,
     /// Whether the end of the input has been ignored once. See `Socket::defers_end_of_input`.
@@ -66,9 +69,11 @@ pub struct Socket {
     /// The buffer being sent. Its first `sent_bytes` bytes have been written.
     pub send_buffer: SendBuffer,
     pub sent_bytes: usize,
-    /// The arguments of the last vectored send. They are on the heap, because sockets move when their table grows.
+    /// The arguments of the last vectored send. They are on the heap, because sockets move when
+    /// their table grows.
     pub message: Option<Box<Message>>,
-    /// The address to which the socket is connecting. It is stored here because the kernel reads it through a pointer.
+    /// The address to which the socket is connecting. It is stored here because the kernel reads it
+    /// through a pointer.
     pub address: Option<Box<RawAddr>>,
 }
 
@@ -87,11 +92,13 @@ impl Default for Message {
 }
 
 impl Message {
-    /// Returns a header that refers to `slices`. It is valid until this message or the slices move or change.
+    /// Returns a header that refers to `slices`. It is valid until this message or the slices move
+    /// or change.
     pub fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>) -> *const libc::msghdr {
         self.header.msg_iovlen = 0;
         for (entry, slice) in self.slices.iter_mut().zip(slices) {
-            *entry = libc::iovec { iov_base: slice.as_ptr().cast_mut().cast(), iov_len: slice.len() };
+            *entry =
+                libc::iovec { iov_base: slice.as_ptr().cast_mut().cast(), iov_len: slice.len() };
             self.header.msg_iovlen += 1;
         }
         self.header.msg_iov = self.slices.as_mut_ptr();
@@ -99,15 +106,20 @@ impl Message {
     }
 }
 
-/// The maximum size of a command that a shell pipes into a connection, such as `ruok` and a line end.
+/// The maximum size of a command that a shell pipes into a connection, such as `ruok` and a line
+/// end.
 const SHELL_COMMAND_BYTES_MAX: u64 = 8;
 
 impl Socket {
-    /// Whether the connection stays open for a while after its input has ended. Programs such as `nc` close their sending side
-    /// right after a short command, and then wait for the response.
+    /// Whether the connection stays open for a while after its input has ended. Programs such as
+    /// `nc` close their sending side right after a short command, and then wait for the response.
     pub fn defers_end_of_input(&self) -> bool {
-        let is_unanswered = (1..=SHELL_COMMAND_BYTES_MAX).contains(&self.received_bytes) && self.sent_bytes == 0;
-        self.class == ConnClass::Client && self.phase == Phase::Open && is_unanswered && !self.is_half_closed
+        let is_unanswered =
+            (1..=SHELL_COMMAND_BYTES_MAX).contains(&self.received_bytes) && self.sent_bytes == 0;
+        self.class == ConnClass::Client
+            && self.phase == Phase::Open
+            && is_unanswered
+            && !self.is_half_closed
     }
 
     pub fn fd(&self) -> RawFd {
@@ -122,7 +134,8 @@ impl Socket {
 pub struct SocketTable {
     slots: Vec<Socket>,
     free_slots: Vec<u32>,
-    /// The current number of connections, indexed by `ConnClass`. `limits` holds the maximum for each class.
+    /// The current number of connections, indexed by `ConnClass`. `limits` holds the maximum for
+    /// each class.
     counts: [usize; 3],
     limits: [usize; 3],
     pub clients: ClientTable,
@@ -165,8 +178,8 @@ impl SocketTable {
         Some(slot)
     }
 
-    /// Evicts a client if the client limit has been reached. Returns the slot of the evicted connection, which the caller must
-    /// close.
+    /// Evicts a client if the client limit has been reached. Returns the slot of the evicted
+    /// connection, which the caller must close.
     pub fn evict(&mut self) -> Option<u32> {
         if !self.is_full(ConnClass::Client) || self.is_full(ConnClass::Evicted) {
             return None;
@@ -199,7 +212,8 @@ impl SocketTable {
         ConnId { slot, generation: self.slots[slot as usize].generation }
     }
 
-    /// Returns the slot of an open connection, or `None` if the connection has ended or is being closed.
+    /// Returns the slot of an open connection, or `None` if the connection has ended or is being
+    /// closed.
     pub fn find(&self, conn: ConnId) -> Option<u32> {
         let socket = self.slots.get(conn.slot as usize)?;
         (socket.generation == conn.generation && socket.phase == Phase::Open).then_some(conn.slot)

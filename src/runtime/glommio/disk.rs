@@ -61,17 +61,28 @@ impl Disk for Executor {
 
 impl Executor {
     fn submit_file_job(&mut self, job: Job) {
-        self.file_worker.as_mut().expect("a loop that uses the disk has a data directory").submit(job);
+        self.file_worker
+            .as_mut()
+            .expect("a loop that uses the disk has a data directory")
+            .submit(job);
     }
 }
 
 fn check_transferred(transferred_bytes: usize, expected_bytes: usize) -> io::Result<()> {
-    let short_transfer =
-        || io::Error::other(format!("only {transferred_bytes} of {expected_bytes} bytes were transferred"));
+    let short_transfer = || {
+        io::Error::other(format!(
+            "only {transferred_bytes} of {expected_bytes} bytes were transferred"
+        ))
+    };
     if transferred_bytes == expected_bytes { Ok(()) } else { Err(short_transfer()) }
 }
 
-fn map_disk_error<T>(operation: &'static str, file: File, offset: u64, result: io::Result<T>) -> Result<T, DiskFault> {
+fn map_disk_error<T>(
+    operation: &'static str,
+    file: File,
+    offset: u64,
+    result: io::Result<T>,
+) -> Result<T, DiskFault> {
     assert!(offset.is_multiple_of(PAGE as u64), "direct I/O needs whole pages");
     result.map_err(|e| disk_fault(operation, file, offset, e))
 }

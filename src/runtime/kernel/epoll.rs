@@ -1,5 +1,6 @@
-//! The epoll backend, for systems that forbid io_uring. Sockets are read and written when epoll reports them as ready, and file
-//! I/O runs on the threads of `DiskWorkers`. Each receive and each send costs one system call.
+//! The epoll backend, for systems that forbid io_uring. Sockets are read and written when epoll
+//! reports them as ready, and file I/O runs on the threads of `DiskWorkers`. Each receive and each
+//! send costs one system call.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
@@ -48,12 +49,15 @@ impl SendSource {
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         match self {
             // SAFETY: the caller keeps both valid.
-            SendSource::Slice { buf, len } => unsafe { send(borrow_fd(fd), slice::from_raw_parts(buf, len), flags) },
+            SendSource::Slice { buf, len } => unsafe {
+                send(borrow_fd(fd), slice::from_raw_parts(buf, len), flags)
+            },
             SendSource::Message(message) => {
                 // SAFETY: the caller keeps both valid.
                 let result = unsafe { libc::sendmsg(fd, message, flags.bits() as i32) };
-                usize::try_from(result)
-                    .map_err(|_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO))
+                usize::try_from(result).map_err(|_| {
+                    Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)
+                })
             }
         }
     }
@@ -68,8 +72,8 @@ struct PendingSend {
 
 pub struct Epoll {
     epoll: OwnedFd,
-    /// The events of the last poll. The capacity is one event per receive buffer. With more events, no buffer would be left for
-    /// the sockets at the end of the list.
+    /// The events of the last poll. The capacity is one event per receive buffer. With more events,
+    /// no buffer would be left for the sockets at the end of the list.
     events: Vec<epoll::Event>,
     sockets: Vec<SocketState>,
     /// The listening sockets, indexed by listener number.
@@ -79,10 +83,11 @@ pub struct Epoll {
     jobs: Vec<Job>,
     workers: Option<DiskWorkers>,
     completions: Vec<Completion>,
-    /// Whether `completions` contains anything other than completions of small sends (see `Request::Send`).
+    /// Whether `completions` contains anything other than completions of small sends (see
+    /// `Request::Send`).
     has_urgent_completions: bool,
-    /// Whether `epoll_pwait2` is available. Linux before 5.11 lacks it, and the seccomp filters of older container runtimes block
-    /// it.
+    /// Whether `epoll_pwait2` is available. Linux before 5.11 lacks it, and the seccomp filters of
+    /// older container runtimes block it.
     has_pwait2: bool,
     counters: Arc<LoopCounters>,
 }
@@ -97,11 +102,13 @@ unsafe fn borrow_fd<'a>(fd: RawFd) -> BorrowedFd<'a> {
 impl Epoll {
     pub fn open(setup: &LoopSetup) -> io::Result<(BufferPool, Box<dyn Kernel>)> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        // SAFETY: the waker outlives this call. It is registered edge-triggered, so its counter need not be read.
+        // SAFETY: the waker outlives this call. It is registered edge-triggered, so its counter
+        // need not be read.
         let waker = unsafe { borrow_fd(setup.waker.fd()) };
         let data = EventData::new_u64(encode_tag(RequestKind::Wake, 0));
         epoll::add(&epoll, waker, data, EventFlags::IN | EventFlags::ET)?;
-        let workers = setup.dir.as_ref().map(|_| DiskWorkers::start(setup.waker.clone())).transpose()?;
+        let workers =
+            setup.dir.as_ref().map(|_| DiskWorkers::start(setup.waker.clone())).transpose()?;
         let kernel = Epoll {
             epoll,
             events: Vec::with_capacity(setup.buffer_count.into()),
@@ -131,7 +138,8 @@ impl Epoll {
         self.completions.push(Completion { kind, slot, result, has_more: false, buffer_id: None });
     }
 
-    /// Registers only the events that pending requests wait for. Otherwise epoll would report a closed connection repeatedly.
+    /// Registers only the events that pending requests wait for. Otherwise epoll would report a
+    /// closed connection repeatedly.
     fn update_interest(&mut self, slot: u32) {
         let socket = self.socket(slot);
         let is_send_blocked = socket.pending_send.as_ref().is_some_and(|send| send.is_blocked);
@@ -153,8 +161,8 @@ impl Epoll {
             epoll::modify(&self.epoll, fd, data, new_interest)
         };
         if let Err(error) = result {
-            // The kernel is out of memory, or the user has too many epoll watches. Fail the pending requests, which would
-            // otherwise wait forever.
+            // The kernel is out of memory, or the user has too many epoll watches. Fail the pending
+            // requests, which would otherwise wait forever.
             self.socket(slot).interest = EventFlags::empty();
             self.fail_pending(slot, -error.raw_os_error());
         }
@@ -195,7 +203,8 @@ impl Epoll {
                 Err(error) => break -error.raw_os_error(),
             }
         };
-        let is_complete = matches!(pending_send.source, SendSource::Slice { len, .. } if len as i32 == result);
+        let is_complete =
+            matches!(pending_send.source, SendSource::Slice { len, .. } if len as i32 == result);
         let is_immediate = pending_send.is_small && is_complete && !was_blocked;
         socket.pending_send = None;
         let had_urgent_completions = self.has_urgent_completions;
@@ -242,9 +251,16 @@ impl Epoll {
                 Ok(socket) => {
                     let kind = RequestKind::Accept;
                     let result = socket.into_raw_fd();
-                    self.completions.push(Completion { kind, slot: listener, result, has_more: true, buffer_id: None });
+                    self.completions.push(Completion {
+                        kind,
+                        slot: listener,
+                        result,
+                        has_more: true,
+                        buffer_id: None,
+                    });
                 }
-                Err(Errno::AGAIN) => return, // The backlog is empty, possibly because another loop has accepted the connection.
+                // The backlog is empty, possibly because another loop has accepted the connection.
+                Err(Errno::AGAIN) => return,
                 Err(error) => {
                     let _ = epoll::delete(&self.epoll, fd);
                     return self.complete(RequestKind::Accept, listener, -error.raw_os_error());
@@ -255,12 +271,18 @@ impl Epoll {
 
     fn poll_events(&mut self, timeout: Nanos) {
         self.counters.syscalls.add(1);
-        let timespec =
-            Timespec { tv_sec: (timeout.0 / 1_000_000_000) as i64, tv_nsec: (timeout.0 % 1_000_000_000) as _ };
+        let timespec = Timespec {
+            tv_sec: (timeout.0 / 1_000_000_000) as i64,
+            tv_nsec: (timeout.0 % 1_000_000_000) as _,
+        };
         let timespec = (timeout != Nanos::MAX).then_some(&timespec);
         let mut result = Err(Errno::NOSYS);
         if self.has_pwait2 {
-            result = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), timespec);
+            result = epoll::wait(
+                &self.epoll,
+                rustix::buffer::spare_capacity(&mut self.events),
+                timespec,
+            );
         }
         if matches!(result, Err(Errno::NOSYS | Errno::PERM)) {
             self.has_pwait2 = false;
@@ -269,16 +291,24 @@ impl Epoll {
         assert!(matches!(result, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {result:?}");
     }
 
-    /// Polls with `epoll_wait`, which has only millisecond resolution. This is the fallback if `epoll_pwait2` is unavailable. It
-    /// calls libc, because any one build of the crate `rustix` offers only one of the two system calls.
+    /// Polls with `epoll_wait`, which has only millisecond resolution. This is the fallback if
+    /// `epoll_pwait2` is unavailable. It calls libc, because any one build of the crate `rustix`
+    /// offers only one of the two system calls.
     fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
         let timeout_ms = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
         let fd = self.epoll.as_raw_fd();
         let free_slots = self.events.spare_capacity_mut();
-        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `free_slots.len()` entries.
-        let count =
-            unsafe { libc::epoll_wait(fd, free_slots.as_mut_ptr().cast(), free_slots.len() as i32, timeout_ms) };
+        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most
+        // `free_slots.len()` entries.
+        let count = unsafe {
+            libc::epoll_wait(
+                fd,
+                free_slots.as_mut_ptr().cast(),
+                free_slots.len() as i32,
+                timeout_ms,
+            )
+        };
         let last_error = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
         let count = usize::try_from(count).map_err(last_error)?;
         // SAFETY: the kernel has initialised `count` more entries.
@@ -299,8 +329,9 @@ impl Kernel for Epoll {
                 // With `EXCLUSIVE`, the kernel wakes only one of the loops that share a listener.
                 let data = encode_tag(RequestKind::Accept, slot);
                 let flags = EventFlags::IN | EventFlags::EXCLUSIVE;
-                let result = ioctl_fionbio(listener, true)
-                    .and_then(|()| epoll::add(&self.epoll, listener, EventData::new_u64(data), flags));
+                let result = ioctl_fionbio(listener, true).and_then(|()| {
+                    epoll::add(&self.epoll, listener, EventData::new_u64(data), flags)
+                });
                 if let Err(error) = result {
                     self.complete(RequestKind::Accept, slot, -error.raw_os_error());
                 }
@@ -308,8 +339,12 @@ impl Kernel for Epoll {
             Request::Datagrams => {
                 let data = EventData::new_u64(encode_tag(RequestKind::Datagrams, slot));
                 // SAFETY: the caller keeps the descriptor open.
-                let result =
-                    epoll::add(&self.epoll, unsafe { borrow_fd(fd) }, data, EventFlags::IN | EventFlags::EXCLUSIVE);
+                let result = epoll::add(
+                    &self.epoll,
+                    unsafe { borrow_fd(fd) },
+                    data,
+                    EventFlags::IN | EventFlags::EXCLUSIVE,
+                );
                 if let Err(error) = result {
                     self.complete(RequestKind::Datagrams, slot, -error.raw_os_error());
                 }
@@ -320,13 +355,21 @@ impl Kernel for Epoll {
                 socket.is_receiving = true;
                 self.update_interest(slot);
             }
-            Request::Send { buf, len, is_small } => self.queue_send(fd, slot, SendSource::Slice { buf, len }, is_small),
-            Request::SendVectored { message } => self.queue_send(fd, slot, SendSource::Message(message), false),
+            Request::Send { buf, len, is_small } => {
+                self.queue_send(fd, slot, SendSource::Slice { buf, len }, is_small)
+            }
+            Request::SendVectored { message } => {
+                self.queue_send(fd, slot, SendSource::Message(message), false)
+            }
             Request::Connect { address } => {
                 // SAFETY: the caller keeps the descriptor open and `address` valid.
                 let result = unsafe { socket::start_connect(borrow_fd(fd), &*address) };
                 if let Err(error) = result {
-                    return self.complete(RequestKind::Connect, slot, -error.raw_os_error().unwrap_or(libc::EIO));
+                    return self.complete(
+                        RequestKind::Connect,
+                        slot,
+                        -error.raw_os_error().unwrap_or(libc::EIO),
+                    );
                 }
                 let socket = self.socket(slot);
                 socket.fd = fd;
@@ -341,7 +384,11 @@ impl Kernel for Epoll {
 
     fn cancel(&mut self, kind: RequestKind, slot: u32) {
         let socket = self.socket(slot);
-        let is_active = if kind == RequestKind::Connect { &mut socket.is_connecting } else { &mut socket.is_receiving };
+        let is_active = if kind == RequestKind::Connect {
+            &mut socket.is_connecting
+        } else {
+            &mut socket.is_receiving
+        };
         if std::mem::take(is_active) {
             self.complete(kind, slot, -libc::ECANCELED);
             self.update_interest(slot);
@@ -385,7 +432,8 @@ impl Kernel for Epoll {
 
     fn reap(&mut self, buffers: &mut BufferPool, completions: &mut Vec<Completion>) {
         let mut events = std::mem::take(&mut self.events);
-        // Divide the receive buffers evenly among the ready sockets. The capacity of `events` is the number of buffers.
+        // Divide the receive buffers evenly among the ready sockets. The capacity of `events` is
+        // the number of buffers.
         let max_buffers = events.capacity() / events.len().max(1);
         for event in events.drain(..) {
             let (kind, slot) = decode_tag(event.data.u64());
@@ -396,7 +444,8 @@ impl Kernel for Epoll {
                     let socket = self.socket(slot);
                     if flags != EventFlags::IN && std::mem::take(&mut socket.is_connecting) {
                         // SAFETY: the descriptor stays open while a connect is in flight.
-                        let result = sockopt::socket_error(unsafe { borrow_fd(socket.fd) }).and_then(|result| result);
+                        let result = sockopt::socket_error(unsafe { borrow_fd(socket.fd) })
+                            .and_then(|result| result);
                         let result = result.map_or_else(|error| -error.raw_os_error(), |()| 0);
                         self.complete(RequestKind::Connect, slot, result);
                         self.update_interest(slot);
@@ -410,7 +459,13 @@ impl Kernel for Epoll {
                     }
                 }
                 RequestKind::Datagrams => {
-                    self.completions.push(Completion { kind, slot, result: 0, has_more: true, buffer_id: None });
+                    self.completions.push(Completion {
+                        kind,
+                        slot,
+                        result: 0,
+                        has_more: true,
+                        buffer_id: None,
+                    });
                 }
                 _ => {} // A waker event needs no handling.
             }

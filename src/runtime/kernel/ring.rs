@@ -1,5 +1,5 @@
-//! The io_uring backend. One ring serves the sockets, the log writes and the waker of one thread. A single system call submits
-//! all queued requests and waits for completions.
+//! The io_uring backend. One ring serves the sockets, the log writes and the waker of one thread. A
+//! single system call submits all queued requests and waits for completions.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -15,25 +15,29 @@ use super::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
 
-/// The length of the submission queue. A full queue costs an extra system call; this length suffices for a turn that serves 200
-/// connections.
+/// The length of the submission queue. A full queue costs an extra system call; this length
+/// suffices for a turn that serves 200 connections.
 const SQ_ENTRIES: u32 = 256;
 
-/// The length of the completion queue. The queue is large because an event with thousands of watchers causes thousands of sends,
-/// which complete during submission. On overflow the kernel loses no completions, but allocates memory for each extra completion.
+/// The length of the completion queue. The queue is large because an event with thousands of
+/// watchers causes thousands of sends, which complete during submission. On overflow the kernel
+/// loses no completions, but allocates memory for each extra completion.
 const CQ_ENTRIES: u32 = 2048;
 
-/// The time, in microseconds, after which any completion ends the loop's sleep, even the completion of a small send. This bounds
-/// the delay of other events when a send unexpectedly blocks. The value exceeds the kernel's timer tick, because a shorter time
-/// would reprogram the hardware timer before every sleep.
+/// The time, in microseconds, after which any completion ends the loop's sleep, even the completion
+/// of a small send. This bounds the delay of other events when a send unexpectedly blocks. The
+/// value exceeds the kernel's timer tick, because a shorter time would reprogram the hardware timer
+/// before every sleep.
 const MIN_WAIT_US: u32 = 5_000;
 
-/// The size of the submission and completion queues: 64 bytes per request, 16 per completion, and two pages of headers.
+/// The size of the submission and completion queues: 64 bytes per request, 16 per completion, and
+/// two pages of headers.
 const QUEUE_BYTES: usize = SQ_ENTRIES as usize * 64 + CQ_ENTRIES as usize * 16 + 8192;
 
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
 
-/// Returns the bytes of memory that a loop with `count` receive buffers locks: the buffers and both io_uring queues.
+/// Returns the bytes of memory that a loop with `count` receive buffers locks: the buffers and both
+/// io_uring queues.
 pub const fn footprint(count: u16) -> usize {
     BufferPool::footprint(count) + QUEUE_BYTES
 }
@@ -45,10 +49,12 @@ pub fn probe() -> io::Result<()> {
     buffers.register(&ring.ring)
 }
 
-/// Returns the optional kernel features that speed up an event loop. Each entry holds the feature's name, the first Linux release
-/// that has it, and whether this machine has it.
+/// Returns the optional kernel features that speed up an event loop. Each entry holds the feature's
+/// name, the first Linux release that has it, and whether this machine has it.
 pub fn optional_features() -> [(&'static str, &'static str, bool); 2] {
-    let has_min_timeout = full_featured_builder().build(SQ_ENTRIES).map(|ring| ring.params().is_feature_min_timeout());
+    let has_min_timeout = full_featured_builder()
+        .build(SQ_ENTRIES)
+        .map(|ring| ring.params().is_feature_min_timeout());
     [
         ("completions without interrupts", "6.1", has_min_timeout.is_ok()),
         ("waits for several completions", "6.12", has_min_timeout.unwrap_or(false)),
@@ -59,10 +65,11 @@ pub struct Ring {
     ring: IoUring,
     /// The number of requests whose final completion has not been reaped.
     pending_requests: usize,
-    /// The number of sends with `is_small` set since the last `reap`. They are expected to complete during submission.
+    /// The number of sends with `is_small` set since the last `reap`. They are expected to complete
+    /// during submission.
     small_send_count: usize,
-    /// Whether the kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12). With that feature, a wait for several completions ends
-    /// with the first completion once a minimum time has passed.
+    /// Whether the kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12). With that feature, a
+    /// wait for several completions ends with the first completion once a minimum time has passed.
     has_min_timeout: bool,
     waker: Arc<LoopWaker>,
     /// The buffer into which the kernel reads the waker's eventfd counter.
@@ -99,7 +106,8 @@ impl Ring {
     }
 
     /// # Safety
-    /// The memory that the request points to must stay in place until its last completion has been reaped.
+    /// The memory that the request points to must stay in place until its last completion has been
+    /// reaped.
     unsafe fn push(&mut self, entry: &squeue::Entry) {
         self.pending_requests += 1;
         // SAFETY: the caller keeps the request's memory valid.
@@ -109,7 +117,8 @@ impl Ring {
     }
 
     fn arm_waker(&mut self) {
-        let entry = opcode::Read::new(Fd(self.waker.fd()), (&raw mut *self.wake_count).cast(), 8).build();
+        let entry =
+            opcode::Read::new(Fd(self.waker.fd()), (&raw mut *self.wake_count).cast(), 8).build();
         // SAFETY: nothing else accesses `wake_count`, and its box lives until the ring is drained.
         unsafe { self.push(&entry.user_data(encode_tag(RequestKind::Wake, 0))) };
     }
@@ -117,7 +126,8 @@ impl Ring {
     fn wait(&mut self, count: usize, min_wait_us: u32, timeout: Nanos) {
         self.counters.syscalls.add(1);
         self.counters.sleeps.add(1);
-        let timespec = Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
+        let timespec =
+            Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
         let args = SubmitArgs::new().min_wait_usec(min_wait_us);
         let submitter = self.ring.submitter();
         check_enter(match timeout {
@@ -132,23 +142,35 @@ impl Kernel for Ring {
     unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request) {
         let fd = Fd(fd);
         let (kind, entry) = match request {
-            Request::Accept => (RequestKind::Accept, opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build()),
-            Request::Receive => (RequestKind::Receive, opcode::RecvMulti::new(fd, GROUP_ID).build()),
+            Request::Accept => (
+                RequestKind::Accept,
+                opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build(),
+            ),
+            Request::Receive => {
+                (RequestKind::Receive, opcode::RecvMulti::new(fd, GROUP_ID).build())
+            }
             Request::Datagrams => {
                 let events = libc::EPOLLIN | libc::EPOLLEXCLUSIVE;
                 (RequestKind::Datagrams, opcode::PollAdd::new(fd, events as u32).build())
             }
             Request::Send { buf, len, is_small } => {
                 self.small_send_count += usize::from(is_small);
-                (RequestKind::Send, opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build())
+                (
+                    RequestKind::Send,
+                    opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build(),
+                )
             }
-            Request::SendVectored { message } => {
-                (RequestKind::Send, opcode::SendMsg::new(fd, message).flags(SEND_FLAGS as u32).build())
-            }
+            Request::SendVectored { message } => (
+                RequestKind::Send,
+                opcode::SendMsg::new(fd, message).flags(SEND_FLAGS as u32).build(),
+            ),
             Request::Connect { address } => {
                 // SAFETY: the caller keeps `address` valid.
                 let address = unsafe { &*address };
-                (RequestKind::Connect, opcode::Connect::new(fd, address.as_ptr(), address.len()).build())
+                (
+                    RequestKind::Connect,
+                    opcode::Connect::new(fd, address.as_ptr(), address.len()).build(),
+                )
             }
             Request::Read { buf, len, offset } => {
                 (RequestKind::Disk, opcode::Read::new(fd, buf, len as u32).offset(offset).build())
@@ -156,9 +178,10 @@ impl Kernel for Ring {
             Request::Write { buf, len, offset } => {
                 (RequestKind::Disk, opcode::Write::new(fd, buf, len as u32).offset(offset).build())
             }
-            Request::WriteVectored { iovecs, count, offset } => {
-                (RequestKind::Disk, opcode::Writev::new(fd, iovecs, count as u32).offset(offset).build())
-            }
+            Request::WriteVectored { iovecs, count, offset } => (
+                RequestKind::Disk,
+                opcode::Writev::new(fd, iovecs, count as u32).offset(offset).build(),
+            ),
         };
         // SAFETY: the caller keeps the request's memory valid.
         unsafe { self.push(&entry.user_data(encode_tag(kind, slot))) };
@@ -182,8 +205,9 @@ impl Kernel for Ring {
     }
 
     fn poll(&mut self) {
-        let has_work =
-            |queue: io_uring::SubmissionQueue<'_>| !queue.is_empty() || queue.taskrun() || queue.cq_overflow();
+        let has_work = |queue: io_uring::SubmissionQueue<'_>| {
+            !queue.is_empty() || queue.taskrun() || queue.cq_overflow()
+        };
         if has_work(self.ring.submission()) {
             self.submit();
         }
@@ -193,15 +217,17 @@ impl Kernel for Ring {
         self.wait(1, 0, timeout);
     }
 
-    /// Waits for `small_send_count + 1` completions, so that small sends alone do not wake the loop. This saves one system call
-    /// and one loop iteration per message. If such a send blocks because the receiver's buffers are full, the next event is
-    /// delayed by at most `MIN_WAIT_US`.
+    /// Waits for `small_send_count + 1` completions, so that small sends alone do not wake the
+    /// loop. This saves one system call and one loop iteration per message. If such a send blocks
+    /// because the receiver's buffers are full, the next event is delayed by at most `MIN_WAIT_US`.
     fn park_ignoring_small_sends(&mut self, timeout: Nanos) {
         match self.small_send_count {
             0 => self.park(timeout),
-            // Each send that blocks can delay one event. Park normally if there are very many sends, or if the kernel cannot
-            // bound that delay.
-            small_send_count if !self.has_min_timeout || small_send_count > SQ_ENTRIES as usize => self.park(timeout),
+            // Each send that blocks can delay one event. Park normally if there are very many
+            // sends, or if the kernel cannot bound that delay.
+            small_send_count if !self.has_min_timeout || small_send_count > SQ_ENTRIES as usize => {
+                self.park(timeout)
+            }
             small_send_count => self.wait(1 + small_send_count, MIN_WAIT_US, timeout),
         }
     }
@@ -220,7 +246,13 @@ impl Kernel for Ring {
             let has_more = cqueue::more(flags);
             self.pending_requests -= usize::from(!has_more);
             was_woken |= kind == RequestKind::Wake && result != -libc::ECANCELED;
-            completions.push(Completion { kind, slot, result, has_more, buffer_id: cqueue::buffer_select(flags) });
+            completions.push(Completion {
+                kind,
+                slot,
+                result,
+                has_more,
+                buffer_id: cqueue::buffer_select(flags),
+            });
         }
         if was_woken {
             self.arm_waker();
@@ -231,7 +263,8 @@ impl Kernel for Ring {
         let mut completions = Vec::new();
         let mut unused_buffers = BufferPool::new(1);
         while self.pending_requests > 0 {
-            // Cancel in every iteration, because a cancellation misses requests that start while it runs.
+            // Cancel in every iteration, because a cancellation misses requests that start while it
+            // runs.
             let cancel = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();
             // SAFETY: the request contains no pointers.
             unsafe { self.push(&cancel.user_data(encode_tag(RequestKind::Ignored, 0))) };
@@ -255,12 +288,15 @@ fn full_featured_builder() -> io_uring::Builder {
     options
 }
 
-/// Checks the result of `io_uring_enter`. An interrupt, a timeout or a busy kernel is harmless, because unsubmitted requests stay
-/// queued. Any other error is a bug in this program.
+/// Checks the result of `io_uring_enter`. An interrupt, a timeout or a busy kernel is harmless,
+/// because unsubmitted requests stay queued. Any other error is a bug in this program.
 fn check_enter(result: io::Result<usize>) {
     let Err(e) = result else { return };
     let harmless_errors = [libc::EINTR, libc::ETIME, libc::EBUSY, libc::EAGAIN];
-    assert!(e.raw_os_error().is_some_and(|code| harmless_errors.contains(&code)), "io_uring_enter failed: {e}");
+    assert!(
+        e.raw_os_error().is_some_and(|code| harmless_errors.contains(&code)),
+        "io_uring_enter failed: {e}"
+    );
 }
 
 #[cfg(test)]
@@ -286,7 +322,11 @@ mod tests {
         let byte = [1];
         // SAFETY: `full_socket` and `byte` outlive the call to `drain`, which ends the request.
         unsafe {
-            ring.enqueue(full_socket.as_raw_fd(), 0, Request::Send { buf: byte.as_ptr(), len: 1, is_small: true });
+            ring.enqueue(
+                full_socket.as_raw_fd(),
+                0,
+                Request::Send { buf: byte.as_ptr(), len: 1, is_small: true },
+            );
         }
         assert!(waker.try_sleep());
         waker.wake();
@@ -296,7 +336,10 @@ mod tests {
         let mut completions = Vec::new();
         ring.reap(&mut BufferPool::new(1), &mut completions);
         ring.drain();
-        assert_eq!(completions.iter().map(|completion| completion.kind).collect::<Vec<_>>(), [RequestKind::Wake]);
+        assert_eq!(
+            completions.iter().map(|completion| completion.kind).collect::<Vec<_>>(),
+            [RequestKind::Wake]
+        );
         assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
     }
 }

@@ -13,8 +13,9 @@ use rustix::io::{Errno, pread, pwrite, pwritev};
 use super::{Completion, Request, RequestKind};
 use crate::waker::LoopWaker;
 
-/// The number of disk threads, which limits how many reads and writes run at once. Further jobs wait in a queue. A checkpoint
-/// keeps up to eight writes in flight, so four threads remain for the log.
+/// The number of disk threads, which limits how many reads and writes run at once. Further jobs
+/// wait in a queue. A checkpoint keeps up to eight writes in flight, so four threads remain for the
+/// log.
 const WORKER_COUNT: usize = 12;
 
 pub struct Job {
@@ -23,8 +24,8 @@ pub struct Job {
     pub request: Request,
 }
 
-// SAFETY: by the contract of `Kernel::enqueue`, the file and the memory stay valid until the job completes. Nothing else accesses
-// the memory.
+// SAFETY: by the contract of `Kernel::enqueue`, the file and the memory stay valid until the job
+// completes. Nothing else accesses the memory.
 unsafe impl Send for Job {}
 
 #[derive(Default)]
@@ -113,21 +114,36 @@ impl Job {
         let file = unsafe { BorrowedFd::borrow_raw(self.fd) };
         let attempt = || match self.request {
             // SAFETY: the buffer stays valid until the job completes, and nothing else accesses it.
-            Request::Read { buf, len, offset } => pread(file, unsafe { slice::from_raw_parts_mut(buf, len) }, offset),
-            // SAFETY: the buffer stays valid and unmodified until the job completes.
-            Request::Write { buf, len, offset } => pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset),
-            // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice` has the layout of `iovec`.
-            Request::WriteVectored { iovecs, count, offset } => {
-                pwritev(file, unsafe { slice::from_raw_parts(iovecs.cast::<IoSlice<'_>>(), count) }, offset)
+            Request::Read { buf, len, offset } => {
+                pread(file, unsafe { slice::from_raw_parts_mut(buf, len) }, offset)
             }
+            // SAFETY: the buffer stays valid and unmodified until the job completes.
+            Request::Write { buf, len, offset } => {
+                pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset)
+            }
+            // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice` has
+            // the layout of `iovec`.
+            Request::WriteVectored { iovecs, count, offset } => pwritev(
+                file,
+                unsafe { slice::from_raw_parts(iovecs.cast::<IoSlice<'_>>(), count) },
+                offset,
+            ),
             _ => unreachable!("the workers receive only file requests"),
         };
         let result = loop {
             match attempt() {
                 Err(Errno::INTR) => {}
-                result => break result.map_or_else(|error| -error.raw_os_error(), |bytes| bytes as i32),
+                result => {
+                    break result.map_or_else(|error| -error.raw_os_error(), |bytes| bytes as i32);
+                }
             }
         };
-        Completion { kind: RequestKind::Disk, slot: self.slot, result, has_more: false, buffer_id: None }
+        Completion {
+            kind: RequestKind::Disk,
+            slot: self.slot,
+            result,
+            has_more: false,
+            buffer_id: None,
+        }
     }
 }

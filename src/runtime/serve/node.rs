@@ -58,7 +58,8 @@ pub struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Creates the stages and the doors. Also returns the admin port's channels to the `order` stage.
+    /// Creates the stages and the doors. Also returns the admin port's channels to the `order`
+    /// stage.
     pub fn build(
         config: &'a Config,
         storage: Storage,
@@ -67,7 +68,8 @@ impl<'a> Node<'a> {
         let Storage { dir, mut disk, params, journal } = storage;
         if !dir.uses_direct_io() {
             tracing::warn!(
-                "O_DIRECT is not available in the data directory. Writes are as durable without it, but slower"
+                "O_DIRECT is not available in the data directory. Writes are as durable without \
+                 it, but slower"
             );
         }
         let memory_budget = config.memory_limit.unwrap_or_else(budget::default);
@@ -81,7 +83,16 @@ impl<'a> Node<'a> {
             if from == to { noop_waker() } else { wakers[to].clone() }
         };
         let (mut core, edge_channels, admin_channels) = tracing::error_span!("recovery")
-            .in_scope(|| CoreStages::with_wakers(clock::now(), journal, &mut disk, &tuning, edge_count, channel_waker))
+            .in_scope(|| {
+                CoreStages::with_wakers(
+                    clock::now(),
+                    journal,
+                    &mut disk,
+                    &tuning,
+                    edge_count,
+                    channel_waker,
+                )
+            })
             .map_err(|error| journal_error(config, error))?;
 
         let dir_key = dir.key()?.map(Arc::new);
@@ -91,7 +102,8 @@ impl<'a> Node<'a> {
         core.order.volume().checkpoints.memory_budget_bytes.set(memory_budget);
         let pacer = dir.pacer.get_or_init(|| core.order.volume().pacer.clone());
         pacer.is_disabled.store(!config.paces_background_io, Ordering::Relaxed);
-        disk_space::watch(config, dir.clone(), params, core.order.volume()).map_err(StartError::Thread)?;
+        disk_space::watch(config, dir.clone(), params, core.order.volume())
+            .map_err(StartError::Thread)?;
 
         let mover = match &config.move_config {
             Some(move_config) => Some(PreparedMover::new(move_config, edge_count, new_waker()?)?),
@@ -108,29 +120,55 @@ impl<'a> Node<'a> {
         let edges = build_edges(edge_channels, &balancers, core.order.replica(), &doors, &account);
         core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
         let edge_counters = edges.iter().map(Edge::counters).collect();
-        doors.set_node_metrics(&Arc::new(metric_sources::node_metrics(&core.order, &core.peers, edge_counters)));
+        doors.set_node_metrics(&Arc::new(metric_sources::node_metrics(
+            &core.order,
+            &core.peers,
+            edge_counters,
+        )));
 
         let doors = Arc::new(doors);
         let counters = loops.iter().map(|_| Arc::default()).collect();
-        let node =
-            Node { config, security, dir, dir_key, core, edges, balancers, doors, account, mover, wakers, counters };
+        let node = Node {
+            config,
+            security,
+            dir,
+            dir_key,
+            core,
+            edges,
+            balancers,
+            doors,
+            account,
+            mover,
+            wakers,
+            counters,
+        };
         Ok((node, admin_channels))
     }
 
     /// Connects the admin port to the stages.
-    pub fn admin_backend(&mut self, channels: AdminChannels, token: Token, runtime: Runtime) -> admin::Backend {
-        let (mailbox, peer_mailbox) = admin::Mailbox::open(self.waker(Endpoint::Stage(Stage::Peer)));
+    pub fn admin_backend(
+        &mut self,
+        channels: AdminChannels,
+        token: Token,
+        runtime: Runtime,
+    ) -> admin::Backend {
+        let (mailbox, peer_mailbox) =
+            admin::Mailbox::open(self.waker(Endpoint::Stage(Stage::Peer)));
         self.core.peers.set_mailbox(peer_mailbox);
         let Security { tls, peer_secrets, reload_errors } = &self.security;
         let order_waker = self.waker(Endpoint::Stage(Stage::Order));
-        let peer_client =
-            admin::PeerClient { keys: tls.clone(), secrets: peer_secrets.clone(), key: self.dir_key.clone() };
+        let peer_client = admin::PeerClient {
+            keys: tls.clone(),
+            secrets: peer_secrets.clone(),
+            key: self.dir_key.clone(),
+        };
         let latencies = self.edges.iter().flat_map(Edge::latencies).collect();
         admin::Backend {
             node_client: admin::NodeClient::new(channels.requests, channels.responses, order_waker),
             doors: self.doors.clone(),
             wakers: self.wakers.clone(),
-            metrics_sources: self.metrics_sources(metric_sources::channel_metrics(channels.depths), runtime),
+            metrics_sources: self
+                .metrics_sources(metric_sources::channel_metrics(channels.depths), runtime),
             downloads: Arc::default(),
             tls: tls.clone(),
             permissions: self.config.permissions.clone(),
@@ -141,7 +179,9 @@ impl<'a> Node<'a> {
             trackers: RefCell::new(metric_sources::latency_trackers(latencies, &self.core.order)),
             peer_client,
             mailbox: RefCell::new(Some(mailbox)),
-            connections: admin::ConnectionLister::new(self.edges.iter().map(Edge::admin_handle).collect()),
+            connections: admin::ConnectionLister::new(
+                self.edges.iter().map(Edge::admin_handle).collect(),
+            ),
             mover: self.mover.as_ref().map(|mover| mover.mailbox.clone()),
             notify_ready: true,
             exit_on_removal: self.config.exit_on_removal,
@@ -149,10 +189,20 @@ impl<'a> Node<'a> {
         }
     }
 
-    fn metrics_sources(&self, channel_metrics: MetricsSource, runtime: Runtime) -> Vec<MetricsSource> {
+    fn metrics_sources(
+        &self,
+        channel_metrics: MetricsSource,
+        runtime: Runtime,
+    ) -> Vec<MetricsSource> {
         let process_metrics: MetricsSource = Box::new(metric_sources::write_process_metrics);
-        let mut sources = vec![process_metrics, metric_sources::memory_metrics(self.account.clone())];
-        sources.extend(self.edges.iter().enumerate().map(|(index, edge)| metric_sources::edge_metrics(index, edge)));
+        let mut sources =
+            vec![process_metrics, metric_sources::memory_metrics(self.account.clone())];
+        sources.extend(
+            self.edges
+                .iter()
+                .enumerate()
+                .map(|(index, edge)| metric_sources::edge_metrics(index, edge)),
+        );
         sources.push(metric_sources::order_metrics(&self.core.order));
         sources.push(metric_sources::peer_metrics(&self.core.peers));
         sources.push(channel_metrics);
@@ -164,7 +214,12 @@ impl<'a> Node<'a> {
                 &[],
                 u64::from(runtime != Runtime::Epoll),
             );
-            writer.gauge("direct_io", "1 if the node's files bypass the page cache.", &[], u64::from(is_direct));
+            writer.gauge(
+                "direct_io",
+                "1 if the node's files bypass the page cache.",
+                &[],
+                u64::from(is_direct),
+            );
         }));
         for (spec, counters) in self.config.loops.iter().zip(&self.counters) {
             sources.push(metric_sources::loop_metrics(spec.name.clone(), counters.clone()));
@@ -184,24 +239,32 @@ impl<'a> Node<'a> {
             setups[Endpoint::Edge(index).loop_index(loops)].balancer = balancer;
         }
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
-        let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).enumerate().collect();
-        // Loops stop in the order in which they were started. The loop that runs the `order` stage must stop first, because that
-        // stage needs the other loops to transfer leadership.
+        let mut start_order: Vec<_> =
+            loops.iter().zip(setups).zip(stage_groups).enumerate().collect();
+        // Loops stop in the order in which they were started. The loop that runs the `order` stage
+        // must stop first, because that stage needs the other loops to transfer leadership.
         start_order.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
         let mut threads = LoopThreads::new(runtime);
         for (index, ((spec, setup), stages)) in start_order {
             let tls = self.security.tls.clone();
             let counters = setup.counters.clone();
             // Only the first loops have an edge. The others have no client connections.
-            let handshake_budget = self.account.handshake_budgets.get(index).cloned().unwrap_or_default();
-            threads.spawn(spec, setup, move || TlsLayer::new(stages, tls, counters, handshake_budget), exit_result)?;
+            let handshake_budget =
+                self.account.handshake_budgets.get(index).cloned().unwrap_or_default();
+            threads.spawn(
+                spec,
+                setup,
+                move || TlsLayer::new(stages, tls, counters, handshake_budget),
+                exit_result,
+            )?;
         }
         Ok(threads)
     }
 
     /// Starts the doors' workers, the mover, and the thread that prefaults memory.
     fn start_helper_threads(&mut self) -> io::Result<()> {
-        let edge_wakers: Vec<_> = (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
+        let edge_wakers: Vec<_> =
+            (0..self.edges.len()).map(|index| self.waker(Endpoint::Edge(index))).collect();
         for mut worker in self.doors.workers() {
             let wakers = edge_wakers.clone();
             let pacer = self.core.order.volume().pacer.clone();
@@ -222,11 +285,21 @@ impl<'a> Node<'a> {
         memory::start_prefault_thread()
     }
 
-    fn loop_setup(&self, index: usize, runtime: Runtime, listeners: &Listeners) -> io::Result<LoopSetup> {
+    fn loop_setup(
+        &self,
+        index: usize,
+        runtime: Runtime,
+        listeners: &Listeners,
+    ) -> io::Result<LoopSetup> {
         let spec = &self.config.loops[index];
-        // The first edge accepts all client connections, and its `Balancer` distributes them. Every edge receives datagrams.
+        // The first edge accepts all client connections, and its `Balancer` distributes them. Every
+        // edge receives datagrams.
         let accepts = |listener: Listener| {
-            let owner = if listener == Listener::PEERS { Endpoint::Stage(Stage::Peer) } else { Endpoint::Edge(0) };
+            let owner = if listener == Listener::PEERS {
+                Endpoint::Stage(Stage::Peer)
+            } else {
+                Endpoint::Edge(0)
+            };
             owner.loop_index(&self.config.loops) == index
         };
         Ok(LoopSetup {
@@ -239,7 +312,11 @@ impl<'a> Node<'a> {
             dir: (spec.runs(Stage::Store) || spec.runs(Stage::Storage)).then(|| self.dir.clone()),
             counters: self.counters[index].clone(),
             buffer_count: start::buffer_count(runtime, self.config.loops.len()),
-            busy_poll: if spec.stages == [Stage::Storage] { Nanos(0) } else { self.config.busy_poll },
+            busy_poll: if spec.stages == [Stage::Storage] {
+                Nanos(0)
+            } else {
+                self.config.busy_poll
+            },
             ..LoopSetup::new(self.wakers[index].clone())
         })
     }
@@ -259,40 +336,51 @@ fn new_waker() -> Result<Arc<LoopWaker>, StartError> {
 }
 
 fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
-    let mut tuning = Tuning { seed: random(), order: OrderLimits::from_params(params), ..Tuning::default() };
+    let mut tuning =
+        Tuning { seed: random(), order: OrderLimits::from_params(params), ..Tuning::default() };
     tuning.timing.heartbeat = config.heartbeat;
     tuning.timing.election_timeout = config.election_timeout;
     // A write must outlast an election that needs several rounds.
-    tuning.order.proposal_timeout.0 = tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);
+    tuning.order.proposal_timeout.0 =
+        tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);
     tuning.timing.lease = config.lease_reads;
     tuning.level_cap = config.hold_feature_level;
     tuning.kv_auto_compaction = config.kv_auto_compact.then_some(u64::MAX);
     budget::apply(memory_budget, &mut tuning);
     tuning.checkpoints.sleep = sleep;
     tuning.order.replay_bytes = config.replay_bytes.unwrap_or(tuning.order.replay_bytes);
-    tuning.order.work_limits =
-        config.atomic_records_max.map(|atomic_records_max| WorkLimits { atomic_records_max, ..WorkLimits::default() });
+    tuning.order.work_limits = config
+        .atomic_records_max
+        .map(|atomic_records_max| WorkLimits { atomic_records_max, ..WorkLimits::default() });
     tuning
 }
 
-/// Logs an error if the cluster's membership records a key for this node that differs from `key`, the key in the data directory.
-/// Other members will then reject this node.
+/// Logs an error if the cluster's membership records a key for this node that differs from `key`,
+/// the key in the data directory. Other members will then reject this node.
 fn check_directory_key(replica: &Replica, key: Option<&DirKey>) {
     let member_id = replica.member_id();
     let fingerprint = key.map(DirKey::fingerprint);
-    if replica.keys().iter().any(|(member, key)| *member == member_id && Some(*key) != fingerprint) {
+    if replica.keys().iter().any(|(member, key)| *member == member_id && Some(*key) != fingerprint)
+    {
         tracing::error!(
-            "the configuration records another key for this data directory, so other members will reject this node: restore \
-             its file `key` from a copy, or format a new directory and replace the member"
+            "the configuration records another key for this data directory, so other members will \
+             reject this node: restore its file `key` from a copy, or format a new directory and \
+             replace the member"
         );
     }
 }
 
-fn configure_peers(peers: &mut Peers, config: &Config, security: &Security) -> Result<(), StartError> {
+fn configure_peers(
+    peers: &mut Peers,
+    config: &Config,
+    security: &Security,
+) -> Result<(), StartError> {
     if let Some(secrets) = &security.peer_secrets {
         peers.set_secrets(secrets.clone());
     }
-    if let Some((_, address)) = config.listen.iter().find(|(listener, _)| *listener == Listener::PEERS) {
+    if let Some((_, address)) =
+        config.listen.iter().find(|(listener, _)| *listener == Listener::PEERS)
+    {
         peers.set_listen_port(address.port());
     }
     peers.set_resolver(Box::new(Resolver::start().map_err(StartError::Thread)?));
@@ -309,7 +397,8 @@ fn configure_peers(peers: &mut Peers, config: &Config, security: &Security) -> R
 
 fn open_doors(config: &Config, host: &Host) -> Result<Servers, StartError> {
     // A Unix socket has no IP address, so the doors see it as a loopback listener.
-    let unix_listeners = config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
+    let unix_listeners =
+        config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
     let listeners: Vec<_> = config.listen.iter().copied().chain(unix_listeners).collect();
     Ok(Servers::open(&config.doors, &listeners, host)?)
 }
@@ -323,8 +412,12 @@ fn build_edges(
 ) -> Vec<Edge> {
     let build_edge = |(index, channels): (usize, EdgeChannels)| {
         let origin = Origin::new(replica.node_id(), index as u8, replica.boot());
-        let limits = ConnectionLimits { connections_max: balancers[index].connections_max(), ..Default::default() };
-        let mut edge = Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), channels);
+        let limits = ConnectionLimits {
+            connections_max: balancers[index].connections_max(),
+            ..Default::default()
+        };
+        let mut edge =
+            Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), channels);
         edge.set_account(account.clone(), index);
         edge
     };

@@ -19,13 +19,16 @@ pub struct Security {
 }
 
 impl Security {
-    /// Loads the certificates and secrets. Also starts the thread that reloads them and runs `other_reloaders`.
+    /// Loads the certificates and secrets. Also starts the thread that reloads them and runs
+    /// `other_reloaders`.
     pub fn load(config: &Config, other_reloaders: Vec<Reloader>) -> Result<Security, StartError> {
         let tls = KeyRing::open(config)?;
         let mut reloaders: Vec<Reloader> = tls.iter().map(|tls| tls.reloader(config)).collect();
         reloaders.extend(other_reloaders);
         let peer_secrets = start::load_secrets(config)?;
-        reloaders.extend(peer_secrets.as_ref().and_then(|secrets| start::secrets_reloader(config, secrets)));
+        reloaders.extend(
+            peer_secrets.as_ref().and_then(|secrets| start::secrets_reloader(config, secrets)),
+        );
         let reload_errors = reload::watch(reloaders).map_err(StartError::Thread)?;
         Ok(Security { tls, peer_secrets, reload_errors })
     }

@@ -1,5 +1,5 @@
-//! A cluster of `quorate serve` processes that listen on the loopback address and use TLS. The processes end when the search
-//! exits.
+//! A cluster of `quorate serve` processes that listen on the loopback address and use TLS. The
+//! processes end when the search exits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,21 +21,23 @@ use testkit::{Server, TempDir, TlsConfig};
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
-/// The node that has no admin permissions configured, so its admin port requires the admin token. The other nodes require the
-/// operator's certificate.
+/// The node that has no admin permissions configured, so its admin port requires the admin token.
+/// The other nodes require the operator's certificate.
 const TOKEN_AUTH_NODE: u8 = 1;
 
-/// How long to wait for the cluster to start, or for all members to return snapshots at the same index.
+/// How long to wait for the cluster to start, or for all members to return snapshots at the same
+/// index.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time limit for sending the remaining output of a closed connection. It also limits the time to connect.
+/// The time limit for sending the remaining output of a closed connection. It also limits the time
+/// to connect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct ProcessCluster {
     servers: Vec<Server>,
     dir: TempDir,
-    /// The TLS configuration of a client without a certificate. `operator_tls` has the operator's certificate, and `member_tls`
-    /// has the certificate of the last initial member.
+    /// The TLS configuration of a client without a certificate. `operator_tls` has the operator's
+    /// certificate, and `member_tls` has the certificate of the last initial member.
     pub anonymous_tls: TlsConfig,
     operator_tls: TlsConfig,
     member_tls: TlsConfig,
@@ -45,7 +47,10 @@ pub struct ProcessCluster {
 }
 
 fn set_admin_permissions(server: &mut Server) {
-    server.set("admin-viewers", "anybody").set("admin-operators", "CN=operator").set("admin-readers", "CN=operator");
+    server
+        .set("admin-viewers", "anybody")
+        .set("admin-operators", "CN=operator")
+        .set("admin-readers", "CN=operator");
 }
 
 /// Whether all output of a connection has been passed to the kernel.
@@ -55,9 +60,11 @@ fn is_output_sent(socket: &Socket, buffers: &Buffers) -> bool {
 }
 
 impl ProcessCluster {
-    /// Starts the nodes in a new directory next to `program`, and waits until the membership lists the public key of each node.
+    /// Starts the nodes in a new directory next to `program`, and waits until the membership lists
+    /// the public key of each node.
     pub fn new(program: &Path, settings: &Settings) -> Result<ProcessCluster> {
-        let program = program.canonicalize().with_context(|| format!("cannot find {}", program.display()))?;
+        let program =
+            program.canonicalize().with_context(|| format!("cannot find {}", program.display()))?;
         let dir = TempDir::new_in(program.parent().context("the program is not a file")?);
         fs::write(dir.join("peer.secret"), &settings.peer_secret)?;
         fs::write(dir.join("doors.toml"), &settings.doors_toml)?;
@@ -92,7 +99,11 @@ impl ProcessCluster {
         };
         cluster.retry("record the keys of its members", |cluster| {
             let status = cluster.request(2, "GET /status")?.json();
-            status["members"].as_array()?.iter().all(|member| member["key"].is_string()).then_some(())
+            status["members"]
+                .as_array()?
+                .iter()
+                .all(|member| member["key"].is_string())
+                .then_some(())
         })?;
         Ok(cluster)
     }
@@ -111,12 +122,17 @@ impl ProcessCluster {
         anyhow!("{error:#}\nThe data and the logs are in {}", self.dir.path().display())
     }
 
-    /// Sends a request to the node's admin port as the operator. `call` is the method and the path, such as `GET /status`.
+    /// Sends a request to the node's admin port as the operator. `call` is the method and the path,
+    /// such as `GET /status`.
     fn request(&self, node: u8, call: &str) -> Option<Response> {
         http::request(self.address(node, Port::Admin), Some(&self.operator_tls), call, "", b"")
     }
 
-    fn retry<T>(&mut self, description: &str, attempt: impl Fn(&ProcessCluster) -> Option<T>) -> Result<T> {
+    fn retry<T>(
+        &mut self,
+        description: &str,
+        attempt: impl Fn(&ProcessCluster) -> Option<T>,
+    ) -> Result<T> {
         let deadline = self.now() + TIMEOUT;
         while self.now() < deadline {
             if let Some(result) = attempt(self) {
@@ -127,8 +143,8 @@ impl ProcessCluster {
         Err(anyhow!("the cluster did not {description} within {TIMEOUT:?}"))
     }
 
-    /// Reads from and writes to a connection's socket. Removes a closed connection once its output is sent or `LINGER_TIMEOUT`
-    /// has passed.
+    /// Reads from and writes to a connection's socket. Removes a closed connection once its output
+    /// is sent or `LINGER_TIMEOUT` has passed.
     fn transfer(&mut self, conn: Conn) {
         let now = self.now();
         let Some((socket, buffers)) = self.links.get_mut(&conn) else { return };
@@ -159,8 +175,9 @@ impl Cluster for ProcessCluster {
 
     fn wait(&mut self, duration: Duration) -> Result<()> {
         std::thread::sleep(duration);
-        let is_busy =
-            |(socket, buffers): &(Socket, Buffers)| buffers.closed_at.is_some() || !is_output_sent(socket, buffers);
+        let is_busy = |(socket, buffers): &(Socket, Buffers)| {
+            buffers.closed_at.is_some() || !is_output_sent(socket, buffers)
+        };
         let busy_conns = self.links.iter().filter(|(_, link)| is_busy(link)).map(|(conn, _)| *conn);
         Vec::from_iter(busy_conns).into_iter().for_each(|conn| self.transfer(conn));
         self.servers.iter_mut().try_for_each(Server::check)
@@ -211,18 +228,23 @@ impl Cluster for ProcessCluster {
     fn dir_key(&self, node: u8) -> Result<Arc<DirKey>> {
         let file = self.servers[usize::from(node) - 1].data.join("key");
         let seed = fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok());
-        Ok(Arc::new(DirKey::from_seed(&seed.with_context(|| format!("cannot read a key from {}", file.display()))?)))
+        Ok(Arc::new(DirKey::from_seed(
+            &seed.with_context(|| format!("cannot read a key from {}", file.display()))?,
+        )))
     }
 
-    /// Uses snapshot hashes as digests, because equal states at the same index give equal snapshots.
+    /// Uses snapshot hashes as digests, because equal states at the same index give equal
+    /// snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>> {
-        // `TOKEN_AUTH_NODE` does not let the operator download snapshots, so restart it with the other nodes' permissions.
+        // `TOKEN_AUTH_NODE` does not let the operator download snapshots, so restart it with the
+        // other nodes' permissions.
         self.kill(TOKEN_AUTH_NODE);
         set_admin_permissions(self.server(TOKEN_AUTH_NODE));
         self.start(TOKEN_AUTH_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
             let fetch_trailer = |&node: &u8| {
-                Trailer::decode(cluster.request(node, "GET /snapshot")?.body.last_chunk::<PAGE>()?).ok()?
+                Trailer::decode(cluster.request(node, "GET /snapshot")?.body.last_chunk::<PAGE>()?)
+                    .ok()?
             };
             let trailers: Vec<Trailer> = nodes.iter().map(fetch_trailer).collect::<Option<_>>()?;
             let is_same_index = trailers.iter().all(|trailer| trailer.index == trailers[0].index);

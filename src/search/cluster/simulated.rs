@@ -1,5 +1,5 @@
-//! A cluster in one thread: the server's stages and all its doors on the simulator's clock, disks and network. The same seed
-//! gives the same run.
+//! A cluster in one thread: the server's stages and all its doors on the simulator's clock, disks
+//! and network. The same seed gives the same run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +13,8 @@ use anyhow::{Context, Result, anyhow};
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::ports::{Listener, Net, NetEvent};
 use quorate_base::{
-    BootCount, ClusterId, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Rng, Role,
+    BootCount, ClusterId, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin,
+    Rng, Role,
 };
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::exchange::MoverChannels;
@@ -38,7 +39,8 @@ const TURN_DURATION: Nanos = Nanos(50_000);
 /// The wall-clock time at which the simulation starts, in milliseconds since the Unix epoch.
 pub const WALL_MS: u64 = 1_700_000_000_000;
 
-// This state is thread-local, because `Host` takes plain functions, which cannot borrow from the cluster.
+// This state is thread-local, because `Host` takes plain functions, which cannot borrow from the
+// cluster.
 thread_local! {
     static RANDOM: RefCell<Rng> = RefCell::new(Rng::new(0));
     static FILES: RefCell<Vec<(&'static str, String)>> = const { RefCell::new(Vec::new()) };
@@ -55,7 +57,8 @@ struct Process {
     edge: Edge,
     servers: Servers,
     passwords: Arc<JobQueue>,
-    /// The admin requests that arrive on the peer port. `admin_responses` carries the responses back.
+    /// The admin requests that arrive on the peer port. `admin_responses` carries the responses
+    /// back.
     admin_requests: Rx<(ConnId, AdminQuery)>,
     admin_responses: Tx<(ConnId, Vec<u8>)>,
     _admin: AdminChannels,
@@ -90,7 +93,13 @@ pub struct SimCluster {
 }
 
 fn journal_params() -> Params {
-    Params { segment_bytes: 2 << 20, header_slots: 258, window_bytes: 1 << 20, segments_max: 16, ..Params::default() }
+    Params {
+        segment_bytes: 2 << 20,
+        header_slots: 258,
+        window_bytes: 1 << 20,
+        segments_max: 16,
+        ..Params::default()
+    }
 }
 
 pub fn random() -> u64 {
@@ -100,7 +109,8 @@ pub fn random() -> u64 {
 fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     FILES.with_borrow(|files| {
         let file = files.iter().find(|(name, _)| Path::new(name) == path);
-        file.map(|(_, text)| text.clone().into_bytes()).ok_or(format!("{} does not exist", path.display()))
+        file.map(|(_, text)| text.clone().into_bytes())
+            .ok_or(format!("{} does not exist", path.display()))
     })
 }
 
@@ -117,27 +127,55 @@ fn listener_for(port: u16) -> Listener {
 }
 
 impl SimCluster {
-    /// Starts the nodes. If `has_movers` is true, the nodes are configured for a live move, and the caller must run their movers.
-    pub fn new(id: ClusterId, settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
+    /// Starts the nodes. If `has_movers` is true, the nodes are configured for a live move, and the
+    /// caller must run their movers.
+    pub fn new(
+        id: ClusterId,
+        settings: Settings,
+        seed: u64,
+        has_movers: bool,
+    ) -> Result<SimCluster> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
-        let member_ids = (1..=INITIAL_NODES).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
+        let member_ids = (1..=INITIAL_NODES)
+            .map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
         let initial_member = |member_id: MemberId| {
-            Member::new(member_id.id, member_id.incarnation, Role::Voter, address(member_id.id).to_string())
+            Member::new(
+                member_id.id,
+                member_id.incarnation,
+                Role::Voter,
+                address(member_id.id).to_string(),
+            )
         };
         let members = Membership::new(member_ids.clone().map(initial_member).collect());
         let mut nodes = Vec::new();
         for member_id in member_ids {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
-            journal::format(&mut disk, id, member_id, members.clone(), BootCount(1), &journal_params())?;
+            journal::format(
+                &mut disk,
+                id,
+                member_id,
+                members.clone(),
+                BootCount(1),
+                &journal_params(),
+            )?;
             nodes.push(Node { disk, process: None, next_turn_at: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
         net.start(caller_id(0));
         let (events, links, conns_by_id) = Default::default();
-        let mut cluster =
-            SimCluster { settings, has_movers, now: Nanos(1), events, last_serial: 0, net, nodes, links, conns_by_id };
+        let mut cluster = SimCluster {
+            settings,
+            has_movers,
+            now: Nanos(1),
+            events,
+            last_serial: 0,
+            net,
+            nodes,
+            links,
+            conns_by_id,
+        };
         (1..=INITIAL_NODES).try_for_each(|node| cluster.start(node))?;
         Ok(cluster)
     }
@@ -151,10 +189,18 @@ impl SimCluster {
         let key = self.dir_key(id.0)?;
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
-        let opened_journal =
-            journal::open(disk, &journal_params(), ExpectedOwner { cluster: None, node: Some(id) }, random())?;
+        let opened_journal = journal::open(
+            disk,
+            &journal_params(),
+            ExpectedOwner { cluster: None, node: Some(id) },
+            random(),
+        )?;
         let origin = Origin::new(id, 0, opened_journal.hard_state.boot);
-        let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&journal_params()), ..Tuning::default() };
+        let tuning = Tuning {
+            seed: random(),
+            order: OrderLimits::from_params(&journal_params()),
+            ..Tuning::default()
+        };
         let (mut core, mut edges, _admin) = CoreStages::new(now, opened_journal, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
@@ -166,13 +212,17 @@ impl SimCluster {
         let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
         let data_dir = Path::new("data");
         let doors = &args.per_door();
-        let node_settings = NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
+        let node_settings =
+            NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
         let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
         let stop = || panic!("a client has stopped a node");
         let mover = self.has_movers.then(|| {
             let is_woken = Arc::new(AtomicBool::new(false));
             let woken_flag = is_woken.clone();
-            (Arc::new(MoverChannels::new(1, move || woken_flag.store(true, Ordering::Relaxed))), is_woken)
+            (
+                Arc::new(MoverChannels::new(1, move || woken_flag.store(true, Ordering::Relaxed))),
+                is_woken,
+            )
         });
         let channels = mover.as_ref().map(|(channels, _)| channels.clone());
         configs.etcd.mover.clone_from(&channels);
@@ -192,14 +242,28 @@ impl SimCluster {
             mover: channels,
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
-        // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them, with the lowest bcrypt cost.
+        // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them,
+        // with the lowest bcrypt cost.
         let passwords = Arc::new(JobQueue::new(4, 1));
         let mut doors = servers.new_door(origin);
         configs.etcd.has_v2 = true;
-        let door = doors.etcd.insert(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));
+        let door = doors.etcd.insert(Etcd::new(
+            0,
+            Arc::new(configs.etcd),
+            Arc::default(),
+            passwords.clone(),
+        ));
         let metrics = [door.metrics()];
-        passwords.set_metrics_callback(Box::new(move |writer, _| etcd::metrics::write(writer, &metrics)));
-        let edge = Edge::new(origin, Default::default(), ConnectionLimits::default(), doors, edges.remove(0));
+        passwords.set_metrics_callback(Box::new(move |writer, _| {
+            etcd::metrics::write(writer, &metrics)
+        }));
+        let edge = Edge::new(
+            origin,
+            Default::default(),
+            ConnectionLimits::default(),
+            doors,
+            edges.remove(0),
+        );
         Ok(Process {
             core,
             edge,
@@ -212,15 +276,22 @@ impl SimCluster {
         })
     }
 
-    /// Calls `action` with the node's process and I/O ports, and schedules the node's next turn. Returns `None` if the node is
-    /// stopped.
-    fn with_process<T>(&mut self, id: u8, action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T) -> Option<T> {
+    /// Calls `action` with the node's process and I/O ports, and schedules the node's next turn.
+    /// Returns `None` if the node is stopped.
+    fn with_process<T>(
+        &mut self,
+        id: u8,
+        action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T,
+    ) -> Option<T> {
         let Node { disk, process, next_turn_at } = &mut self.nodes[usize::from(id) - 1];
         let process = process.as_mut()?;
         disk.now = self.now;
         *next_turn_at = self.now.plus(TURN_DURATION).min(*next_turn_at);
         let wall_ms = WALL_MS + self.now.as_millis();
-        Some(action(process, &mut VirtualPorts { disk, net: self.net.for_node(NodeId(id)), wall_ms }))
+        Some(action(
+            process,
+            &mut VirtualPorts { disk, net: self.net.for_node(NodeId(id)), wall_ms },
+        ))
     }
 
     fn turn(&mut self, id: u8) -> Result<()> {
@@ -228,12 +299,17 @@ impl SimCluster {
         let due_at = self.with_process(id, |process, ports| {
             let mut turn = process.core.stages(Some(&mut process.edge)).run_round(now, ports);
             let apply = &process.core.apply;
-            process.servers.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
+            process.servers.observe(&NodeState {
+                now,
+                cluster_view: apply.cluster_view(),
+                machine: apply.machine(),
+            });
             while process.passwords.has_tasks() {
                 process.passwords.run_next_job();
                 turn.has_more_work = true;
             }
-            // The real admin server trusts every request that the peer port forwards, so the simulation does too.
+            // The real admin server trusts every request that the peer port forwards, so the
+            // simulation does too.
             while let Some((conn, _)) = process.admin_requests.try_recv() {
                 process.admin_responses.send((conn, b"{}".to_vec()));
                 turn.has_more_work = true;
@@ -263,7 +339,9 @@ impl SimCluster {
                 }
                 self.with_process(id.0, |process, ports| {
                     with_event(event, |mut event| {
-                        if let (NetEvent::Accepted { listener, .. }, NetTask::Syn { to, .. }) = (&mut event, task) {
+                        if let (NetEvent::Accepted { listener, .. }, NetTask::Syn { to, .. }) =
+                            (&mut event, task)
+                        {
                             *listener = listener_for(to.port());
                         }
                         process.core.stages(Some(&mut process.edge)).on_net(now, event, ports);
@@ -275,7 +353,9 @@ impl SimCluster {
 
     fn on_client_event(&mut self, event: OwnedNetEvent) -> Option<()> {
         let link_id = match &event {
-            OwnedNetEvent::Dialled { token, .. } | OwnedNetEvent::DialFailed { token, .. } => *token,
+            OwnedNetEvent::Dialled { token, .. } | OwnedNetEvent::DialFailed { token, .. } => {
+                *token
+            }
             OwnedNetEvent::Bytes { conn, .. }
             | OwnedNetEvent::Sent { conn, .. }
             | OwnedNetEvent::Closed { conn, .. } => *self.conns_by_id.get(conn)?,
@@ -295,7 +375,8 @@ impl SimCluster {
         Some(())
     }
 
-    /// Sends a connection's pending output. Removes a closed connection once its output is sent or the server has ended it.
+    /// Sends a connection's pending output. Removes a closed connection once its output is sent or
+    /// the server has ended it.
     fn flush(&mut self, conn: Conn) {
         let Some(Link { buffers, id, is_sending }) = self.links.get_mut(&conn) else { return };
         let mut net = self.net.for_node(caller_id(0));
@@ -303,7 +384,9 @@ impl SimCluster {
             *is_sending = true;
             net.send(id, std::mem::take(&mut buffers.output));
         }
-        if buffers.closed_at.is_some() && (buffers.is_ended || id.is_some() && buffers.output.is_empty()) {
+        if buffers.closed_at.is_some()
+            && (buffers.is_ended || id.is_some() && buffers.output.is_empty())
+        {
             if let Some(id) = *id {
                 net.close(id);
                 self.conns_by_id.remove(&id);
@@ -316,7 +399,10 @@ impl SimCluster {
     fn schedule_io(&mut self) {
         let net_events = self.net.outbox.drain(..).map(|(due_at, task)| (due_at, Event::Net(task)));
         let disk_events = (1..).zip(&mut self.nodes).flat_map(|(id, node)| {
-            node.disk.outbox.drain(..).map(move |(due_at, operation)| (due_at, Event::Disk(id, operation)))
+            node.disk
+                .outbox
+                .drain(..)
+                .map(move |(due_at, operation)| (due_at, Event::Disk(id, operation)))
         });
         for (due_at, event) in net_events.chain(disk_events) {
             self.last_serial += 1;
@@ -347,7 +433,11 @@ impl SimCluster {
     }
 
     pub fn leader(&self) -> Option<u8> {
-        self.apply_stages().map(Apply::cluster_view).max_by_key(|view| view.epoch)?.leader.map(|id| id.0)
+        self.apply_stages()
+            .map(Apply::cluster_view)
+            .max_by_key(|view| view.epoch)?
+            .leader
+            .map(|id| id.0)
     }
 
     /// Cuts or restores a node's links to its peers.
@@ -402,9 +492,15 @@ impl Cluster for SimCluster {
         let end = self.now.plus(Nanos(duration.as_nanos() as u64));
         loop {
             self.schedule_io();
-            let (next_turn_at, id) =
-                self.nodes.iter().map(|node| node.next_turn_at).zip(1..).min().expect("there are nodes");
-            let next_event_at = self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
+            let (next_turn_at, id) = self
+                .nodes
+                .iter()
+                .map(|node| node.next_turn_at)
+                .zip(1..)
+                .min()
+                .expect("there are nodes");
+            let next_event_at =
+                self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
             self.now = self.now.max(next_turn_at.min(next_event_at).min(end));
             self.net.now = self.now;
             if next_turn_at.min(next_event_at) > end {
@@ -451,7 +547,8 @@ impl Cluster for SimCluster {
     }
 
     fn start(&mut self, id: u8) -> Result<()> {
-        let process = self.open_process(NodeId(id)).with_context(|| format!("cannot start node {id}"))?;
+        let process =
+            self.open_process(NodeId(id)).with_context(|| format!("cannot start node {id}"))?;
         self.net.start(NodeId(id));
         let node = self.node(id);
         node.process = Some(process);
@@ -471,7 +568,9 @@ impl Cluster for SimCluster {
                 Some((apply.applied(), apply.digest()?))
             };
             let digests: Option<Vec<_>> = nodes.iter().map(index_and_digest).collect();
-            if let Some(digests) = digests.filter(|digests| digests.iter().all(|(index, _)| *index == digests[0].0)) {
+            if let Some(digests) =
+                digests.filter(|digests| digests.iter().all(|(index, _)| *index == digests[0].0))
+            {
                 return Ok(digests.into_iter().map(|(_, digest)| digest).collect());
             }
         }

@@ -1,5 +1,5 @@
-//! Runs a test program in a forked child process. The child inherits a large node without copying it, and the search survives if
-//! the child crashes.
+//! Runs a test program in a forked child process. The child inherits a large node without copying
+//! it, and the search survives if the child crashes.
 
 use std::io::{BufRead, BufReader, PipeWriter, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -18,7 +18,8 @@ const CPU_SECONDS_MAX: u64 = 5;
 
 #[derive(Serialize, Deserialize)]
 pub enum Report {
-    /// A step is about to run. The strings are the step's name and the beginning of its first request.
+    /// A step is about to run. The strings are the step's name and the beginning of its first
+    /// request.
     Started(Step, String, String),
     Ended(Cost),
     Found(Finding),
@@ -28,7 +29,8 @@ pub struct Reporter(PipeWriter);
 
 impl Reporter {
     pub fn send(&self, report: &Report) {
-        let line = serde_json::to_string(report).expect("a report has only text and numbers") + "\n";
+        let line =
+            serde_json::to_string(report).expect("a report has only text and numbers") + "\n";
         if (&self.0).write_all(line.as_bytes()).is_err() {
             exit();
         }
@@ -36,11 +38,13 @@ impl Reporter {
 }
 
 fn exit() -> ! {
-    // SAFETY: `_exit` has no preconditions. It neither runs exit handlers nor flushes buffers, which belong to the parent.
+    // SAFETY: `_exit` has no preconditions. It neither runs exit handlers nor flushes buffers,
+    // which belong to the parent.
     unsafe { libc::_exit(0) }
 }
 
-/// Runs `f` in a forked child process. Returns the reports that the child sent, and the CPU time that it used.
+/// Runs `f` in a forked child process. Returns the reports that the child sent, and the CPU time
+/// that it used.
 ///
 /// # Safety
 ///
@@ -54,21 +58,25 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
         drop(reader);
         let reporter: &Reporter = Box::leak(Box::new(Reporter(writer)));
         std::panic::set_hook(Box::new(move |panic| {
-            let location =
-                panic.location().map(|location| format!("{}:{}", location.file(), location.line())).unwrap_or_default();
+            let location = panic
+                .location()
+                .map(|location| format!("{}:{}", location.file(), location.line()))
+                .unwrap_or_default();
             let message = panic.payload_as_str().unwrap_or_default().chars().take(200).collect();
             reporter.send(&Report::Found(Finding::Panic { location, message }));
             exit();
         }));
         for (resource, limit) in [(Resource::Cpu, CPU_SECONDS_MAX), (Resource::Core, 0)] {
-            setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(2 * limit) }).expect("a lower limit");
+            setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(2 * limit) })
+                .expect("a lower limit");
         }
         f(reporter);
         exit();
     }
     drop(writer);
     let lines = BufReader::new(reader).lines();
-    let mut reports: Vec<Report> = lines.map_while(|line| serde_json::from_str(&line.ok()?).ok()).collect();
+    let mut reports: Vec<Report> =
+        lines.map_while(|line| serde_json::from_str(&line.ok()?).ok()).collect();
     let mut status = 0;
     // SAFETY: zeros are a valid `rusage`, and both pointers refer to live values.
     let usage = unsafe {
@@ -79,7 +87,7 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
     if status != 0 {
         reports.push(Report::Found(Finding::Killed(ExitStatus::from_raw(status).to_string())));
     }
-    let cpu_times =
-        [usage.ru_utime, usage.ru_stime].map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000));
+    let cpu_times = [usage.ru_utime, usage.ru_stime]
+        .map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000));
     (reports, cpu_times.iter().sum())
 }

@@ -15,14 +15,17 @@ use super::measurement::Cost;
 use super::program::{Call, Step};
 use super::recording;
 
-/// The maximum number of new connections per step. It equals the server's default limit per address.
+/// The maximum number of new connections per step. It equals the server's default limit per
+/// address.
 const CONNECTIONS_MAX: usize = 1000;
 /// Generated requests are queued, and delivered to the node whenever the queue reaches this size.
 const QUEUE_BYTES: usize = 2 << 20;
-/// An execution ends after this much time, plus `NANOS_PER_BYTE_HELD` for each byte of the node's peak memory.
+/// An execution ends after this much time, plus `NANOS_PER_BYTE_HELD` for each byte of the node's
+/// peak memory.
 pub const TIME_BUDGET: Duration = Duration::from_millis(300);
 const NANOS_PER_BYTE_HELD: u64 = 8;
-/// An execution also ends once the node has written this many bytes to its log, because the node cannot move its state to disk.
+/// An execution also ends once the node has written this many bytes to its log, because the node
+/// cannot move its state to disk.
 const LOGGED_BYTES_MAX: usize = MEMORY_BYTES / 8;
 
 /// How an execution measures its turns, and the time limit per turn.
@@ -30,26 +33,33 @@ const LOGGED_BYTES_MAX: usize = MEMORY_BYTES / 8;
 pub struct Meter {
     /// The time that one turn may take.
     pub turn_limit: Duration,
-    /// Whether costs come from counted work instead of CPU time, which makes the search deterministic.
+    /// Whether costs come from counted work instead of CPU time, which makes the search
+    /// deterministic.
     pub is_repeatable: bool,
-    /// If set, an execution ends at the first step that takes longer than this. The timeout is extended in proportion to the
-    /// bytes that the step sends and allocates.
+    /// If set, an execution ends at the first step that takes longer than this. The timeout is
+    /// extended in proportion to the bytes that the step sends and allocates.
     pub step_timeout: Option<Duration>,
 }
 
 impl Meter {
     fn is_overdue(self, cost: &Cost) -> bool {
-        let extension =
-            Duration::from_nanos((cost.memory_growth_bytes() + 8 * cost.sent_bytes) as u64 * NANOS_PER_BYTE_HELD);
+        let extension = Duration::from_nanos(
+            (cost.memory_growth_bytes() + 8 * cost.sent_bytes) as u64 * NANOS_PER_BYTE_HELD,
+        );
         self.step_timeout.is_some_and(|timeout| cost.total_time > timeout + extension)
     }
 
     fn turn_time(self, turn: &Turn) -> Duration {
-        if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL_COST) * 10 } else { turn.cpu_time }
+        if self.is_repeatable {
+            nominal_time(turn.work + 4 * work::CALL_COST) * 10
+        } else {
+            turn.cpu_time
+        }
     }
 }
 
-/// The time that `amount` units of counted work (see `quorate_base::work`) should take in an optimized build.
+/// The time that `amount` units of counted work (see `quorate_base::work`) should take in an
+/// optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
     Duration::from_nanos((amount * 500_000 / work::TURN_BUDGET) as u64)
 }
@@ -69,8 +79,8 @@ pub struct Execution<'a> {
     slowest_turn: Turn,
     /// The bytes that the node wrote to its log during earlier steps.
     logged_bytes: usize,
-    /// The open connections (slot and client) that later calls reuse. The key is the protocol and whether the client is
-    /// anonymous.
+    /// The open connections (slot and client) that later calls reuse. The key is the protocol and
+    /// whether the client is anonymous.
     clients: BTreeMap<(Protocol, bool), (u32, Box<dyn RandomClient>)>,
     next_slot: u32,
     /// The first and the latest id that the Consul door has returned for a newly created object.
@@ -78,7 +88,12 @@ pub struct Execution<'a> {
 }
 
 impl<'a> Execution<'a> {
-    pub fn new(node: &'a mut Node, meter: Meter, reporter: &'a Reporter, recording: Option<&'a File>) -> Self {
+    pub fn new(
+        node: &'a mut Node,
+        meter: Meter,
+        reporter: &'a Reporter,
+        recording: Option<&'a File>,
+    ) -> Self {
         Execution {
             node,
             meter,
@@ -102,7 +117,8 @@ impl<'a> Execution<'a> {
         self.record_id(slot);
     }
 
-    /// The ids of existing objects that requests of `protocol` can refer to. Only Consul has such ids.
+    /// The ids of existing objects that requests of `protocol` can refer to. Only Consul has such
+    /// ids.
     pub fn object_ids(&self, protocol: Protocol) -> &[Vec<u8>] {
         if protocol == Protocol::Consul { &self.consul_ids } else { &[] }
     }
@@ -120,7 +136,8 @@ impl<'a> Execution<'a> {
             }
             Step::Close => {
                 self.begin_step(step, "close".into(), &[]);
-                let open_slots: Vec<u32> = (0..self.next_slot).filter(|slot| self.node.is_open(*slot)).collect();
+                let open_slots: Vec<u32> =
+                    (0..self.next_slot).filter(|slot| self.node.is_open(*slot)).collect();
                 open_slots.into_iter().for_each(|slot| self.play(Event::Close { slot }));
                 self.play(Event::Run { millis: 0 });
             }
@@ -134,13 +151,14 @@ impl<'a> Execution<'a> {
         cost.retained_bytes = self.node.allocated().saturating_sub(cost.allocated_bytes);
         cost.added_records = self.node.state_size().0.saturating_sub(record_count);
         cost.slowest_turn = (self.slowest_turn.cpu_time, self.slowest_turn.to_string());
-        // A repeatable search measures counted work instead of time, so the rules about time do not apply here. The parent
-        // process checks the CPU time of the turns.
-        let is_applicable =
-            |rule| !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission);
-        self.violated_rule = Rule::ALL
-            .into_iter()
-            .find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.turn_limit) > 1.0);
+        // A repeatable search measures counted work instead of time, so the rules about time do not
+        // apply here. The parent process checks the CPU time of the turns.
+        let is_applicable = |rule| {
+            !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission)
+        };
+        self.violated_rule = Rule::ALL.into_iter().find(|rule| {
+            is_applicable(*rule) && rule.utilization(&cost, self.meter.turn_limit) > 1.0
+        });
         self.has_ended |= self.violated_rule.is_some();
         self.logged_bytes += cost.logged_bytes;
         self.reporter.send(&Report::Ended(cost.clone()));
@@ -157,13 +175,20 @@ impl<'a> Execution<'a> {
     fn call(&mut self, step: &Step, call: &Call) {
         let Call { protocol, is_anonymous, .. } = *call;
         let dict = call.dictionary(self.object_ids(protocol));
-        let open_client = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
-        let (mut slot, mut client) = open_client.unwrap_or_else(|| self.connect(protocol, is_anonymous));
+        let open_client = self
+            .clients
+            .remove(&(protocol, is_anonymous))
+            .filter(|(slot, _)| self.node.is_open(*slot));
+        let (mut slot, mut client) =
+            open_client.unwrap_or_else(|| self.connect(protocol, is_anonymous));
         let mut events = Vec::new();
         let mut pipelined_bytes = Vec::new();
         let mut queued_bytes = 0;
-        let repetitions =
-            if call.uses_new_connections { call.repetitions.min(CONNECTIONS_MAX) } else { call.repetitions };
+        let repetitions = if call.uses_new_connections {
+            call.repetitions.min(CONNECTIONS_MAX)
+        } else {
+            call.repetitions
+        };
         let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
         let mut handshake_bytes = self.cost.received_bytes;
         for index in 0..repetitions {
@@ -174,16 +199,21 @@ impl<'a> Execution<'a> {
             }
             let mut bytes = Vec::new();
             let start = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
-            let name =
-                client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
-            // Leave the connection's last request unfinished by dropping its last byte. The etcd client is exempt: it uses
-            // HTTP/2, and leaves each of its streams unfinished by itself.
+            let name = client.write_call(
+                &mut Rng::new(call.seed),
+                &dict.advanced(index * dict.width.max(1)),
+                &mut bytes,
+            );
+            // Leave the connection's last request unfinished by dropping its last byte. The etcd
+            // client is exempt: it uses HTTP/2, and leaves each of its streams unfinished by
+            // itself.
             let is_last_on_connection = call.uses_new_connections || index + 1 == repetitions;
             if call.is_unfinished && protocol != Protocol::Etcd && is_last_on_connection {
                 bytes.pop();
             }
             if index == 0 {
-                self.cost.lacks_permission = self.node.has_auth && is_anonymous && needs_permission(protocol, &name);
+                self.cost.lacks_permission =
+                    self.node.has_auth && is_anonymous && needs_permission(protocol, &name);
                 self.begin_step(step, name, &bytes);
             }
             if call.is_stalled && (index == 0 || call.uses_new_connections) {
@@ -193,7 +223,9 @@ impl<'a> Execution<'a> {
             self.cost.sent_bytes += bytes.len();
             queued_bytes += bytes.len();
             self.elapsed += match self.meter.is_repeatable {
-                true => Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64),
+                true => Duration::from_nanos(
+                    (10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64,
+                ),
                 false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
             };
             match (call.uses_new_connections, protocol) {
@@ -202,8 +234,8 @@ impl<'a> Execution<'a> {
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
             // Stop generating requests early enough to leave half of `TIME_BUDGET` for the node.
-            let is_last =
-                index + 1 == repetitions || self.elapsed > time_budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
+            let is_last = index + 1 == repetitions
+                || self.elapsed > time_budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
             if is_last || queued_bytes >= QUEUE_BYTES {
                 events.drain(..).for_each(|event| self.play(event));
                 self.send(slot, std::mem::take(&mut pipelined_bytes));
@@ -213,12 +245,14 @@ impl<'a> Execution<'a> {
                 break;
             }
         }
-        // An HTTP/1.1 request that waits, an unfinished request or a stalled client blocks the connection, so the next step must
-        // open a new one.
-        let is_blocked =
-            matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
+        // An HTTP/1.1 request that waits, an unfinished request or a stalled client blocks the
+        // connection, so the next step must open a new one.
+        let is_blocked = matches!(protocol, Protocol::Consul | Protocol::Gateway)
+            || call.is_stalled
+            || call.is_unfinished;
         if self.node.is_open(slot) && (call.uses_new_connections || !is_blocked) {
-            self.cost.pending_requests = self.cost.requests.saturating_sub(self.cost.received_bytes - handshake_bytes);
+            self.cost.pending_requests =
+                self.cost.requests.saturating_sub(self.cost.received_bytes - handshake_bytes);
         }
         self.record_id(slot);
         if !is_blocked {
@@ -236,7 +270,8 @@ impl<'a> Execution<'a> {
         loop {
             self.send(slot, std::mem::take(&mut out));
             let response = self.node.output.remove(&slot).unwrap_or_default();
-            // The error can be ignored: if the handshake fails, the node ignores the calls that follow.
+            // The error can be ignored: if the handshake fails, the node ignores the calls that
+            // follow.
             let _ = client.receive(&response, &mut out, &mut Vec::new());
             if out.is_empty() {
                 return (slot, client);
@@ -246,8 +281,11 @@ impl<'a> Execution<'a> {
 
     fn record_id(&mut self, slot: u32) {
         const ID_PREFIX: &[u8] = b"\n{\"ID\":\"";
-        let output = self.node.output.get(&slot).map_or(&[][..], |output| &output[..output.len().min(1024)]);
-        if let Some(id) = output.windows(ID_PREFIX.len() + 36).find_map(|text| text.strip_prefix(ID_PREFIX)) {
+        let output =
+            self.node.output.get(&slot).map_or(&[][..], |output| &output[..output.len().min(1024)]);
+        if let Some(id) =
+            output.windows(ID_PREFIX.len() + 36).find_map(|text| text.strip_prefix(ID_PREFIX))
+        {
             self.consul_ids.truncate(1);
             self.consul_ids.resize(2, id.into());
         }
@@ -266,7 +304,8 @@ impl<'a> Execution<'a> {
         if *has_ended {
             return;
         }
-        // Record the event before it runs, so that the recording is complete even if the node panics.
+        // Record the event before it runs, so that the recording is complete even if the node
+        // panics.
         if let Some(file) = self.recording {
             recording::write_event(file, &event).expect("cannot write a temporary file");
         }
@@ -280,9 +319,13 @@ impl<'a> Execution<'a> {
                 cost.wasted_time += time;
                 cost.write_time += time;
             }
-            // If the step is a single write, give it extra time to finish, so that we can tell whether it changed the state.
-            let grace_time =
-                if cost.requests == 1 { cost.wasted_time.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
+            // If the step is a single write, give it extra time to finish, so that we can tell
+            // whether it changed the state.
+            let grace_time = if cost.requests == 1 {
+                cost.wasted_time.min(3 * TIME_BUDGET) * 2
+            } else {
+                Duration::ZERO
+            };
             cost.work += turn.work;
             cost.longest_turn = cost.longest_turn.max(time);
             cost.peak_bytes = cost.peak_bytes.max(turn.peak_bytes);

@@ -1,5 +1,6 @@
-//! The flood strategy looks for a cost that is the product of two counts, such as open streams and frames per turn. It repeats one
-//! call until the node holds thousands of objects, and then sends bursts of other calls.
+//! The flood strategy looks for a cost that is the product of two counts, such as open streams and
+//! frames per turn. It repeats one call until the node holds thousands of objects, and then sends
+//! bursts of other calls.
 
 use anyhow::Result;
 use quorate_base::Rng;
@@ -8,7 +9,8 @@ use super::execution::Execution;
 use super::program::{Call, FEW_REPETITIONS, InitialKeys, InitialState, Program, Step};
 use super::search::{Mode, Search};
 
-/// The number of random calls that an execution tries in order to find one that accumulates objects.
+/// The number of random calls that an execution tries in order to find one that accumulates
+/// objects.
 const TRIALS_MAX: usize = 100;
 const FLOOD_REPETITIONS: usize = 4096;
 /// A burst of small calls roughly fills the input of one turn.
@@ -18,7 +20,8 @@ const BURSTS_MAX: usize = 12;
 impl Search<'_> {
     pub fn flood(&mut self, rng: &mut Rng) -> Result<()> {
         let initial_state = InitialState { has_auth: rng.chance(0.7), keys: InitialKeys::None };
-        let outcome = self.execute(&Program { initial_state, steps: Vec::new() }, Mode::Flood(rng.next_u64()));
+        let outcome = self
+            .execute(&Program { initial_state, steps: Vec::new() }, Mode::Flood(rng.next_u64()));
         self.confirm(outcome)
     }
 
@@ -26,7 +29,8 @@ impl Search<'_> {
     pub fn send_flood(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
         let seeks_pending = rng.chance(0.5);
         let mut random_call = || {
-            let mut call = Call::random(self.weights.choose(InitialKeys::None, rng), &self.sizes, rng);
+            let mut call =
+                Call::random(self.weights.choose(InitialKeys::None, rng), &self.sizes, rng);
             call.width = 0;
             call.is_anonymous = false;
             call.uses_new_connections = false;

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cost {
     pub name: String,
-    /// The duration of the longest turn, as `Meter` measures it. `total_time` is the sum over all turns.
+    /// The duration of the longest turn, as `Meter` measures it. `total_time` is the sum over all
+    /// turns.
     pub longest_turn: Duration,
     pub total_time: Duration,
     /// The highest CPU time of any turn, and a description of that turn.
@@ -26,7 +27,8 @@ pub struct Cost {
     pub sent_bytes: usize,
     pub received_bytes: usize,
     pub logged_bytes: usize,
-    /// The heap bytes that the node held before the step. `peak_bytes` is the maximum during the step.
+    /// The heap bytes that the node held before the step. `peak_bytes` is the maximum during the
+    /// step.
     pub allocated_bytes: usize,
     pub peak_bytes: usize,
     /// The bytes that the step has allocated and not freed.
@@ -34,7 +36,8 @@ pub struct Cost {
     /// The size of the replicated state before the step.
     pub state_bytes: u64,
     pub added_records: u64,
-    /// An estimate of the number of requests that got no response although their connection is still open.
+    /// An estimate of the number of requests that got no response although their connection is
+    /// still open.
     pub pending_requests: usize,
 }
 
@@ -47,7 +50,11 @@ impl Cost {
 
 impl fmt::Display for Cost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} requests; bytes: {} sent, {} received, ", self.requests, self.sent_bytes, self.received_bytes)?;
+        write!(
+            f,
+            "{} requests; bytes: {} sent, {} received, ",
+            self.requests, self.sent_bytes, self.received_bytes
+        )?;
         write!(f, "{} logged, {} at the peak; ", self.logged_bytes, self.peak_bytes)?;
         write!(f, "{:.1?} in total; {}", self.total_time, self.slowest_turn.1)
     }

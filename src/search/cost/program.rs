@@ -21,7 +21,8 @@ const LIST_BYTES_MAX: usize = 2 << 20;
 /// The maximum encoded size of the long list in a request of the survey strategy (see `scaling`).
 const SURVEY_LIST_BYTES: usize = 10 << 10;
 
-/// The strings that a `Text` repeats. Duplicate entries make it likely that two calls use the same name.
+/// The strings that a `Text` repeats. Duplicate entries make it likely that two calls use the same
+/// name.
 const PIECES: [&str; 12] = ["a", "a", "a", "a", "a", "a", "a/", "a/", "b", "y", "", "\0"];
 
 /// The state with which a program starts.
@@ -44,7 +45,8 @@ impl InitialKeys {
     pub const ALL: [InitialKeys; 3] = [InitialKeys::None, InitialKeys::Many, InitialKeys::Large];
 }
 
-/// A size that the search can vary in a program. The `usize` in a variant is the index of the step that the size belongs to.
+/// A size that the search can vary in a program. The `usize` in a variant is the index of the step
+/// that the size belongs to.
 #[derive(Clone, Copy)]
 pub enum Dimension {
     /// The length of the long texts. They all change together, so that equal names stay equal.
@@ -90,15 +92,16 @@ pub struct Call {
     pub seed: u64,
     texts: [Text; 3],
     number_arguments: [u64; 2],
-    /// The number of elements in the request's long lists. This field and the next three are copied to the `Dictionary` fields of
-    /// the same names, where they are explained.
+    /// The number of elements in the request's long lists. This field and the next three are copied
+    /// to the `Dictionary` fields of the same names, where they are explained.
     pub width: usize,
     list_group: Option<u64>,
     pub last_element_seed: Option<u64>,
     depth: usize,
     /// The number of repetitions. Each repetition advances the counters in the dictionary.
     pub repetitions: usize,
-    /// Whether each repetition opens a new connection. For DNS, each repetition is then sent as a UDP datagram.
+    /// Whether each repetition opens a new connection. For DNS, each repetition is then sent as a
+    /// UDP datagram.
     pub uses_new_connections: bool,
     /// Whether the client has no credentials.
     pub is_anonymous: bool,
@@ -133,7 +136,11 @@ impl Text {
 
 impl Call {
     /// Generates random arguments for the call at `index` in the protocol's table of calls.
-    pub fn random((protocol, index): (Protocol, usize), sizes: &SizeGenerator, rng: &mut Rng) -> Call {
+    pub fn random(
+        (protocol, index): (Protocol, usize),
+        sizes: &SizeGenerator,
+        rng: &mut Rng,
+    ) -> Call {
         Call {
             protocol,
             index,
@@ -147,7 +154,11 @@ impl Call {
             list_group: None,
             last_element_seed: None,
             depth: sizes.sample(rng, DEPTH_MAX),
-            repetitions: if rng.chance(0.03) { log_uniform(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW_REPETITIONS]) },
+            repetitions: if rng.chance(0.03) {
+                log_uniform(rng, 32)
+            } else {
+                *rng.pick(&[1, 1, 1, FEW_REPETITIONS])
+            },
             uses_new_connections: rng.chance(0.05),
             is_anonymous: rng.chance(0.3),
             is_compressed: rng.chance(0.3),
@@ -156,11 +167,14 @@ impl Call {
         }
     }
 
-    /// Builds the dictionary from which the request generator takes this call's arguments. `ids` are the ids of existing objects.
+    /// Builds the dictionary from which the request generator takes this call's arguments. `ids`
+    /// are the ids of existing objects.
     pub fn dictionary(&self, ids: &[Vec<u8>]) -> Dictionary {
         let Call { mut width, is_compressed, is_unfinished, .. } = *self;
         if width > 3 {
-            width = width.min(LIST_BYTES_MAX.checked_div(self.encoded_lengths(ids).1).unwrap_or(1)).max(1);
+            width = width
+                .min(LIST_BYTES_MAX.checked_div(self.encoded_lengths(ids).1).unwrap_or(1))
+                .max(1);
         }
         Dictionary { width, is_compressed, is_unfinished, ..self.base_dictionary(ids) }
     }
@@ -185,23 +199,39 @@ impl Call {
         }
     }
 
-    /// Returns the uncompressed size of the request when its long lists have 2 elements, and the bytes that each further element
-    /// adds.
+    /// Returns the uncompressed size of the request when its long lists have 2 elements, and the
+    /// bytes that each further element adds.
     fn encoded_lengths(&self, ids: &[Vec<u8>]) -> (usize, usize) {
         let mut dict = self.base_dictionary(ids);
         let [len_at_2, len_at_3] = [2, 3].map(|width| {
             dict.width = width;
             let mut bytes = Vec::new();
-            self.protocol.client(self.is_anonymous).write_call(&mut Rng::new(self.seed), &dict, &mut bytes);
+            self.protocol.client(self.is_anonymous).write_call(
+                &mut Rng::new(self.seed),
+                &dict,
+                &mut bytes,
+            );
             bytes.len()
         });
         (len_at_2, len_at_3.saturating_sub(len_at_2))
     }
 
-    /// Turns this call into a single request with one long list of at most `SURVEY_LIST_BYTES`. In most cases, also extends some
-    /// of the texts outside that list to `length` bytes.
-    pub fn enlarge_list_and_texts(&mut self, length: usize, ids: &[Vec<u8>], sizes: &SizeGenerator, rng: &mut Rng) {
-        *self = Call { repetitions: 1, width: 0, depth: 0, uses_new_connections: false, ..self.clone() };
+    /// Turns this call into a single request with one long list of at most `SURVEY_LIST_BYTES`. In
+    /// most cases, also extends some of the texts outside that list to `length` bytes.
+    pub fn enlarge_list_and_texts(
+        &mut self,
+        length: usize,
+        ids: &[Vec<u8>],
+        sizes: &SizeGenerator,
+        rng: &mut Rng,
+    ) {
+        *self = Call {
+            repetitions: 1,
+            width: 0,
+            depth: 0,
+            uses_new_connections: false,
+            ..self.clone()
+        };
         self.texts.iter_mut().for_each(|text| text.length = 1);
         let first_group = rng.below(LIST_GROUPS);
         let mut total_bytes = 0;
@@ -210,15 +240,20 @@ impl Call {
             self.list_group = Some(group % LIST_GROUPS);
             (total_bytes, element_bytes) = self.encoded_lengths(ids);
             if let Some(max_width) = SURVEY_LIST_BYTES.checked_div(element_bytes) {
-                self.width = if rng.chance(0.4) { max_width } else { sizes.sample_large(rng, max_width.max(4)) }.max(4);
+                self.width = if rng.chance(0.4) {
+                    max_width
+                } else {
+                    sizes.sample_large(rng, max_width.max(4))
+                }
+                .max(4);
                 break;
             }
         }
         let mut text_lengths = [1; 3];
         let texts_to_try = *rng.pick(&[0, 0, 1, 2, 3, 3]);
         for (index, count) in text_lengths.iter_mut().enumerate().take(texts_to_try) {
-            // Lengthen the text slightly as a probe. If the request grows but its list elements do not, the text is used only
-            // outside the list.
+            // Lengthen the text slightly as a probe. If the request grows but its list elements do
+            // not, the text is used only outside the list.
             self.texts[index].length = 32;
             let encoded_lengths = self.encoded_lengths(ids);
             if encoded_lengths.0 > total_bytes && encoded_lengths.1 <= element_bytes {
@@ -233,7 +268,8 @@ impl Call {
         }
     }
 
-    /// Makes each repetition use new names but the same numbers, so that new objects attach to one existing object, the lease.
+    /// Makes each repetition use new names but the same numbers, so that new objects attach to one
+    /// existing object, the lease.
     pub fn use_new_names(&mut self) {
         self.texts.fill(Text { piece: 0, length: 1, has_counter: true });
         self.number_arguments = [LEASE; 2];
@@ -274,7 +310,10 @@ impl Step {
     /// Returns the same call with different arguments, or `None` if this step is not a call.
     pub fn variant(&self, sizes: &SizeGenerator, rng: &mut Rng) -> Option<Step> {
         let Step::Call(original) = self else { return None };
-        let Step::Call(mut call) = Step::random((original.protocol, original.index), sizes, rng) else { return None };
+        let Step::Call(mut call) = Step::random((original.protocol, original.index), sizes, rng)
+        else {
+            return None;
+        };
         // Some variants keep the structure of the request, and some keep its dictionary.
         match rng.below(3) {
             0 => call.seed = original.seed,
@@ -294,14 +333,18 @@ impl Step {
 }
 
 impl Program {
-    /// Returns the dimensions that may affect the cost of the last request, each with its current size.
+    /// Returns the dimensions that may affect the cost of the last request, each with its current
+    /// size.
     pub fn dimensions(&self) -> Vec<(Dimension, usize)> {
         let mut dimensions = Vec::new();
         let mut length = 1;
         for (index, step) in self.steps.iter().enumerate() {
             let Step::Call(call) = step else { continue };
             length = call.texts.iter().fold(length, |length, text| length.max(text.length));
-            dimensions.extend([(Dimension::Width(index), call.width), (Dimension::Depth(index), call.depth)]);
+            dimensions.extend([
+                (Dimension::Width(index), call.width),
+                (Dimension::Depth(index), call.depth),
+            ]);
         }
         dimensions.extend((length > 1).then_some((Dimension::Texts, length)));
         dimensions
@@ -312,12 +355,16 @@ impl Program {
         for (index, step) in program.steps.iter_mut().enumerate() {
             let Step::Call(call) = step else { continue };
             match dimension {
-                Dimension::Texts => {
-                    call.texts.iter_mut().filter(|text| text.length > 1).for_each(|text| text.length = size)
-                }
+                Dimension::Texts => call
+                    .texts
+                    .iter_mut()
+                    .filter(|text| text.length > 1)
+                    .for_each(|text| text.length = size),
                 Dimension::Width(target_index) if target_index == index => call.width = size,
                 Dimension::Depth(target_index) if target_index == index => call.depth = size,
-                Dimension::Repetitions(target_index) if target_index == index => call.repetitions = size,
+                Dimension::Repetitions(target_index) if target_index == index => {
+                    call.repetitions = size
+                }
                 _ => {}
             }
         }
@@ -358,7 +405,10 @@ impl fmt::Display for Step {
                     (call.is_unfinished, "unfinished"),
                     (call.is_stalled, "stalled"),
                 ];
-                flags.iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, name)| write!(f, ", {name}"))
+                flags
+                    .iter()
+                    .filter(|(is_set, _)| *is_set)
+                    .try_for_each(|(_, name)| write!(f, ", {name}"))
             }
         }
     }

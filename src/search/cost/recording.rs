@@ -1,7 +1,8 @@
-//! The network events of an execution. The stages are deterministic, so a recording produces the same turns in every replay, even
-//! after the generators have changed.
+//! The network events of an execution. The stages are deterministic, so a recording produces the
+//! same turns in every replay, even after the generators have changed.
 //!
-//! A file is compressed with gzip. Each entry is a line with a tag, a number and a length, followed by that many bytes.
+//! A file is compressed with gzip. Each entry is a line with a tag, a number and a length, followed
+//! by that many bytes.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::planted;
 
 /// The number of replays in which a turn must exceed the time limit before it is reported.
 pub const REPLAYS: usize = 3;
-/// A replay without a turn limit stops after this much counted work, because some inputs request gigabytes.
+/// A replay without a turn limit stops after this much counted work, because some inputs request
+/// gigabytes.
 const WORK_MAX: usize = 400 * quorate_base::work::TURN_BUDGET;
 
 #[derive(Default)]
@@ -31,13 +33,19 @@ fn write_entry(mut out: impl Write, tag: &str, number: u32, bytes: &[u8]) -> io:
 pub fn write_setup(mut out: impl Write, setup: Setup) -> io::Result<()> {
     write_entry(&mut out, "guarded", setup.has_auth.into(), &[])?;
     write_entry(&mut out, "values", setup.value_bytes as u32, &[])?;
-    setup.keys.map_or(Ok(()), |(protocol, count)| write_entry(out, "keys", count as u32, &[protocol as u8]))
+    setup.keys.map_or(Ok(()), |(protocol, count)| {
+        write_entry(out, "keys", count as u32, &[protocol as u8])
+    })
 }
 
 pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
     let (tag, number, bytes): (_, _, &[u8]) = match event {
-        Event::Connect { slot, protocol, is_anonymous: false } => ("connect", slot, &[*protocol as u8]),
-        Event::Connect { slot, protocol, is_anonymous: true } => ("stranger", slot, &[*protocol as u8]),
+        Event::Connect { slot, protocol, is_anonymous: false } => {
+            ("connect", slot, &[*protocol as u8])
+        }
+        Event::Connect { slot, protocol, is_anonymous: true } => {
+            ("stranger", slot, &[*protocol as u8])
+        }
         Event::Bytes { slot, bytes } => ("bytes", slot, bytes),
         Event::Datagram(bytes) => ("datagram", &0, bytes),
         Event::Stall { slot } => ("stall", slot, &[]),
@@ -48,15 +56,22 @@ pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
 }
 
 impl Recording {
-    /// Replays the recording, and returns its first `count` turns. Without a `count`, the replay stops at `WORK_MAX`.
+    /// Replays the recording, and returns its first `count` turns. Without a `count`, the replay
+    /// stops at `WORK_MAX`.
     ///
-    /// Noise only adds time, so each turn gets its minimum CPU time over up to `REPLAYS` replays. No further replay runs once all
-    /// turns are within `limit`.
+    /// Noise only adds time, so each turn gets its minimum CPU time over up to `REPLAYS` replays.
+    /// No further replay runs once all turns are within `limit`.
     pub fn turns(&self, count: Option<usize>, limit: Duration) -> Vec<Turn> {
         let mut fastest_turns = self.replay(count);
         for _ in 1..REPLAYS {
-            let Some(last_slow_index) = fastest_turns.iter().rposition(|turn| turn.cpu_time > limit) else { break };
-            for (turn, replayed_turn) in fastest_turns.iter_mut().zip(self.replay(Some(last_slow_index + 1))) {
+            let Some(last_slow_index) =
+                fastest_turns.iter().rposition(|turn| turn.cpu_time > limit)
+            else {
+                break;
+            };
+            for (turn, replayed_turn) in
+                fastest_turns.iter_mut().zip(self.replay(Some(last_slow_index + 1)))
+            {
                 turn.cpu_time = turn.cpu_time.min(replayed_turn.cpu_time);
             }
         }
@@ -96,7 +111,8 @@ impl Recording {
             let length = fields.next()?.parse().ok()?;
             let bytes;
             (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
-            let parse_protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
+            let parse_protocol =
+                || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
             match tag {
                 "guarded" => recording.setup.has_auth = number == 1,
                 "keys" => recording.setup.keys = Some((parse_protocol()?, number as usize)),
@@ -107,7 +123,9 @@ impl Recording {
                     protocol: parse_protocol()?,
                     is_anonymous: tag == "stranger",
                 }),
-                "bytes" => recording.events.push(Event::Bytes { slot: number, bytes: bytes.into() }),
+                "bytes" => {
+                    recording.events.push(Event::Bytes { slot: number, bytes: bytes.into() })
+                }
                 "datagram" => recording.events.push(Event::Datagram(bytes.into())),
                 "close" => recording.events.push(Event::Close { slot: number }),
                 "run" => recording.events.push(Event::Run { millis: number }),

@@ -1,5 +1,5 @@
-//! The main loop of the cost search. It shares the time among the strategies, executes their programs, and confirms and shrinks
-//! the findings.
+//! The main loop of the cost search. It shares the time among the strategies, executes their
+//! programs, and confirms and shrinks the findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -26,10 +26,11 @@ use super::sizes::SizeGenerator;
 use super::weights::Weights;
 use crate::planted;
 
-/// The minimum and maximum number of probes, which are random calls sent after a program. Once the minimum is reached, probing
-/// stops when it has taken as long as the program itself.
+/// The minimum and maximum number of probes, which are random calls sent after a program. Once the
+/// minimum is reached, probing stops when it has taken as long as the program itself.
 const PROBE_COUNT_RANGE: std::ops::Range<usize> = 64..2000;
-/// This many probes at the start are variants of the program's last step, instead of unrelated calls.
+/// This many probes at the start are variants of the program's last step, instead of unrelated
+/// calls.
 const VARIANT_PROBES: usize = 40;
 /// The time of a turn that does nothing.
 const TURN_OVERHEAD: Duration = Duration::from_micros(20);
@@ -54,8 +55,8 @@ const STRATEGIES: [(Strategy, u32); 5] = [
 /// The result of one execution.
 #[derive(Clone, Default)]
 pub struct Outcome {
-    /// The steps that ran, including the probes. For each step, `costs` has its cost and `request_samples` the start of its
-    /// request.
+    /// The steps that ran, including the probes. For each step, `costs` has its cost and
+    /// `request_samples` the start of its request.
     pub program: Program,
     pub costs: Vec<Cost>,
     request_samples: Vec<String>,
@@ -65,7 +66,11 @@ pub struct Outcome {
 
 impl Outcome {
     fn signature(&self) -> Option<String> {
-        Some(format!("{}: {}", self.costs.last().map_or("start", |cost| &cost.name), self.finding.as_ref()?))
+        Some(format!(
+            "{}: {}",
+            self.costs.last().map_or("start", |cost| &cost.name),
+            self.finding.as_ref()?
+        ))
     }
 }
 
@@ -97,10 +102,12 @@ pub struct Search<'a> {
     pub candidates: Candidates,
     /// The total time of all executions, as `meter` measures it.
     pub time_spent: Duration,
-    /// One prepared node for each initial state. Executions run in forked children, so these nodes never change.
+    /// One prepared node for each initial state. Executions run in forked children, so these nodes
+    /// never change.
     nodes: BTreeMap<Setup, Node>,
     population: Population,
-    /// The call and the violated rule of each finding that has been reported, so that it is reported only once.
+    /// The call and the violated rule of each finding that has been reported, so that it is
+    /// reported only once.
     finding_signatures: BTreeSet<String>,
     children_cpu_time: Duration,
     executions: u64,
@@ -109,14 +116,22 @@ pub struct Search<'a> {
 impl Search<'_> {
     /// Runs the search for one protocol. Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize> {
-        let meter =
-            Meter { turn_limit: args.turn_limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
+        let meter = Meter {
+            turn_limit: args.turn_limit(),
+            is_repeatable: args.executions.is_some(),
+            step_timeout: None,
+        };
         let sizes = SizeGenerator::from_source(args.size_max);
-        let build_kind = if cfg!(debug_assertions) { "with debug assertions" } else { "without debug assertions" };
+        let build_kind = if cfg!(debug_assertions) {
+            "with debug assertions"
+        } else {
+            "without debug assertions"
+        };
         let Args { seed, keys, .. } = args;
         let limit_count = sizes.limits.len();
         println!(
-            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limit_count} sizes, {build_kind}",
+            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limit_count} sizes, \
+             {build_kind}",
             meter.turn_limit
         );
         let mut search = Search {
@@ -136,8 +151,10 @@ impl Search<'_> {
         let mut rng = Rng::new(args.seed);
         let mut strategy_time = [Duration::ZERO; STRATEGIES.len()];
         while !search.is_done() {
-            let next_strategy =
-                strategy_time.iter_mut().zip(STRATEGIES).min_by_key(|(time, (_, share))| **time / *share);
+            let next_strategy = strategy_time
+                .iter_mut()
+                .zip(STRATEGIES)
+                .min_by_key(|(time, (_, share))| **time / *share);
             let (strategy_time, (strategy, _)) = next_strategy.expect("there are strategies");
             let time_before = search.time_spent;
             strategy(&mut search, &mut rng)?;
@@ -159,34 +176,46 @@ impl Search<'_> {
 
     fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<()> {
         let (mut parent_call, mut program) = self.population.select(rng);
-        // Replace the program with one that builds a large state, and usually keep the original last step, so that it runs in
-        // that state.
+        // Replace the program with one that builds a large state, and usually keep the original
+        // last step, so that it runs in that state.
         if rng.chance(0.3) {
             let last_step = program.steps.pop();
             (parent_call, program) = self.population.select_builder(rng);
             program.steps.extend(last_step.filter(|_| rng.chance(0.7)));
         }
         program.mutate(&self.population.select(rng).1, &self.sizes, rng);
-        // Start from an empty program. Short programs are fast, and show the cost of a call by itself.
+        // Start from an empty program. Short programs are fast, and show the cost of a call by
+        // itself.
         if starts_empty {
             (parent_call, program) = Default::default();
         }
         if starts_empty || rng.chance(0.2) {
-            program.initial_state =
-                InitialState { has_auth: rng.chance(0.5), keys: *rng.pick(&[InitialKeys::None, InitialKeys::Many]) };
+            program.initial_state = InitialState {
+                has_auth: rng.chance(0.5),
+                keys: *rng.pick(&[InitialKeys::None, InitialKeys::Many]),
+            };
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
         let outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
         let time_spent = outcome.costs.iter().map(|cost| cost.elapsed).sum();
         self.population.charge(parent_call, time_spent);
         let passing_steps = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
-        for (index, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate() {
+        for (index, (step, cost)) in
+            outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate()
+        {
             if starts_empty && let Step::Call(call) = step {
-                self.weights.charge((call.protocol, call.index), program.initial_state.keys, cost.elapsed);
+                self.weights.charge(
+                    (call.protocol, call.index),
+                    program.initial_state.keys,
+                    cost.elapsed,
+                );
             }
             let prefix_len = index.min(program.steps.len());
             let prefix_time = outcome.costs[..prefix_len].iter().map(|cost| cost.total_time).sum();
-            let prefix = Program { initial_state: program.initial_state, steps: program.steps[..prefix_len].into() };
+            let prefix = Program {
+                initial_state: program.initial_state,
+                steps: program.steps[..prefix_len].into(),
+            };
             self.population.offer(&prefix, prefix_time, step, cost);
         }
         self.confirm(outcome)
@@ -195,10 +224,15 @@ impl Search<'_> {
     /// Reports the outcome's finding if it is new and can be reproduced.
     pub fn confirm(&mut self, mut outcome: Outcome) -> Result<()> {
         self.end_at_long_turn(&mut outcome);
-        let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
-        let signature = outcome.signature().filter(|text| is_wanted(text) && !self.finding_signatures.contains(text));
+        let is_wanted = |signature: &str| {
+            self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature))
+        };
+        let signature = outcome
+            .signature()
+            .filter(|text| is_wanted(text) && !self.finding_signatures.contains(text));
         let Some(signature) = signature else { return Ok(()) };
-        if self.is_due_to_bug(&outcome) && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
+        if self.is_due_to_bug(&outcome)
+            && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
         {
             println!("finding after {}: {signature}", self.progress());
             let outcome = self.shrink(outcome, &signature);
@@ -214,7 +248,12 @@ impl Search<'_> {
             InitialKeys::Many => (Some(self.args.keys), 0),
             InitialKeys::Large => (Some(LARGE_VALUES.0), LARGE_VALUES.1.min(self.args.size_max)),
         };
-        Setup { has_auth, keys: count.map(|count| (self.protocol, count)), value_bytes, ..Setup::default() }
+        Setup {
+            has_auth,
+            keys: count.map(|count| (self.protocol, count)),
+            value_bytes,
+            ..Setup::default()
+        }
     }
 
     pub fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
@@ -233,16 +272,27 @@ impl Search<'_> {
             if self.protocol.write_protocol() == Protocol::Consul {
                 execution.fill_catalog();
             }
-            let steps =
-                program.steps.iter().map_while(|step| (!execution.has_ended).then(|| (step, execution.step(step))));
+            let steps = program
+                .steps
+                .iter()
+                .map_while(|step| (!execution.has_ended).then(|| (step, execution.step(step))));
             let last_step = steps.fold(None, |_, step| Some(step));
             match mode {
-                Mode::Probe(seed) => self.probe(&mut execution, program.initial_state, last_step, &mut Rng::new(seed)),
-                Mode::Survey(seed) => self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed)),
+                Mode::Probe(seed) => self.probe(
+                    &mut execution,
+                    program.initial_state,
+                    last_step,
+                    &mut Rng::new(seed),
+                ),
+                Mode::Survey(seed) => {
+                    self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed))
+                }
                 Mode::Flood(seed) => self.send_flood(&mut execution, &mut Rng::new(seed)),
                 _ => {}
             }
-            execution.violated_rule.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
+            execution
+                .violated_rule
+                .inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
         };
         // SAFETY: the cost search starts no threads.
         let (reports, time) = unsafe { child::run(run_in_child) };
@@ -257,18 +307,21 @@ impl Search<'_> {
                     outcome.costs.push(Cost { name, ..Cost::default() });
                     outcome.request_samples.push(sample);
                 }
-                Report::Ended(cost) => *outcome.costs.last_mut().expect("the step has begun") = cost,
+                Report::Ended(cost) => {
+                    *outcome.costs.last_mut().expect("the step has begun") = cost
+                }
                 Report::Found(finding) => outcome.finding = Some(finding),
             }
         }
-        // Executions that confirm a finding can result from timing noise. Do not count them, so that they cannot change the
-        // course of a repeatable search.
+        // Executions that confirm a finding can result from timing noise. Do not count them, so
+        // that they cannot change the course of a repeatable search.
         let is_confirmation = matches!(mode, Mode::Repeat | Mode::WithoutBug | Mode::Record(_));
         self.executions += u64::from(!is_confirmation);
         if !self.meter.is_repeatable {
             self.time_spent += time;
         } else if !is_confirmation {
-            self.time_spent += FORK_TIME + outcome.costs.iter().map(|cost| cost.elapsed).sum::<Duration>();
+            self.time_spent +=
+                FORK_TIME + outcome.costs.iter().map(|cost| cost.elapsed).sum::<Duration>();
         }
         outcome
     }
@@ -281,49 +334,80 @@ impl Search<'_> {
         rng: &mut Rng,
     ) {
         let deadline = if last_step.is_some() { execution.elapsed * 2 } else { Duration::MAX };
-        // Repetitions tend to use up the rest of the execution's time, so only some executions try them.
+        // Repetitions tend to use up the rest of the execution's time, so only some executions try
+        // them.
         let can_amplify = last_step.is_some() && rng.chance(0.25);
-        let amplify = |step: &Step, cost: &Cost| self.amplify(initial_state, step, cost, can_amplify);
+        let amplify =
+            |step: &Step, cost: &Cost| self.amplify(initial_state, step, cost, can_amplify);
         let mut next_step = last_step.as_ref().and_then(|(step, cost)| amplify(step, cost));
-        // Long texts are slow to generate, so only the first probes have them. Later probes explore the resulting state.
+        // Long texts are slow to generate, so only the first probes have them. Later probes explore
+        // the resulting state.
         let long_texts_until = execution.elapsed
-            + TIME_BUDGET.mul_f64(rng.next_f64().powi(if initial_state.keys == InitialKeys::Many { 6 } else { 1 }));
+            + TIME_BUDGET.mul_f64(
+                rng.next_f64().powi(if initial_state.keys == InitialKeys::Many { 6 } else { 1 }),
+            );
         for index in 0..PROBE_COUNT_RANGE.end {
             if execution.has_ended
-                || next_step.is_none() && index >= PROBE_COUNT_RANGE.start && execution.elapsed > deadline
+                || next_step.is_none()
+                    && index >= PROBE_COUNT_RANGE.start
+                    && execution.elapsed > deadline
             {
                 break;
             }
             let original_step = last_step.as_ref().filter(|_| index < VARIANT_PROBES);
-            let step = next_step.or_else(|| original_step?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
-                let step = Step::random(self.weights.choose(initial_state.keys, rng), &self.sizes, rng);
-                if execution.elapsed > long_texts_until { step.with_short_texts() } else { step }
-            });
+            let step = next_step
+                .or_else(|| original_step?.0.variant(&self.sizes, rng))
+                .unwrap_or_else(|| {
+                    let step = Step::random(
+                        self.weights.choose(initial_state.keys, rng),
+                        &self.sizes,
+                        rng,
+                    );
+                    if execution.elapsed > long_texts_until {
+                        step.with_short_texts()
+                    } else {
+                        step
+                    }
+                });
             next_step = amplify(&step, &execution.step(&step));
         }
     }
 
-    /// Returns the step with eight times as many repetitions, if it is the most expensive of its `Shape` so far and repeating it
-    /// might violate a rule. If `has_time` is false, only work without permission justifies this.
-    fn amplify(&self, initial_state: InitialState, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
+    /// Returns the step with eight times as many repetitions, if it is the most expensive of its
+    /// `Shape` so far and repeating it might violate a rule. If `has_time` is false, only work
+    /// without permission justifies this.
+    fn amplify(
+        &self,
+        initial_state: InitialState,
+        step: &Step,
+        cost: &Cost,
+        has_time: bool,
+    ) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
         let factor = ROUND_BYTES.checked_div(cost.sent_bytes)?;
-        let is_slow = cost.longest_turn.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.turn_limit;
+        let is_slow =
+            cost.longest_turn.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.turn_limit;
         // A call that adds records may get slower with each of them.
         let adds_records = factor > 0 && cost.added_records > call.repetitions as u64;
-        let holds_memory = cost.memory_growth_bytes() > cost.requests * ROUND_BYTES + 8 * cost.logged_bytes;
-        let serves_anonymous = Rule::WorkWithoutPermission.utilization(cost, self.meter.turn_limit) > 0.0;
+        let holds_memory =
+            cost.memory_growth_bytes() > cost.requests * ROUND_BYTES + 8 * cost.logged_bytes;
+        let serves_anonymous =
+            Rule::WorkWithoutPermission.utilization(cost, self.meter.turn_limit) > 0.0;
         call.repetitions = cost.requests * 8;
-        let is_promising = (has_time && (is_slow || adds_records || holds_memory) || serves_anonymous)
+        let is_promising = (has_time && (is_slow || adds_records || holds_memory)
+            || serves_anonymous)
             && call.repetitions <= self.sizes.max.min(8192);
-        (is_promising && self.population.is_progress(initial_state, step, cost)).then_some(Step::Call(call))
+        (is_promising && self.population.is_progress(initial_state, step, cost))
+            .then_some(Step::Call(call))
     }
 
-    /// If a step had a turn over the time limit, truncates the outcome after the first such step and sets the finding. A
-    /// repeatable execution does not stop at that step by itself, so that timing noise cannot change the course of the search.
+    /// If a step had a turn over the time limit, truncates the outcome after the first such step
+    /// and sets the finding. A repeatable execution does not stop at that step by itself, so that
+    /// timing noise cannot change the course of the search.
     fn end_at_long_turn(&self, outcome: &mut Outcome) {
         if outcome.finding.is_none()
-            && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest_turn.0 > self.meter.turn_limit)
+            && let Some(index) =
+                outcome.costs.iter().position(|cost| cost.slowest_turn.0 > self.meter.turn_limit)
         {
             outcome.costs.truncate(index + 1);
             outcome.program.steps.truncate(index + 1);
@@ -337,23 +421,28 @@ impl Search<'_> {
         (outcome.signature()? == signature).then_some(outcome)
     }
 
-    /// A planted bug counts as found only if, without the bug, the same steps violate no rule and cost less than half as much.
+    /// A planted bug counts as found only if, without the bug, the same steps violate no rule and
+    /// cost less than half as much.
     fn is_due_to_bug(&mut self, outcome: &Outcome) -> bool {
         if !planted::is_selected() {
             return true;
         }
         let control_outcome = self.execute(&outcome.program, Mode::WithoutBug);
-        let is_cheaper = match (&outcome.finding, outcome.costs.last(), control_outcome.costs.last()) {
-            (Some(Finding::Exceeded(rule)), Some(with_bug), Some(without_bug)) => {
-                2.0 * rule.utilization(without_bug, self.meter.turn_limit)
-                    < rule.utilization(with_bug, self.meter.turn_limit)
-            }
-            _ => true,
-        };
-        control_outcome.finding.is_none() && control_outcome.costs.len() == outcome.costs.len() && is_cheaper
+        let is_cheaper =
+            match (&outcome.finding, outcome.costs.last(), control_outcome.costs.last()) {
+                (Some(Finding::Exceeded(rule)), Some(with_bug), Some(without_bug)) => {
+                    2.0 * rule.utilization(without_bug, self.meter.turn_limit)
+                        < rule.utilization(with_bug, self.meter.turn_limit)
+                }
+                _ => true,
+            };
+        control_outcome.finding.is_none()
+            && control_outcome.costs.len() == outcome.costs.len()
+            && is_cheaper
     }
 
-    /// Minimizes the program by removing ever shorter runs of steps, and keeps each removal after which the finding still occurs.
+    /// Minimizes the program by removing ever shorter runs of steps, and keeps each removal after
+    /// which the finding still occurs.
     fn shrink(&mut self, mut smallest_outcome: Outcome, signature: &str) -> Outcome {
         let mut index = 0;
         let mut run_length = smallest_outcome.program.steps.len();
@@ -361,7 +450,8 @@ impl Search<'_> {
             let last_index = smallest_outcome.program.steps.len().saturating_sub(1);
             if index >= last_index {
                 index = 0;
-                run_length = if run_length > 1 { run_length.min(last_index).div_ceil(2) } else { 0 };
+                run_length =
+                    if run_length > 1 { run_length.min(last_index).div_ceil(2) } else { 0 };
             }
             if run_length == 0 {
                 break;
@@ -382,17 +472,23 @@ impl Search<'_> {
         }
         println!("  {}", outcome.program.initial_state);
         let steps = outcome.program.steps.iter().zip(&outcome.costs).zip(&outcome.request_samples);
-        for (index, ((step, cost), sample)) in steps.enumerate().skip(outcome.costs.len().saturating_sub(4)) {
+        for (index, ((step, cost), sample)) in
+            steps.enumerate().skip(outcome.costs.len().saturating_sub(4))
+        {
             println!("  {index}. {} ({step}) {sample}", cost.name);
             if !cost.total_time.is_zero() {
                 println!("     {cost}");
             }
         }
         let Some(directory) = &self.args.keep else { return Ok(()) };
-        let words: Vec<&str> =
-            signature.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
-        let path = directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
-        let result = std::fs::create_dir_all(directory).and_then(|()| self.write_recording(&outcome.program, &path));
+        let words: Vec<&str> = signature
+            .split(|c: char| !c.is_alphanumeric())
+            .filter(|word| !word.is_empty())
+            .collect();
+        let path =
+            directory.join(format!("{:?}-{}.gz", self.protocol, words.join("-")).to_lowercase());
+        let result = std::fs::create_dir_all(directory)
+            .and_then(|()| self.write_recording(&outcome.program, &path));
         result.map_err(|error| anyhow!("cannot write {}: {error}; check --keep", path.display()))
     }
 
@@ -407,7 +503,11 @@ impl Search<'_> {
     }
 
     fn progress(&self) -> String {
-        format!("{:.1} s of CPU time, {} executions", self.cpu_time().as_secs_f64(), self.executions)
+        format!(
+            "{:.1} s of CPU time, {} executions",
+            self.cpu_time().as_secs_f64(),
+            self.executions
+        )
     }
 
     fn report(&self) {

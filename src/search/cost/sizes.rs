@@ -1,5 +1,5 @@
-//! Generates lengths and counts near the server's limits. The limits are parsed from the source code, so new limits are covered
-//! automatically.
+//! Generates lengths and counts near the server's limits. The limits are parsed from the source
+//! code, so new limits are covered automatically.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +7,8 @@ use std::path::Path;
 use quorate_base::Rng;
 use regex::Regex;
 
-const CRATES: [&str; 8] = ["base", "doors", "journal", "pipeline", "protocol", "realms", "state", "wire"];
+const CRATES: [&str; 8] =
+    ["base", "doors", "journal", "pipeline", "protocol", "realms", "state", "wire"];
 
 /// Returns a random number from 1 to `max`. Each order of magnitude is equally likely.
 pub fn log_uniform(rng: &mut Rng, max: usize) -> usize {
@@ -21,28 +22,38 @@ pub struct SizeGenerator {
 }
 
 impl SizeGenerator {
-    /// Collects the limits from the server's source code. Every integer constant up to `max` counts as a limit, and so does every
-    /// power of two.
+    /// Collects the limits from the server's source code. Every integer constant up to `max` counts
+    /// as a limit, and so does every power of two.
     pub fn from_source(max: usize) -> SizeGenerator {
-        let pattern = Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);").expect("a valid pattern");
-        let mut paths = CRATES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).to_vec();
+        let pattern = Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);")
+            .expect("a valid pattern");
+        let mut paths =
+            CRATES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).to_vec();
         let mut constants = BTreeSet::new();
         while let Some(path) = paths.pop() {
             if let Ok(entries) = path.read_dir() {
-                paths.extend(entries.flatten().map(|entry| entry.path()).filter(|path| !path.ends_with("tests")));
+                paths.extend(
+                    entries
+                        .flatten()
+                        .map(|entry| entry.path())
+                        .filter(|path| !path.ends_with("tests")),
+                );
             } else if let Ok(text) = std::fs::read_to_string(path) {
-                constants.extend(pattern.captures_iter(&text).filter_map(|captures| evaluate(&captures[1])));
+                constants.extend(
+                    pattern.captures_iter(&text).filter_map(|captures| evaluate(&captures[1])),
+                );
             }
         }
         assert!(!constants.is_empty(), "the search must run where its source tree is");
-        let mut limits: Vec<usize> = constants.into_iter().chain((0..32).map(|bits| 1 << bits)).collect();
+        let mut limits: Vec<usize> =
+            constants.into_iter().chain((0..32).map(|bits| 1 << bits)).collect();
         limits.retain(|limit| (1..=max).contains(limit));
         limits.sort();
         SizeGenerator { limits, max }
     }
 
-    /// Picks one of `limits` that does not exceed `max`, and returns a size near it. Most sizes are a little below the limit,
-    /// because the server often counts a header against the limit.
+    /// Picks one of `limits` that does not exceed `max`, and returns a size near it. Most sizes are
+    /// a little below the limit, because the server often counts a header against the limit.
     pub fn sample(&self, rng: &mut Rng, max: usize) -> usize {
         let limit = *rng.pick(&self.limits[..self.limits.partition_point(|limit| *limit <= max)]);
         match rng.below(8) {
@@ -59,11 +70,18 @@ impl SizeGenerator {
         (0..3).fold(1, |size, _| size.max(self.sample(rng, max)))
     }
 
-    /// Returns the limits between `low` and `high` in ascending order, and sizes somewhat below the limits that leave room for a
-    /// header.
+    /// Returns the limits between `low` and `high` in ascending order, and sizes somewhat below the
+    /// limits that leave room for a header.
     pub fn limits_between(&self, low: usize, high: usize) -> Vec<usize> {
-        let candidates = self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
-        candidates.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()
+        let candidates = self
+            .limits
+            .iter()
+            .flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
+        candidates
+            .filter(|size| low < *size && *size < high)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect()
     }
 
     /// Multiplies `size` by a random factor, or replaces it with a new sample.
@@ -93,14 +111,20 @@ fn evaluate(text: &str) -> Option<usize> {
         };
     }
     let digits = text.trim().replace('_', "");
-    digits.strip_prefix("0x").map_or_else(|| digits.parse(), |hex| usize::from_str_radix(hex, 16)).ok()
+    digits
+        .strip_prefix("0x")
+        .map_or_else(|| digits.parse(), |hex| usize::from_str_radix(hex, 16))
+        .ok()
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn constants_are_evaluated() {
-        assert_eq!(super::evaluate("(2 << 20) - 16 * 1_024 + 0xf"), Some((2 << 20) - 16 * 1024 + 15));
+        assert_eq!(
+            super::evaluate("(2 << 20) - 16 * 1_024 + 0xf"),
+            Some((2 << 20) - 16 * 1024 + 15)
+        );
         assert_eq!(super::evaluate("KEY_MAX + 2"), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Chooses the next random call. Prefers calls whose requests have many different forms, and calls that have been cheap so far.
+//! Chooses the next random call. Prefers calls whose requests have many different forms, and calls
+//! that have been cheap so far.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,9 +18,11 @@ const CHEAP_CALL_MAX: Duration = Duration::from_millis(2);
 struct Entry {
     protocol: Protocol,
     call_index: usize,
-    /// The call's base weight. It grows with the number of distinct lengths among its sample requests.
+    /// The call's base weight. It grows with the number of distinct lengths among its sample
+    /// requests.
     variety: f64,
-    /// How often this call has run and its total time. Index 1 is for states with many keys, and index 0 for all other states.
+    /// How often this call has run and its total time. Index 1 is for states with many keys, and
+    /// index 0 for all other states.
     runs_and_time: [(u32, Duration); 2],
 }
 
@@ -38,10 +41,16 @@ impl Weights {
                     client.write_call(&mut Rng::new(seed), &dict, &mut bytes);
                     bytes.len()
                 };
-                let distinct_lengths = (0..SAMPLES).map(request_length).collect::<BTreeSet<_>>().len();
+                let distinct_lengths =
+                    (0..SAMPLES).map(request_length).collect::<BTreeSet<_>>().len();
                 let share = if protocol == target { 1.0 } else { 0.01 };
                 let variety = share * (25 + distinct_lengths * distinct_lengths) as f64;
-                entries.push(Entry { protocol, call_index, variety, runs_and_time: Default::default() });
+                entries.push(Entry {
+                    protocol,
+                    call_index,
+                    variety,
+                    runs_and_time: Default::default(),
+                });
             }
         }
         Weights(entries)
@@ -63,7 +72,9 @@ impl Weights {
     }
 
     pub fn charge(&mut self, call: (Protocol, usize), keys: InitialKeys, time: Duration) {
-        if let Some(entry) = self.0.iter_mut().find(|entry| (entry.protocol, entry.call_index) == call) {
+        if let Some(entry) =
+            self.0.iter_mut().find(|entry| (entry.protocol, entry.call_index) == call)
+        {
             let runs_and_time = &mut entry.runs_and_time[usize::from(keys == InitialKeys::Many)];
             *runs_and_time = (runs_and_time.0 + 1, runs_and_time.1 + time);
         }

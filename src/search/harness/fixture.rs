@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use quorate_base::ports::{BlockingDisk, Listener};
-use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
+use quorate_base::{
+    BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
+};
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_doors::probe::Probe;
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
@@ -20,7 +22,8 @@ pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarn
 pub const MEMORY_BYTES: usize = 128 << 20;
 /// The clients' share of the memory budget, as in the runtime's `budget.rs`.
 pub const CLIENT_BYTES: usize = MEMORY_BYTES / 4;
-/// The lowest cost factor that bcrypt allows. With a real server's cost factor, hashing takes 64 times as long.
+/// The lowest cost factor that bcrypt allows. With a real server's cost factor, hashing takes 64
+/// times as long.
 pub const PASSWORD_COST: u32 = 4;
 
 /// The name of the etcd user. Authenticated clients present it in their certificate.
@@ -29,7 +32,8 @@ pub const USER: &str = "ann";
 pub const TOKEN: &str = "cost-search-token";
 pub const LEASE: u64 = 7;
 
-/// The paths and bodies of requests that create a node, two service instances and a session in the catalog.
+/// The paths and bodies of requests that create a node, two service instances and a session in the
+/// catalog.
 pub const CATALOG_REQUESTS: [(&str, &str); 3] = [
     ("catalog/register", r#"{"Node":"a","Address":"127.0.0.2","Service":{"Service":"a"}}"#),
     ("agent/service/register", r#"{"Name":"a"}"#),
@@ -40,17 +44,29 @@ pub const CATALOG_REQUESTS: [(&str, &str); 3] = [
 pub struct Setup {
     /// Whether etcd's authentication and Consul's ACLs are enabled.
     pub has_auth: bool,
-    /// The number of keys with which the node starts, and the protocol in whose realm they are stored.
+    /// The number of keys with which the node starts, and the protocol in whose realm they are
+    /// stored.
     pub keys: Option<(Protocol, usize)>,
     /// The values of the initial keys are padded to this size.
     pub value_bytes: usize,
-    /// Whether the node is tuned for the fuzzers: the log has small segments, heartbeats are less frequent, and turns are not
-    /// timed.
+    /// Whether the node is tuned for the fuzzers: the log has small segments, heartbeats are less
+    /// frequent, and turns are not timed.
     pub is_quick: bool,
 }
 
 /// A client protocol. The corpus stores the discriminants, so add new variants at the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    clap::ValueEnum,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub enum Protocol {
     Native,
     Zk,
@@ -76,8 +92,11 @@ impl Protocol {
     }
 
     pub fn client(self, is_anonymous: bool) -> Box<dyn RandomClient> {
-        let account =
-            if is_anonymous { Account::default() } else { Account { name: USER.into(), secret: TOKEN.into() } };
+        let account = if is_anonymous {
+            Account::default()
+        } else {
+            Account { name: USER.into(), secret: TOKEN.into() }
+        };
         match self {
             Protocol::Native => Box::new(calls::native::NativeClient::default()),
             Protocol::Zk => Box::new(calls::zk::ZkClient::new(account)),
@@ -89,7 +108,8 @@ impl Protocol {
         }
     }
 
-    /// The protocol through which the state that this protocol reads is written. It differs from `self` only for DNS.
+    /// The protocol through which the state that this protocol reads is written. It differs from
+    /// `self` only for DNS.
     pub fn write_protocol(self) -> Protocol {
         match self {
             Protocol::Dns => Protocol::Consul,
@@ -100,24 +120,51 @@ impl Protocol {
 
 /// Encodes a PUT request with Consul's management token.
 pub fn consul_put(path: &str, body: &str) -> Vec<u8> {
-    calls::responses::format_request("PUT", &format!("/v1/{path}"), &format!("X-Consul-Token: {TOKEN}\r\n"), body)
-        .into()
+    calls::responses::format_request(
+        "PUT",
+        &format!("/v1/{path}"),
+        &format!("X-Consul-Token: {TOKEN}\r\n"),
+        body,
+    )
+    .into()
 }
 
 /// Formats the disk for a single voter, and builds the core stages with channels for two edges.
-pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk) -> (CoreStages, [EdgeChannels; 2]) {
+pub(crate) fn build_core(
+    setup: Setup,
+    now: Nanos,
+    disk: &mut impl BlockingDisk,
+) -> (CoreStages, [EdgeChannels; 2]) {
     let mut params = Params::default();
     if setup.is_quick {
-        params = Params { segment_bytes: 3 << 20, header_slots: 10, window_batches: 4, segments: 2, ..params };
+        params = Params {
+            segment_bytes: 3 << 20,
+            header_slots: 10,
+            window_batches: 4,
+            segments: 2,
+            ..params
+        };
     }
-    let members =
-        Membership::new(vec![Member::new(LOCAL_MEMBER.id, LOCAL_MEMBER.incarnation, Role::Voter, "127.0.0.1:7400")]);
-    quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params).expect("an empty disk");
-    let opened_journal = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
-    let order_limits = OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
-    let mut tuning =
-        Tuning { order: order_limits, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
-    // States of this size measure how long a request can hold all writes under the limit that docs/tuning.md recommends.
+    let members = Membership::new(vec![Member::new(
+        LOCAL_MEMBER.id,
+        LOCAL_MEMBER.incarnation,
+        Role::Voter,
+        "127.0.0.1:7400",
+    )]);
+    quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params)
+        .expect("an empty disk");
+    let opened_journal = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0)
+        .expect("a formatted disk");
+    let order_limits =
+        OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
+    let mut tuning = Tuning {
+        order: order_limits,
+        client_bytes: CLIENT_BYTES,
+        cache_bytes: MEMORY_BYTES / 64,
+        ..Tuning::default()
+    };
+    // States of this size measure how long a request can hold all writes under the limit that
+    // docs/tuning.md recommends.
     if setup.keys.is_some_and(|(_, count)| count >= 1_000_000) {
         tuning.order.work_limits =
             Some(quorate_realms::WorkLimits { atomic_records_max: 100_000, ..Default::default() });
@@ -125,13 +172,20 @@ pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk)
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
-    let (core, channels, _) = CoreStages::new(now, opened_journal, disk, &tuning, 2).expect("an empty log");
+    let (core, channels, _) =
+        CoreStages::new(now, opened_journal, disk, &tuning, 2).expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
 /// Hooks for a Consul door that cannot read files, reload the configuration or stop the node.
 pub(crate) fn consul_hooks(probe: fn(Probe), wall_ms: fn() -> u64) -> consul::ProcessHooks {
-    consul::ProcessHooks { stop: || (), reload: || (), probe, wall_ms, read_file: |_| Err("there are no files".into()) }
+    consul::ProcessHooks {
+        stop: || (),
+        reload: || (),
+        probe,
+        wall_ms,
+        read_file: |_| Err("there are no files".into()),
+    }
 }
 
 pub(crate) fn build_edge(
@@ -158,13 +212,15 @@ pub(crate) fn build_edge(
         ..Doors::default()
     };
     let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
-    let mut edge = Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, channels);
+    let mut edge =
+        Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, channels);
     edge.set_account(account, 0);
     edge
 }
 
-/// Returns the kind and payload of each command that grants the initial lease or sets up etcd's users. `USER` may read and write
-/// the keys from "a" to "z". If `has_auth` is true, the last command enables etcd's authentication.
+/// Returns the kind and payload of each command that grants the initial lease or sets up etcd's
+/// users. `USER` may read and write the keys from "a" to "z". If `has_auth` is true, the last
+/// command enables etcd's authentication.
 pub(crate) fn setup_commands(has_auth: bool) -> Vec<(u8, Vec<u8>)> {
     let mut commands = vec![(ops::WRITE, Op::Grant(Grant { lease: LEASE, ttl_s: 60 }).encode())];
     let permission = Some(Permission { key: "a".into(), end: "z".into(), kind: 2 });

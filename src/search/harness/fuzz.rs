@@ -1,8 +1,10 @@
-//! Runs a fuzzer's input as a sequence of requests against new nodes. `tests/fuzz` has the targets and their corpus.
+//! Runs a fuzzer's input as a sequence of requests against new nodes. `tests/fuzz` has the targets
+//! and their corpus.
 //!
-//! An input consists of records with [`SEPARATOR`] between them. The first record selects the options. In every later record, the
-//! first byte selects a connection and an action. For most actions the harness adds the lengths and checksums, so that a mutation
-//! seldom breaks the framing.
+//! An input consists of records with [`SEPARATOR`] between them. The first record selects the
+//! options. In every later record, the first byte selects a connection and an action. For most
+//! actions the harness adds the lengths and checksums, so that a mutation seldom breaks the
+//! framing.
 
 mod clients;
 mod cluster;
@@ -48,22 +50,27 @@ impl<'a> Record<'a> {
     fn decode(bytes: &'a [u8]) -> Option<Record<'a>> {
         let (selector, body) = bytes.split_first()?;
         let selector = usize::from(*selector);
-        Some(Record { connection: selector % CONNECTIONS, action: selector / CONNECTIONS % ACTIONS, body })
+        Some(Record {
+            connection: selector % CONNECTIONS,
+            action: selector / CONNECTIONS % ACTIONS,
+            body,
+        })
     }
 
     fn encode(self) -> Vec<u8> {
         [&[(self.action * CONNECTIONS + self.connection) as u8], self.body].concat()
     }
 
-    /// Splits the body into its first byte, which is the action's argument, and the rest. An empty body gives the argument 0.
+    /// Splits the body into its first byte, which is the action's argument, and the rest. An empty
+    /// body gives the argument 0.
     fn argument(self) -> (u8, &'a [u8]) {
         self.body.split_first().map_or((0, &[]), |(first, rest)| (*first, rest))
     }
 }
 
 impl Target {
-    /// Runs one fuzzer input against new nodes, and panics if it reveals a defect. Calls `on_ready` after the nodes have started
-    /// and before the first record runs.
+    /// Runs one fuzzer input against new nodes, and panics if it reveals a defect. Calls `on_ready`
+    /// after the nodes have started and before the first record runs.
     pub fn run(self, input: &[u8], on_ready: fn()) {
         let mut records = records(input);
         let options = Options(records.next().and_then(<[u8]>::first).copied().unwrap_or(0));
@@ -74,9 +81,14 @@ impl Target {
         }
     }
 
-    /// Changes the options or one record of the input, or adds, removes or duplicates a record. `mutate_bytes` is the fuzzer's
-    /// own mutator.
-    pub fn mutate(self, input: &[u8], seed: u64, mutate_bytes: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    /// Changes the options or one record of the input, or adds, removes or duplicates a record.
+    /// `mutate_bytes` is the fuzzer's own mutator.
+    pub fn mutate(
+        self,
+        input: &[u8],
+        seed: u64,
+        mutate_bytes: impl FnOnce(&mut Vec<u8>),
+    ) -> Vec<u8> {
         let rng = &mut Rng::new(seed);
         let mut parts: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();
         parts[0].resize(1, 0);
@@ -107,15 +119,15 @@ impl Target {
 pub fn cross_over(input: &[u8], other: &[u8], seed: u64) -> Vec<u8> {
     let rng = &mut Rng::new(seed);
     let mut parts = Vec::from_iter(records(input));
-    let [index, from, count] =
-        [parts.len(), records(other).count().max(2) - 1, 3].map(|max| rng.between(1, max as u64) as usize);
+    let [index, from, count] = [parts.len(), records(other).count().max(2) - 1, 3]
+        .map(|max| rng.between(1, max as u64) as usize);
     parts.splice(index..index, records(other).skip(from).take(count));
     parts.join(&SEPARATOR[..])
 }
 
 fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let offset =
-        (0..bytes.len()).find(|offset| bytes[*offset] == separator[0] && bytes[*offset..].starts_with(separator))?;
+    let offset = (0..bytes.len())
+        .find(|offset| bytes[*offset] == separator[0] && bytes[*offset..].starts_with(separator))?;
     Some((&bytes[..offset], &bytes[offset + separator.len()..]))
 }
 
@@ -139,10 +151,17 @@ mod tests {
     fn the_node_survives_the_corpus() {
         for target in [Target::Native, Target::Zk, Target::Etcd, Target::Consul, Target::Peer] {
             let name = format!("tests/fuzz/corpus/{target:?}.gz").to_lowercase();
-            let file = std::fs::File::open(format!("{}/../../../{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-            for (number, line) in (1..).zip(BufReader::new(flate2::read::GzDecoder::new(file)).lines()) {
+            let file =
+                std::fs::File::open(format!("{}/../../../{name}", env!("CARGO_MANIFEST_DIR")))
+                    .unwrap();
+            for (number, line) in
+                (1..).zip(BufReader::new(flate2::read::GzDecoder::new(file)).lines())
+            {
                 let input = hex::decode(line.unwrap()).unwrap();
-                assert!(std::panic::catch_unwind(|| target.run(&input, || ())).is_ok(), "line {number} of {name}");
+                assert!(
+                    std::panic::catch_unwind(|| target.run(&input, || ())).is_ok(),
+                    "line {number} of {name}"
+                );
             }
         }
     }

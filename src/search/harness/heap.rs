@@ -3,11 +3,12 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// An allocation fails if it would raise the growth within one call of [`measure`] above this many bytes. This keeps a defect
-/// from exhausting the machine's memory.
+/// An allocation fails if it would raise the growth within one call of [`measure`] above this many
+/// bytes. This keeps a defect from exhausting the machine's memory.
 const GROWTH_MAX: isize = 1 << 30;
 
-/// The change in allocated bytes during a measurement: `net_bytes` at its end, and `peak_bytes` at its highest point.
+/// The change in allocated bytes during a measurement: `net_bytes` at its end, and `peak_bytes` at
+/// its highest point.
 #[derive(Clone, Copy, Default)]
 pub struct Growth {
     pub net_bytes: isize,
@@ -18,7 +19,8 @@ thread_local! {
     static GROWTH: Cell<Option<Growth>> = const { Cell::new(None) };
 }
 
-/// Runs `f` and measures its heap growth. The growth is zero unless [`CountingAllocator`] is the global allocator.
+/// Runs `f` and measures its heap growth. The growth is zero unless [`CountingAllocator`] is the
+/// global allocator.
 pub fn measure<T>(f: impl FnOnce() -> T) -> (T, Growth) {
     GROWTH.set(Some(Growth::default()));
     (f(), GROWTH.take().unwrap_or_default())
@@ -32,8 +34,8 @@ pub fn exclude<T>(f: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Adds `bytes` to the current measurement, if one is running. Returns false, and adds nothing, if the growth would exceed
-/// `GROWTH_MAX`. The allocation must then fail.
+/// Adds `bytes` to the current measurement, if one is running. Returns false, and adds nothing, if
+/// the growth would exceed `GROWTH_MAX`. The allocation must then fail.
 fn try_add(bytes: isize) -> bool {
     let Some(Growth { net_bytes, peak_bytes }) = GROWTH.get() else { return true };
     let net_bytes = net_bytes.saturating_add(bytes);
@@ -45,11 +47,16 @@ fn try_add(bytes: isize) -> bool {
 
 pub struct CountingAllocator;
 
-// SAFETY: each method either passes its arguments to the system's allocator or reports a failure. Counting does not allocate.
+// SAFETY: each method either passes its arguments to the system's allocator or reports a failure.
+// Counting does not allocate.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the same contract.
-        if try_add(layout.size() as isize) { unsafe { System.alloc(layout) } } else { std::ptr::null_mut() }
+        if try_add(layout.size() as isize) {
+            unsafe { System.alloc(layout) }
+        } else {
+            std::ptr::null_mut()
+        }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {

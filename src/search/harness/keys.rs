@@ -26,7 +26,9 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
     let mut keys = Vec::new();
     for (prefix, share) in PREFIXES {
         keys.push(prefix.to_owned());
-        keys.extend((COUNTER_BASE..).take(count * share / 100).map(|index| format!("{prefix}/{index}")));
+        keys.extend(
+            (COUNTER_BASE..).take(count * share / 100).map(|index| format!("{prefix}/{index}")),
+        );
     }
     let slot = 0;
     let mut grpc = GrpcClient::default();
@@ -35,21 +37,35 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
         Protocol::Consul => (Protocol::Consul, Vec::new()),
         _ => (Protocol::Etcd, grpc.connect()),
     };
-    node.play_all([Event::Connect { slot, protocol, is_anonymous: false }, Event::Bytes { slot, bytes }]);
+    node.play_all([
+        Event::Connect { slot, protocol, is_anonymous: false },
+        Event::Bytes { slot, bytes },
+    ]);
     for keys in keys.chunks(if value_bytes == 0 { KEYS_PER_REQUEST } else { 1 }) {
         let mut bytes = Vec::new();
         match protocol {
-            Protocol::Zk => keys.iter().for_each(|key| write_frame(&mut bytes, |out| zk_create(key, &value, out))),
+            Protocol::Zk => keys
+                .iter()
+                .for_each(|key| write_frame(&mut bytes, |out| zk_create(key, &value, out))),
             Protocol::Consul => {
-                let set_op = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{base64_value}"}}}}"#);
-                bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set_op)).join(",")));
+                let set_op = |key| {
+                    format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{base64_value}"}}}}"#)
+                };
+                bytes = consul_put(
+                    "txn",
+                    &format!("[{}]", Vec::from_iter(keys.iter().map(set_op)).join(",")),
+                );
             }
             _ => _ = grpc.call(&mut bytes, rpc::TXN.path, &etcd_puts(keys, &value)),
         }
         node.play_all([Event::Bytes { slot, bytes }]);
     }
     node.play_all([Event::Close { slot }]);
-    assert!(node.state_size().0 >= count as u64, "the node rejected the keys: {}", node.output[&slot].escape_ascii());
+    assert!(
+        node.state_size().0 >= count as u64,
+        "the node rejected the keys: {}",
+        node.output[&slot].escape_ascii()
+    );
 }
 
 pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {
@@ -62,7 +78,12 @@ pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {
 }
 
 fn etcd_puts(keys: &[String], value: &[u8]) -> Vec<u8> {
-    let put = |key: &String| PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() };
-    let success = keys.iter().map(|key| RequestOp { put: Some(put(key)), ..RequestOp::default() }).collect();
+    let put = |key: &String| PutRequest {
+        key: key.clone().into(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
+    let success =
+        keys.iter().map(|key| RequestOp { put: Some(put(key)), ..RequestOp::default() }).collect();
     TxnRequest { success, ..TxnRequest::default() }.encode_to_vec()
 }

@@ -1,4 +1,5 @@
-//! One node with all of its real stages in one thread, for the cost search and the fuzzers. `../README.md` describes both.
+//! One node with all of its real stages in one thread, for the cost search and the fuzzers.
+//! `../README.md` describes both.
 //!
 //! Start with [`Node`], which takes [`Event`]s and measures each [`Turn`].
 

@@ -1,4 +1,5 @@
-//! A single-voter node with all stages and the password worker in one thread. It measures the time and memory of each turn.
+//! A single-voter node with all stages and the password worker in one thread. It measures the time
+//! and memory of each turn.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -20,7 +21,8 @@ use crate::fixture::{self, Protocol, Setup};
 use crate::heap;
 use crate::ports::MemoryPorts;
 
-/// The maximum number of bytes that the edge receives in one round. They arrive in chunks of up to `BUFFER_BYTES`.
+/// The maximum number of bytes that the edge receives in one round. They arrive in chunks of up to
+/// `BUFFER_BYTES`.
 pub const ROUND_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 8 << 10;
 /// The minimum number of bytes that an event counts against `ROUND_BYTES`.
@@ -62,11 +64,16 @@ pub enum Event {
 pub fn cpu_time(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer refers to a live `timespec`, and the call writes nothing else.
-    assert_eq!(unsafe { libc::clock_gettime(clock, &raw mut time) }, 0, "the kernel has no CPU clock");
+    assert_eq!(
+        unsafe { libc::clock_gettime(clock, &raw mut time) },
+        0,
+        "the kernel has no CPU clock"
+    );
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// The measurements of one turn of a stage, or of one job of the password worker. A turn includes the delivery of its I/O events.
+/// The measurements of one turn of a stage, or of one job of the password worker. A turn includes
+/// the delivery of its I/O events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turn {
     pub stage: &'static str,
@@ -82,7 +89,12 @@ pub struct Turn {
 impl std::fmt::Display for Turn {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let budgets = self.work as f64 / quorate_base::work::TURN_BUDGET as f64;
-        write!(f, "{} turn of {:.1} ms, counted as {budgets:.2} budgets", self.stage, self.cpu_time.as_secs_f64() * 1e3)
+        write!(
+            f,
+            "{} turn of {:.1} ms, counted as {budgets:.2} budgets",
+            self.stage,
+            self.cpu_time.as_secs_f64() * 1e3
+        )
     }
 }
 
@@ -107,8 +119,8 @@ pub struct Node {
     pub(crate) stalled_conns: BTreeSet<ConnId>,
     /// Events not yet delivered to the edge, each with the number of its bytes delivered so far.
     input: VecDeque<(Event, usize)>,
-    /// The first bytes that the node has sent on each connection, by slot. The rest is dropped, because the clients need only
-    /// handshake responses and new ids.
+    /// The first bytes that the node has sent on each connection, by slot. The rest is dropped,
+    /// because the clients need only handshake responses and new ids.
     pub output: BTreeMap<u32, Vec<u8>>,
 }
 
@@ -126,8 +138,9 @@ impl Node {
         let mut ports = MemoryPorts::default();
         ports.now = Nanos::from_millis(1000);
         let (core, [edge_channels, channels]) = fixture::build_core(setup, ports.now, &mut ports);
-        let [edge_origin, origin] =
-            [0, 1].map(|edge_id| Origin::new(fixture::LOCAL_MEMBER.id, edge_id, core.order.replica().boot()));
+        let [edge_origin, origin] = [0, 1].map(|edge_id| {
+            Origin::new(fixture::LOCAL_MEMBER.id, edge_id, core.order.replica().boot())
+        });
         let passwords = Arc::new(JobQueue::new(fixture::PASSWORD_COST, 1));
         let mut node = Node {
             edge: edge(&core, edge_origin, passwords.clone(), edge_channels),
@@ -148,7 +161,9 @@ impl Node {
             output: BTreeMap::new(),
         };
         node.core.apply.set_abandoned_reads(vec![node.edge.abandoned_reads()]);
-        node.run_until("reach the newest feature level", |node| node.core.order.level() == ADVERTISED_LEVEL);
+        node.run_until("reach the newest feature level", |node| {
+            node.core.order.level() == ADVERTISED_LEVEL
+        });
         node.commit(RealmId::Kv, &fixture::setup_commands(setup.has_auth));
         if let Some((protocol, count)) = setup.keys {
             crate::keys::write(&mut node, protocol, count, setup.value_bytes);
@@ -178,33 +193,49 @@ impl Node {
         self.edge.has_connection(self.conn(slot))
     }
 
-    /// Runs the stages if `event` is `Event::Run`, and otherwise queues it for the next run. A run calls `should_continue` after
-    /// each turn, and ends early if that returns false.
+    /// Runs the stages if `event` is `Event::Run`, and otherwise queues it for the next run. A run
+    /// calls `should_continue` after each turn, and ends early if that returns false.
     pub fn play(&mut self, event: Event, mut should_continue: impl FnMut(Turn) -> bool) {
         match event {
-            Event::Run { millis } => self.run(Nanos::from_millis(millis.into()), &mut should_continue),
+            Event::Run { millis } => {
+                self.run(Nanos::from_millis(millis.into()), &mut should_continue)
+            }
             _ => self.input.push_back((event, 0)),
         }
     }
 
     /// Plays the events, and runs until the node is idle.
     pub(crate) fn play_all(&mut self, events: impl IntoIterator<Item = Event>) {
-        events.into_iter().chain([Event::Run { millis: 0 }]).for_each(|event| self.play(event, |_| true));
+        events
+            .into_iter()
+            .chain([Event::Run { millis: 0 }])
+            .for_each(|event| self.play(event, |_| true));
     }
 
-    /// Submits one command to `realm` for each pair of kind and payload, and runs until they are applied. Panics if they never
-    /// are.
+    /// Submits one command to `realm` for each pair of kind and payload, and runs until they are
+    /// applied. Panics if they never are.
     pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
         let origin = self.origin;
         let first_sequence = self.submitted_commands + 1;
         let mut commands = Vec::new();
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
-            let envelope = Envelope { realm: realm as u8, kind: *kind, origin, sequence, ..Envelope::default() };
+            let envelope = Envelope {
+                realm: realm as u8,
+                kind: *kind,
+                origin,
+                sequence,
+                ..Envelope::default()
+            };
             envelope.write(payload, &mut commands);
             self.submitted_commands = sequence;
         }
         let count = payloads.len() as u32;
-        self.channels.to_order.send(EdgeIn::Proposals(Proposals { origin, first_sequence, count, commands }));
+        self.channels.to_order.send(EdgeIn::Proposals(Proposals {
+            origin,
+            first_sequence,
+            count,
+            commands,
+        }));
         self.run_until("apply a write", |node| node.completed_commands == node.submitted_commands);
     }
 
@@ -226,7 +257,9 @@ impl Node {
         for _ in 0..ROUNDS_MAX {
             self.ports.now = self.ports.now.plus(ROUND_DURATION);
             let Some(next_round_at) = self.round(should_continue) else { return };
-            if self.job_ends_at.is_none() && next_round_at > end.max(self.ports.now.plus(ROUND_DURATION)) {
+            if self.job_ends_at.is_none()
+                && next_round_at > end.max(self.ports.now.plus(ROUND_DURATION))
+            {
                 self.ports.now = self.ports.now.max(end);
                 return;
             }
@@ -235,26 +268,29 @@ impl Node {
         panic!("the node never becomes idle: {}", self.core.describe_progress());
     }
 
-    /// Gives each stage one turn. Returns the time at which the next round is due, or `None` if `should_continue` has ended the
-    /// run.
+    /// Gives each stage one turn. Returns the time at which the next round is due, or `None` if
+    /// `should_continue` has ended the run.
     fn round(&mut self, should_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
         let now = self.ports.now;
         let events = self.next_events();
         let mut merged_turn = ports::Turn::IDLE;
         self.cpu_time_since_last_call();
         if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
-            should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job())).then_some(())?;
+            should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job()))
+                .then_some(())?;
             self.core.last_turns = LastTurns::default();
         }
         for (stage, name) in STAGES {
-            let turn = self.measure(name, |node| merged_turn = merged_turn.merge(node.turn(stage, &events)));
+            let turn = self
+                .measure(name, |node| merged_turn = merged_turn.merge(node.turn(stage, &events)));
             should_continue(turn).then_some(())?;
         }
         if let Some(error) = self.core.order.halt_reason() {
             panic!("the node halted: {error}");
         }
         if self.passwords.has_tasks() {
-            merged_turn.deadline = merged_turn.deadline.min(*self.job_ends_at.get_or_insert(now.plus(JOB_DURATION)));
+            merged_turn.deadline =
+                merged_turn.deadline.min(*self.job_ends_at.get_or_insert(now.plus(JOB_DURATION)));
         }
         let is_busy = merged_turn.has_more_work
             || self.edge.has_work()
@@ -295,8 +331,11 @@ impl Node {
             Stage::Edge => {
                 self.complete_sends();
                 events.iter().for_each(|event| self.deliver(event));
-                while let Some(message) =
-                    self.channels.from_apply.try_recv().or_else(|| self.channels.from_order.try_recv())
+                while let Some(message) = self
+                    .channels
+                    .from_apply
+                    .try_recv()
+                    .or_else(|| self.channels.from_order.try_recv())
                 {
                     if let EdgeOut::Outcomes(outcomes) = message {
                         self.completed_commands += outcomes.items.len() as u64;
@@ -323,7 +362,8 @@ impl Node {
         matches!(event, Event::Bytes { slot, .. } if self.ports.paused_conns.get(&self.conn(*slot)) == Some(&true))
     }
 
-    /// Takes up to about `ROUND_BYTES` of queued input for the next round. Bytes for paused connections stay in the queue.
+    /// Takes up to about `ROUND_BYTES` of queued input for the next round. Bytes for paused
+    /// connections stay in the queue.
     fn next_events(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         let mut remaining_bytes = ROUND_BYTES;
@@ -354,19 +394,27 @@ impl Node {
         let mut datagrams = Datagrams::default();
         let event = match *event {
             Event::Connect { slot, protocol, is_anonymous } => {
-                let identity = Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };
+                let identity =
+                    Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };
                 let (from, identity) = match is_anonymous {
                     true => (SocketAddr::from(([192, 0, 2, slot as u8], 9)), None),
                     false => (local_address, Some(identity.into())),
                 };
-                NetEvent::Accepted { conn: self.conn(slot), listener: protocol.listener(), from, identity }
+                NetEvent::Accepted {
+                    conn: self.conn(slot),
+                    listener: protocol.listener(),
+                    from,
+                    identity,
+                }
             }
             Event::Bytes { slot, ref bytes } => NetEvent::Bytes { conn: self.conn(slot), bytes },
             Event::Stall { slot } => {
                 self.stalled_conns.insert(self.conn(slot));
                 return;
             }
-            Event::Close { slot } => NetEvent::Closed { conn: self.conn(slot), reason: CloseReason::Closed },
+            Event::Close { slot } => {
+                NetEvent::Closed { conn: self.conn(slot), reason: CloseReason::Closed }
+            }
             Event::Datagram(ref bytes) => {
                 datagrams.push(local_address, |out| out.extend_from_slice(bytes));
                 NetEvent::Datagrams { listener: Protocol::Dns.listener(), datagrams: &datagrams }

@@ -1,10 +1,13 @@
-//! An in-memory network and disk for the node. The disk stores sparse files and completes each request immediately.
+//! An in-memory network and disk for the node. The disk stores sparse files and completes each
+//! request immediately.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use quorate_base::ports::{BlockingDisk, Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Net};
+use quorate_base::ports::{
+    BlockingDisk, Datagrams, Disk, DiskEvent, DiskFault, File, Listener, Net,
+};
 use quorate_base::{Block, BlockMut, ConnId, Nanos, PAGE};
 use quorate_pipeline::stage_group::Ports;
 
@@ -16,25 +19,30 @@ pub struct MemoryPorts {
     /// The sends that have not completed.
     pub sends: Vec<(ConnId, Vec<u8>)>,
     pub dials: Vec<(u64, SocketAddr)>,
-    /// The connections that the node has closed. If the field is `None`, closed connections are not recorded.
+    /// The connections that the node has closed. If the field is `None`, closed connections are not
+    /// recorded.
     pub closed_conns: Option<Vec<ConnId>>,
-    /// The last query that the node has forwarded to an upstream DNS server, and the listener from which it was sent.
+    /// The last query that the node has forwarded to an upstream DNS server, and the listener from
+    /// which it was sent.
     pub upstream_query: Option<(Listener, Vec<u8>)>,
     pub paused_conns: BTreeMap<ConnId, bool>,
     pub sent_bytes: usize,
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
     file_lengths: BTreeMap<File, u64>,
-    /// The file contents in pages, by file and offset. They are excluded from the measurements of the node's memory.
+    /// The file contents in pages, by file and offset. They are excluded from the measurements of
+    /// the node's memory.
     pages: BTreeMap<(File, u64), Box<[u8]>>,
 }
 
 impl MemoryPorts {
     fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
-        self.file_lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
+        self.file_lengths
+            .entry(file)
+            .and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
         let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
-        // Do not store pages of zeros. Most of a new log is zeros, and storing them would slow down every fork of the cost
-        // search.
+        // Do not store pages of zeros. Most of a new log is zeros, and storing them would slow down
+        // every fork of the cost search.
         for (page_offset, page) in pages {
             heap::exclude(|| match page == [0; PAGE] {
                 true => drop(self.pages.remove(&(file, page_offset))),
@@ -44,7 +52,9 @@ impl MemoryPorts {
     }
 
     fn erase(&mut self, file: File, range: Range<u64>) {
-        heap::exclude(|| self.pages.extract_if((file, range.start)..(file, range.end), |_, _| true).count());
+        heap::exclude(|| {
+            self.pages.extract_if((file, range.start)..(file, range.end), |_, _| true).count()
+        });
     }
 }
 
@@ -75,7 +85,8 @@ impl Net for MemoryPorts {
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
         if listener != quorate_doors::consul_dns::LISTENER {
-            self.upstream_query = datagrams.iter().last().map(|(_, bytes)| (listener, bytes.into()));
+            self.upstream_query =
+                datagrams.iter().last().map(|(_, bytes)| (listener, bytes.into()));
         }
         self.sent_bytes += datagrams.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
     }
@@ -92,7 +103,8 @@ impl Disk for MemoryPorts {
 
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
         let mut block = BlockMut::zeroed(len);
-        let result = BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
+        let result =
+            BlockingDisk::read(self, file, offset, block.bytes_mut()).map(|()| block.freeze());
         self.completions.push(DiskEvent::Read { token, result });
     }
 
@@ -125,10 +137,17 @@ impl BlockingDisk for MemoryPorts {
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
         if self.file_lengths.get(&file).is_none_or(|length| offset + buf.len() as u64 > *length) {
-            return Err(DiskFault { operation: "read", file, offset, reason: "beyond the end".into() });
+            return Err(DiskFault {
+                operation: "read",
+                file,
+                offset,
+                reason: "beyond the end".into(),
+            });
         }
         buf.fill(0);
-        for ((_, page_offset), page) in self.pages.range((file, offset)..(file, offset + buf.len() as u64)) {
+        for ((_, page_offset), page) in
+            self.pages.range((file, offset)..(file, offset + buf.len() as u64))
+        {
             buf[(page_offset - offset) as usize..][..PAGE].copy_from_slice(page);
         }
         Ok(())

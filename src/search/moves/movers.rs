@@ -5,7 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_mover::{Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool};
+use quorate_mover::{
+    Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool,
+};
 use quorate_wire::etcd::WatchResponse;
 use quorate_wire::http2::{frame, parse_frame};
 use quorate_wire::protobuf::fields;
@@ -38,8 +40,8 @@ impl Spool for MemorySpool {
 struct Link {
     conn: Conn,
     is_grpc: bool,
-    /// The bytes on their way to the source, each chunk with its arrival time. `inbound` is the opposite direction, where `None`
-    /// marks the end of the connection.
+    /// The bytes on their way to the source, each chunk with its arrival time. `inbound` is the
+    /// opposite direction, where `None` marks the end of the connection.
     outbound: VecDeque<(Nanos, Vec<u8>)>,
     inbound: VecDeque<(Nanos, Option<Vec<u8>>)>,
     is_ended: bool,
@@ -57,7 +59,8 @@ struct Node {
 #[derive(Default)]
 pub struct Movers {
     nodes: BTreeMap<u8, Node>,
-    /// The links that a mover has closed, or left behind when its node stopped. Their outbound bytes are still delivered.
+    /// The links that a mover has closed, or left behind when its node stopped. Their outbound
+    /// bytes are still delivered.
     orphaned_links: Vec<Link>,
     pub frozen_node: Option<u8>,
     pub is_disconnected: bool,
@@ -71,16 +74,24 @@ impl Movers {
         Movers { nodes: nodes.collect(), ..Movers::default() }
     }
 
-    /// Discards the node's mover after the node has stopped or started, and creates a new one if the node is running.
+    /// Discards the node's mover after the node has stopped or started, and creates a new one if
+    /// the node is running.
     pub fn restart(&mut self, id: u8, clusters: &mut [SimCluster; 2]) {
-        self.orphaned_links.extend(self.nodes.remove(&id).into_iter().flat_map(|node| node.links.into_values()));
+        self.orphaned_links
+            .extend(self.nodes.remove(&id).into_iter().flat_map(|node| node.links.into_values()));
         self.nodes.extend(Node::new(&clusters[TARGET], id).map(|node| (id, node)));
     }
 
-    /// Submits the command to each node that considers itself the leader. Returns whether any node accepted it.
+    /// Submits the command to each node that considers itself the leader. Returns whether any node
+    /// accepted it.
     pub fn send_command(&mut self, command: MoveCommand) -> bool {
-        let try_submit = |node: &mut Node| node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok();
-        self.nodes.values_mut().map(try_submit).fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
+        let try_submit = |node: &mut Node| {
+            node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok()
+        };
+        self.nodes
+            .values_mut()
+            .map(try_submit)
+            .fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
     }
 
     pub fn report_of(&self, id: u8) -> Value {
@@ -88,7 +99,11 @@ impl Movers {
     }
 
     pub fn report(&self) -> Value {
-        self.nodes.values().map(|node| node.mailbox.report()).filter(|report| !report["command"].is_null()).collect()
+        self.nodes
+            .values()
+            .map(|node| node.mailbox.report())
+            .filter(|report| !report["command"].is_null())
+            .collect()
     }
 
     pub fn step(&mut self, now: Nanos, [source, target]: &mut [SimCluster; 2]) {
@@ -105,13 +120,16 @@ impl Movers {
             node.links.retain(|link_id, link| {
                 link.send_due(now, source);
                 link.receive(arrives_at, source, &mut self.should_drop_event);
-                while let Some((_, bytes)) = link.inbound.front().filter(|(due_at, _)| *due_at <= now) {
+                while let Some((_, bytes)) =
+                    link.inbound.front().filter(|(due_at, _)| *due_at <= now)
+                {
                     has_events = true;
                     let Some(bytes) = bytes else { break };
                     node.mover.on_bytes(now, *link_id, bytes);
                     link.inbound.pop_front();
                 }
-                let is_closed = self.is_disconnected || link.inbound.front().is_some_and(|(due_at, _)| *due_at <= now);
+                let is_closed = self.is_disconnected
+                    || link.inbound.front().is_some_and(|(due_at, _)| *due_at <= now);
                 if is_closed {
                     has_events = true;
                     node.mover.on_closed(*link_id, "the connection has ended");
@@ -129,14 +147,19 @@ impl Movers {
                 match request {
                     IoRequest::Dial { link, server, is_grpc } => {
                         let conn = source.connect(server as u8 + 1, Port::Etcd);
-                        let inbound = self.is_disconnected.then_some((now, None)).into_iter().collect();
+                        let inbound =
+                            self.is_disconnected.then_some((now, None)).into_iter().collect();
                         node.links.insert(link, Link { conn, is_grpc, inbound, ..Link::default() });
                     }
                     IoRequest::Send { link, bytes } if !self.is_disconnected => {
-                        node.links.entry(link).and_modify(|link| link.outbound.push_back((arrives_at, bytes)));
+                        node.links
+                            .entry(link)
+                            .and_modify(|link| link.outbound.push_back((arrives_at, bytes)));
                     }
                     IoRequest::Send { .. } => {}
-                    IoRequest::Close { link } => self.orphaned_links.extend(node.links.remove(&link)),
+                    IoRequest::Close { link } => {
+                        self.orphaned_links.extend(node.links.remove(&link))
+                    }
                 }
             }
         }
@@ -145,8 +168,9 @@ impl Movers {
 
 impl Node {
     fn new(cluster: &SimCluster, id: u8) -> Option<Node> {
-        let servers =
-            (1..=INITIAL_NODES).map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false }).collect();
+        let servers = (1..=INITIAL_NODES)
+            .map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false })
+            .collect();
         let create_spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
         let services = Services {
             user: Some(("root".into(), super::requests::PASSWORD.into())),
@@ -172,9 +196,15 @@ impl Link {
         }
     }
 
-    /// Receives from the source, and queues the complete frames for the mover. If `should_drop_event` is set, drops the next
-    /// watch response that has events, and clears the flag.
-    fn receive(&mut self, arrives_at: Nanos, source: &mut SimCluster, should_drop_event: &mut bool) {
+    /// Receives from the source, and queues the complete frames for the mover. If
+    /// `should_drop_event` is set, drops the next watch response that has events, and clears the
+    /// flag.
+    fn receive(
+        &mut self,
+        arrives_at: Nanos,
+        source: &mut SimCluster,
+        should_drop_event: &mut bool,
+    ) {
         let Some(bytes) = source.receive(self.conn) else {
             if !std::mem::replace(&mut self.is_ended, true) {
                 self.inbound.push_back((arrives_at, None));
@@ -182,7 +212,8 @@ impl Link {
             return;
         };
         self.partial_frame.extend(bytes);
-        let mut forwarded_bytes = if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial_frame) };
+        let mut forwarded_bytes =
+            if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial_frame) };
         while let Ok(Some(parsed_frame)) = parse_frame(&self.partial_frame) {
             let has_events = parsed_frame.kind == frame::DATA
                 && matches!(parsed_frame.body.split_first_chunk::<5>(), Some(([_, length @ ..], message))

@@ -1,12 +1,13 @@
-//! An operator who makes mistakes (`--mistakes`). Each world is a random sequence of actions, and the checks follow each of them.
+//! An operator who makes mistakes (`--mistakes`). Each world is a random sequence of actions, and
+//! the checks follow each of them.
 
 use anyhow::{Context, Error, Result, ensure};
 use quorate_mover::{MoveCommand, Overrides};
 use quorate_realms::kv::move_state::Phase;
 use quorate_sim::disk::DiskImage;
 use quorate_wire::etcd::{
-    AlarmAction, AlarmRequest, AuthNameRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, EmptyRequest, LeaseId,
-    RangeRequest, rpc,
+    AlarmAction, AlarmRequest, AuthNameRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    EmptyRequest, LeaseId, RangeRequest, rpc,
 };
 
 use super::requests::PASSWORD;
@@ -50,7 +51,8 @@ struct Operator<'a> {
 pub fn run(world: World<'_>) -> Result<()> {
     use Action::*;
     let (backup, keys) = Default::default();
-    let mut operator = Operator { world, backup, keys, has_claimed_closed_port: false, is_rollback_lost: false };
+    let mut operator =
+        Operator { world, backup, keys, has_claimed_closed_port: false, is_rollback_lost: false };
     operator.begin()?;
     for _ in 0..ACTIONS_PER_WORLD {
         let actions: &[Action] = match operator.is_leading() {
@@ -91,7 +93,8 @@ pub fn run(world: World<'_>) -> Result<()> {
 }
 
 fn add_root(world: &mut World<'_>, password: &str) -> Result<()> {
-    let user = AuthUserAddRequest { name: "root".into(), password: password.into(), ..Default::default() };
+    let user =
+        AuthUserAddRequest { name: "root".into(), password: password.into(), ..Default::default() };
     world.call(SOURCE, rpc::USER_ADD, &user, "")?.map_err(Error::msg)?;
     let role = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     world.call(SOURCE, rpc::USER_GRANT_ROLE, &role, "")?.map(drop).map_err(Error::msg)
@@ -113,7 +116,10 @@ impl Operator<'_> {
         // A source with the target's id stands for the target's own address.
         world.clusters[SOURCE].restore(new_cluster(TARGET_ID, 1, false)?.back_up())?;
         world.idle(2500)?;
-        ensure!(!world.execute(MoveCommand::Check)?, "the check accepts this cluster as its own source");
+        ensure!(
+            !world.execute(MoveCommand::Check)?,
+            "the check accepts this cluster as its own source"
+        );
         self.replace_disks(empty_source, 1)?;
         let world = &mut self.world;
         if world.rng.chance(0.6) {
@@ -128,7 +134,11 @@ impl Operator<'_> {
     fn reload(&mut self) -> Result<()> {
         self.keys.clear();
         self.backup = self.world.clusters[SOURCE].back_up();
-        ensure!(self.world.execute(MoveCommand::Start { restart: true })?, "no load begins: {}", self.world.report());
+        ensure!(
+            self.world.execute(MoveCommand::Start { restart: true })?,
+            "no load begins: {}",
+            self.world.report()
+        );
         Ok(())
     }
 
@@ -137,8 +147,12 @@ impl Operator<'_> {
             Action::Switch => self.switch().map(drop),
             Action::SwitchBesideLockHolder => {
                 let token = self.world.log_in_as_operator()?;
-                let (conn, _) =
-                    self.world.send(SOURCE, rpc::LEASE_KEEP_ALIVE.encode(&LeaseId { id: 1 }), &token, false);
+                let (conn, _) = self.world.send(
+                    SOURCE,
+                    rpc::LEASE_KEEP_ALIVE.encode(&LeaseId { id: 1 }),
+                    &token,
+                    false,
+                );
                 self.world.idle(1100)?;
                 ensure!(!self.switch()?, "the switch ignores a keep-alive stream");
                 self.world.clusters[SOURCE].close(conn);
@@ -147,8 +161,12 @@ impl Operator<'_> {
             Action::AnyStep => {
                 let wrong_finish = MoveCommand::Finish { detach: self.is_leading() };
                 ensure!(!self.world.execute(wrong_finish)?, "{wrong_finish:?} succeeds");
-                let commands =
-                    [MoveCommand::BACK, MoveCommand::BACK, MoveCommand::Rehearse, MoveCommand::Start { restart: true }];
+                let commands = [
+                    MoveCommand::BACK,
+                    MoveCommand::BACK,
+                    MoveCommand::Rehearse,
+                    MoveCommand::Start { restart: true },
+                ];
                 let command = *self.world.rng.pick(&commands);
                 self.world.execute(command).map(drop)
             }
@@ -167,7 +185,10 @@ impl Operator<'_> {
                 let id = self.world.rng.between(10, 1 << 60);
                 self.replace_disks(new_cluster(id.into(), id, false)?.back_up(), 1)?;
                 self.expect_reaction()?;
-                ensure!(!self.world.execute(MoveCommand::Check)?, "the check accepts another cluster");
+                ensure!(
+                    !self.world.execute(MoveCommand::Check)?,
+                    "the check accepts another cluster"
+                );
                 if !self.is_leading() {
                     return self.reload();
                 }
@@ -176,10 +197,19 @@ impl Operator<'_> {
             Action::LockOut => {
                 self.world.idle(2000)?; // The last seal is removed meanwhile.
                 let token = self.world.log_in_as_operator()?;
-                self.world.call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?.map_err(Error::msg)?;
-                _ = self.world.call(SOURCE, rpc::USER_DELETE, &AuthNameRequest { name: "root".into() }, "")?;
+                self.world
+                    .call(SOURCE, rpc::AUTH_DISABLE, &EmptyRequest {}, &token)?
+                    .map_err(Error::msg)?;
+                _ = self.world.call(
+                    SOURCE,
+                    rpc::USER_DELETE,
+                    &AuthNameRequest { name: "root".into() },
+                    "",
+                )?;
                 add_root(&mut self.world, "another")?;
-                self.world.call(SOURCE, rpc::AUTH_ENABLE, &EmptyRequest {}, "")?.map_err(Error::msg)?;
+                self.world
+                    .call(SOURCE, rpc::AUTH_ENABLE, &EmptyRequest {}, "")?
+                    .map_err(Error::msg)?;
                 self.expect_reaction()?;
                 self.replace_disks(self.backup.clone(), 0)?;
                 self.world.idle(2500).and_then(|()| self.reload())
@@ -191,8 +221,11 @@ impl Operator<'_> {
             }
             Action::DisarmAlarms => {
                 let token = self.world.log_in_as_operator()?;
-                for alarm in
-                    self.world.call(SOURCE, rpc::ALARM, &AlarmRequest::default(), &token)?.map_err(Error::msg)?.alarms
+                for alarm in self
+                    .world
+                    .call(SOURCE, rpc::ALARM, &AlarmRequest::default(), &token)?
+                    .map_err(Error::msg)?
+                    .alarms
                 {
                     let request = AlarmRequest {
                         action: AlarmAction::Deactivate.into(),
@@ -204,14 +237,16 @@ impl Operator<'_> {
                 if self.is_rollback_lost { self.expect_reaction() } else { Ok(()) }
             }
             Action::AnonymousWrite => self.write_to_source(""),
-            Action::WriteWithPassword => {
-                self.world.log_in(SOURCE, "root", PASSWORD).and_then(|token| self.write_to_source(&token))
-            }
+            Action::WriteWithPassword => self
+                .world
+                .log_in(SOURCE, "root", PASSWORD)
+                .and_then(|token| self.write_to_source(&token)),
             Action::RestartLeader => {
-                let node = self.world.clusters[TARGET].leader().context("the target has no leader")?;
-                [true, false]
-                    .into_iter()
-                    .try_for_each(|is_down| self.world.set_fault(Fault::Kill { side: TARGET, node }, is_down))?;
+                let node =
+                    self.world.clusters[TARGET].leader().context("the target has no leader")?;
+                [true, false].into_iter().try_for_each(|is_down| {
+                    self.world.set_fault(Fault::Kill { side: TARGET, node }, is_down)
+                })?;
                 self.world.idle(3000)
             }
         }
@@ -230,7 +265,9 @@ impl Operator<'_> {
     fn replace_disks(&mut self, disks: Vec<DiskImage>, write_count: usize) -> Result<()> {
         self.world.movers.is_disconnected = true;
         self.world.clusters[SOURCE].restore(disks)?;
-        self.world.wait_for("a leader of the source", None, |world| world.clusters[SOURCE].leader().is_some())?;
+        self.world.wait_for("a leader of the source", None, |world| {
+            world.clusters[SOURCE].leader().is_some()
+        })?;
         self.world.idle(300)?;
         let token = self.world.log_in(SOURCE, "root", PASSWORD)?;
         for _ in 0..write_count {
@@ -258,22 +295,30 @@ impl Operator<'_> {
         self.expect_reaction()
     }
 
-    /// Checks that the target notices a mistake in time. In half of the cases a leading target has writes meanwhile.
+    /// Checks that the target notices a mistake in time. In half of the cases a leading target has
+    /// writes meanwhile.
     fn expect_reaction(&mut self) -> Result<()> {
         let deadline = self.world.now.plus(REACTION_TIME);
         let token = self.world.log_in(TARGET, "root", PASSWORD)?;
         let burst_size = if self.is_leading() { *self.world.rng.pick(&[0, 5]) } else { 0 };
         while self.world.now < deadline {
             let request = || rpc::PUT.encode(&clients::put("busy", b"", 0));
-            let conns = Vec::from_iter((0..burst_size).map(|_| self.world.send(TARGET, request(), &token, true).0));
+            let conns = Vec::from_iter(
+                (0..burst_size).map(|_| self.world.send(TARGET, request(), &token, true).0),
+            );
             self.world.idle(100.min(deadline.since(self.world.now).as_millis()))?;
             conns.into_iter().for_each(|conn| self.world.clusters[TARGET].close(conn));
         }
         ensure!(self.world.report()["alarm"].is_string(), "there is no alarm after two seconds");
         if self.is_leading() {
             self.is_rollback_lost = true;
-            for token in [self.world.log_in_as_operator()?, self.world.log_in(SOURCE, "root", PASSWORD)?] {
-                ensure!(self.world.put(SOURCE, "fenced", &token)?.is_err(), "the source is not fenced again");
+            for token in
+                [self.world.log_in_as_operator()?, self.world.log_in(SOURCE, "root", PASSWORD)?]
+            {
+                ensure!(
+                    self.world.put(SOURCE, "fenced", &token)?.is_err(),
+                    "the source is not fenced again"
+                );
             }
             ensure!(!self.world.execute(MoveCommand::BACK)?, "the rollback is not blocked");
         } else {
@@ -288,16 +333,24 @@ impl Operator<'_> {
     /// Reads a key on the target. Returns `None` if the read fails.
     fn count(&mut self, key: &str, serializable: bool, token: &str) -> Result<Option<usize>> {
         let request = RangeRequest { key: key.into(), serializable, ..RangeRequest::default() };
-        Ok(self.world.call(TARGET, rpc::RANGE, &request, token)?.ok().map(|response| response.kvs.len()))
+        Ok(self
+            .world
+            .call(TARGET, rpc::RANGE, &request, token)?
+            .ok()
+            .map(|response| response.kvs.len()))
     }
 
     /// Checks that the target serves, has lost nothing, and raises no false alarm.
     fn check_service(&mut self) -> Result<()> {
-        self.world.wait_for("the load", None, |world| world.move_state().phase != Phase::Loading)?;
+        self.world
+            .wait_for("the load", None, |world| world.move_state().phase != Phase::Loading)?;
         self.world.idle(100)?;
         let key = self.new_key();
         let token = self.world.log_in(TARGET, "root", PASSWORD)?;
-        self.world.put(TARGET, &key, &token)?.map_err(Error::msg).context("the target rejects a write")?;
+        self.world
+            .put(TARGET, &key, &token)?
+            .map_err(Error::msg)
+            .context("the target rejects a write")?;
         self.keys.push(key);
         for key in self.keys.clone().iter().rev() {
             ensure!(

@@ -1,5 +1,5 @@
-//! Checks the invariants of a move. The oracle reads both clusters' histories after every step, and the clients report their
-//! results to it.
+//! Checks the invariants of a move. The oracle reads both clusters' histories after every step, and
+//! the clients report their results to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,15 +35,18 @@ impl Oracle {
         *self.counts.entry(label).or_default() += 1;
     }
 
-    /// Checks that both clusters have the same changes at each revision, and that neither skips a revision. This implies that at
-    /// most one cluster accepted each write.
+    /// Checks that both clusters have the same changes at each revision, and that neither skips a
+    /// revision. This implies that at most one cluster accepted each write.
     pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<()> {
         let move_state = clusters[TARGET].newest_state().kv().move_state();
-        let failure = move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref());
+        let failure =
+            move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref());
         if let Some(error) = move_state.close_reason.as_ref().or(failure) {
             bail!("rollback is no longer possible, or a verification has failed: {error}");
         }
-        self.is_target_open = clusters[TARGET].machines().all(|machine| machine.kv().move_state().phase != Phase::None);
+        self.is_target_open = clusters[TARGET]
+            .machines()
+            .all(|machine| machine.kv().move_state().phase != Phase::None);
         for (side, cluster) in clusters.iter().enumerate() {
             let kv = cluster.newest_state().kv();
             if side == TARGET && matches!(move_state.phase, Phase::None | Phase::Loading) {
@@ -54,7 +57,8 @@ impl Oracle {
                 let new_revision = kv.revision();
                 ensure!(
                     new_revision >= old_revision,
-                    "a reload has moved the target from revision {old_revision} back to {new_revision}"
+                    "a reload has moved the target from revision {old_revision} back to \
+                     {new_revision}"
                 );
                 self.load_count = move_state.loads;
                 self.scanned_revisions[TARGET] = kv.compact_revision();
@@ -67,7 +71,10 @@ impl Oracle {
             let mut changes_by_revision = BTreeMap::<u64, Vec<Change>>::new();
             view.walk(&mut view.walk_after(scanned_revision), &mut { usize::MAX }, |change| {
                 let value = (!change.is_deletion).then(|| change.record.value.to_vec());
-                changes_by_revision.entry(change.revision.0).or_default().push((change.record.key.to_vec(), value));
+                changes_by_revision
+                    .entry(change.revision.0)
+                    .or_default()
+                    .push((change.record.key.to_vec(), value));
             });
             for revision in scanned_revision + 1..=kv.revision() {
                 self.add(revision, changes_by_revision.remove(&revision).unwrap_or_default())?;
@@ -81,8 +88,11 @@ impl Oracle {
         if self.history.contains_key(&revision) {
             return self.check_events(revision, &changes);
         }
-        let new_values: BTreeSet<&Vec<u8>> = changes.iter().filter_map(|(_, value)| value.as_ref()).collect();
-        if let Some(value) = new_values.into_iter().find(|value| !self.written_values.insert((*value).clone())) {
+        let new_values: BTreeSet<&Vec<u8>> =
+            changes.iter().filter_map(|(_, value)| value.as_ref()).collect();
+        if let Some(value) =
+            new_values.into_iter().find(|value| !self.written_values.insert((*value).clone()))
+        {
             bail!("revision {revision} repeats the write of {}", value.escape_ascii());
         }
         self.history.insert(revision, changes);
@@ -92,9 +102,17 @@ impl Oracle {
     pub fn check_events(&self, revision: u64, changes: &[Change]) -> Result<()> {
         let describe = |changes: &[Change]| {
             let keys = changes.iter().take(3).map(|(key, value)| {
-                format!("{}={:?}", key.escape_ascii(), value.as_deref().map(String::from_utf8_lossy))
+                format!(
+                    "{}={:?}",
+                    key.escape_ascii(),
+                    value.as_deref().map(String::from_utf8_lossy)
+                )
             });
-            format!("{} changes, beginning with {}", changes.len(), keys.collect::<Vec<_>>().join(" "))
+            format!(
+                "{} changes, beginning with {}",
+                changes.len(),
+                keys.collect::<Vec<_>>().join(" ")
+            )
         };
         let recorded_changes = self.changes_at(revision);
         if recorded_changes != changes || recorded_changes.is_empty() {
@@ -114,8 +132,12 @@ impl Oracle {
     pub fn on_acknowledged(&mut self, revision: u64, value: &[u8]) -> Result<()> {
         self.count("writes acknowledged");
         self.acked_revision = self.acked_revision.max(revision);
-        if !self.changes_at(revision).iter().any(|(_, recorded)| recorded.as_deref() == Some(value)) {
-            bail!("the write of {} was acknowledged, but revision {revision} lacks it", value.escape_ascii());
+        if !self.changes_at(revision).iter().any(|(_, recorded)| recorded.as_deref() == Some(value))
+        {
+            bail!(
+                "the write of {} was acknowledged, but revision {revision} lacks it",
+                value.escape_ascii()
+            );
         }
         Ok(())
     }
@@ -128,7 +150,9 @@ impl Oracle {
     /// Checks that no rejected write took effect, and returns the event counts.
     pub fn finish(&mut self) -> Result<BTreeMap<&'static str, u64>> {
         match self.rejected_values.intersection(&self.written_values).next() {
-            Some(value) => Err(anyhow!("the write of {} was rejected, but took effect", value.escape_ascii())),
+            Some(value) => {
+                Err(anyhow!("the write of {} was rejected, but took effect", value.escape_ascii()))
+            }
             None => Ok(std::mem::take(&mut self.counts)),
         }
     }

@@ -27,13 +27,16 @@ impl World<'_> {
     pub(super) fn idle(&mut self, millis: u64) -> Result<()> {
         for _ in 0..millis {
             self.now = self.now.plus(Nanos::from_millis(1));
-            self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
+            self.clusters
+                .iter_mut()
+                .try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
             self.movers.step(self.now, &mut self.clusters);
         }
         Ok(())
     }
 
-    /// Idles until `is_reached` returns true. Sends `command`, if given, every 50 ms. `goal` is used in the error message.
+    /// Idles until `is_reached` returns true. Sends `command`, if given, every 50 ms. `goal` is
+    /// used in the error message.
     pub(super) fn wait_for(
         &mut self,
         goal: &str,
@@ -78,7 +81,8 @@ impl World<'_> {
         token: &str,
         is_last: bool,
     ) -> (Conn, GrpcClient) {
-        let conn = self.clusters[side].connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
+        let conn = self.clusters[side]
+            .connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
         let mut grpc = GrpcClient::default();
         let mut out = grpc.connect();
         grpc.token = token.into();
@@ -99,7 +103,9 @@ impl World<'_> {
         let mut response = R::default();
         for _ in 0..10_000 {
             self.idle(1)?;
-            for event in grpc.receive(&self.clusters[side].receive(conn).unwrap_or_default(), &mut Vec::new())? {
+            for event in grpc
+                .receive(&self.clusters[side].receive(conn).unwrap_or_default(), &mut Vec::new())?
+            {
                 if let GrpcEvent::Message(_, message) = event {
                     response = R::decode(&message[..])?;
                 } else if let GrpcEvent::Ended(_, code, text) = event {

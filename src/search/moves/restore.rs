@@ -1,6 +1,6 @@
-//! The last fault of each simulated world: the source cluster is restored from a backup while no mover is watching. The source
-//! then accepts other writes until its revision exceeds the target's. A switch must not succeed until the target has loaded the
-//! source's data again.
+//! The last fault of each simulated world: the source cluster is restored from a backup while no
+//! mover is watching. The source then accepts other writes until its revision exceeds the target's.
+//! A switch must not succeed until the target has loaded the source's data again.
 
 use anyhow::{Context, Result, ensure};
 use quorate_mover::{MoveCommand, Overrides};
@@ -15,23 +15,27 @@ pub enum Outage {
     LostLink,
     NewLeader,
     Restart,
-    /// The mover is suspended in the middle of a switch, after it has checked the conditions for switching.
+    /// The mover is suspended in the middle of a switch, after it has checked the conditions for
+    /// switching.
     WithinSwitch,
 }
 
 impl Outage {
-    pub const ALL: [Outage; 4] = [Outage::LostLink, Outage::NewLeader, Outage::Restart, Outage::WithinSwitch];
+    pub const ALL: [Outage; 4] =
+        [Outage::LostLink, Outage::NewLeader, Outage::Restart, Outage::WithinSwitch];
 }
 
 impl World<'_> {
-    /// Restores the source from a backup during `outage`, and checks that a switch loses none of its later writes. The move must
-    /// be in `Phase::Following`, and the clients must have stopped. The oracle is not used, because the two histories diverge
-    /// here.
+    /// Restores the source from a backup during `outage`, and checks that a switch loses none of
+    /// its later writes. The move must be in `Phase::Following`, and the clients must have stopped.
+    /// The oracle is not used, because the two histories diverge here.
     pub(super) fn restore_source(&mut self, outage: Outage) -> Result<()> {
         self.record(format!("restores with the outage {outage:?}"), ());
         let backup = self.clusters[SOURCE].back_up();
         self.put_on_source("before the restore")?;
-        self.wait_for("the copy of a write", None, |world| world.target_has_key("before the restore"))?;
+        self.wait_for("the copy of a write", None, |world| {
+            world.target_has_key("before the restore")
+        })?;
 
         let leader = self.clusters[TARGET].leader().context("the target cluster has no leader")?;
         let kill_fault = |node| Fault::Kill { side: TARGET, node };
@@ -40,8 +44,13 @@ impl World<'_> {
             Outage::NewLeader => vec![Fault::Disconnect, kill_fault(leader)],
             Outage::Restart => (1..=INITIAL_NODES).map(kill_fault).collect(),
             Outage::WithinSwitch => {
-                let command = MoveCommand::Switch { overrides: Overrides::IGNORE_CLIENTS, pause_max: TIMEOUT };
-                self.wait_for("the fence", Some(command), |world| world.move_state().phase == Phase::Fencing)?;
+                let command = MoveCommand::Switch {
+                    overrides: Overrides::IGNORE_CLIENTS,
+                    pause_max: TIMEOUT,
+                };
+                self.wait_for("the fence", Some(command), |world| {
+                    world.move_state().phase == Phase::Fencing
+                })?;
                 self.movers.frozen_node = Some(leader);
                 Vec::new()
             }
@@ -56,7 +65,11 @@ impl World<'_> {
         let is_leading = |world: &World<'_>| world.move_state().phase == Phase::Leading;
         self.wait_for("a failed verification", Some(SWITCH), |world| {
             is_leading(world)
-                || world.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_some())
+                || world
+                    .move_state()
+                    .verification
+                    .as_ref()
+                    .is_some_and(|verification| verification.failure.is_some())
         })?;
         if !is_leading(self) {
             let loads_before = self.move_state().loads;
@@ -74,14 +87,18 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Writes a key to the source, without retries. A retry could create a second version of a key that the target lacks, which
-    /// would reveal the restore to the mover too easily.
+    /// Writes a key to the source, without retries. A retry could create a second version of a key
+    /// that the target lacks, which would reveal the restore to the mover too easily.
     fn put_on_source(&mut self, key: &str) -> Result<()> {
-        self.wait_for("a leader of the source cluster", None, |world| world.clusters[SOURCE].leader().is_some())?;
+        self.wait_for("a leader of the source cluster", None, |world| {
+            world.clusters[SOURCE].leader().is_some()
+        })?;
         self.idle(200)?;
         let result = self.put(SOURCE, key, "")?;
-        // A write may time out and still take effect, for example if its node catches up by a snapshot.
-        let has_key = self.clusters[SOURCE].newest_state().kv().read_view().record(key.as_bytes()).is_some();
+        // A write may time out and still take effect, for example if its node catches up by a
+        // snapshot.
+        let has_key =
+            self.clusters[SOURCE].newest_state().kv().read_view().record(key.as_bytes()).is_some();
         ensure!(has_key, "the source cluster rejects the key `{key}`: {result:?}");
         Ok(())
     }
@@ -98,9 +115,11 @@ mod tests {
             let mut stats = Stats::new();
             let mut world = World::new(1, false, &mut stats)?;
             world.put_on_source("in the backup")?;
-            world.wait_for("a verification", Some(MoveCommand::Start { restart: false }), |world| {
-                world.move_state().verification.is_some()
-            })?;
+            world.wait_for(
+                "a verification",
+                Some(MoveCommand::Start { restart: false }),
+                |world| world.move_state().verification.is_some(),
+            )?;
             world.restore_source(outage)
         });
         assert!(results.iter().all(Result::is_ok), "{results:#?}");

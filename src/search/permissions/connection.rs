@@ -17,7 +17,8 @@ const RESPONSE_WAIT: Duration = Duration::from_millis(100);
 /// A client disconnects after receiving nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// The parameters that determine all requests of a connection. A retry runs the same plan against another member.
+/// The parameters that determine all requests of a connection. A retry runs the same plan against
+/// another member.
 #[derive(Clone)]
 pub struct Plan {
     pub protocol: Protocol,
@@ -31,11 +32,13 @@ pub struct Plan {
 pub enum CloseMode {
     /// The client disconnects in the middle of its last request.
     MidRequest,
-    /// The client disconnects this long after sending its last requests, whether or not the responses have arrived.
+    /// The client disconnects this long after sending its last requests, whether or not the
+    /// responses have arrived.
     AfterDelay(Duration),
     /// The client waits for all responses.
     Graceful,
-    /// The client stays connected until `Owner::trigger_watches` has run, so that it receives any watch events.
+    /// The client stays connected until `Owner::trigger_watches` has run, so that it receives any
+    /// watch events.
     Watch,
 }
 
@@ -47,19 +50,24 @@ pub struct Connection {
     pub calls: Vec<String>,
     client: Box<dyn RandomClient>,
     rng: Rng,
-    /// The number of times that the client will still write to the socket. Each write carries several requests.
+    /// The number of times that the client will still write to the socket. Each write carries
+    /// several requests.
     writes_left: u64,
     /// When the client last sent requests.
     sent_at: Duration,
     received_at: Duration,
-    /// The most recently received bytes, which the scanner needs to find a secret that spans two reads. `decoded_tail` holds the
-    /// same for the decoded responses.
+    /// The most recently received bytes, which the scanner needs to find a secret that spans two
+    /// reads. `decoded_tail` holds the same for the decoded responses.
     raw_tail: Vec<u8>,
     decoded_tail: Vec<u8>,
 }
 
 impl Connection {
-    pub fn open(cluster: &mut dyn Cluster, plan: Plan, mut client: Box<dyn RandomClient>) -> Connection {
+    pub fn open(
+        cluster: &mut dyn Cluster,
+        plan: Plan,
+        mut client: Box<dyn RandomClient>,
+    ) -> Connection {
         let mut rng = Rng::new(plan.seed);
         let conn = cluster.connect(plan.node, *rng.pick(plan.protocol.profile().ports));
         cluster.send(conn, &client.connect(&mut rng));
@@ -93,7 +101,8 @@ impl Connection {
         self.client.response_counts()
     }
 
-    /// Reads the server's output, and fails if it contains a secret. Returns false if the connection has ended.
+    /// Reads the server's output, and fails if it contains a secret. Returns false if the
+    /// connection has ended.
     pub fn read(&mut self, cluster: &mut dyn Cluster, scanner: &Scanner) -> Result<bool> {
         let Some(bytes) = cluster.receive(self.conn) else { return Ok(false) };
         if bytes.is_empty() {
@@ -104,7 +113,9 @@ impl Connection {
         let is_open = self.client.receive(&bytes, &mut out, &mut self.decoded_tail).is_ok();
         cluster.send(self.conn, &out);
         self.raw_tail.extend(bytes);
-        if let Err(text) = scanner.scan(&mut self.raw_tail).and_then(|()| scanner.scan(&mut self.decoded_tail)) {
+        if let Err(text) =
+            scanner.scan(&mut self.raw_tail).and_then(|()| scanner.scan(&mut self.decoded_tail))
+        {
             bail!("a client has received a secret: {text}\n{}", self.describe());
         }
         if self.plan.protocol == Protocol::Peer && self.response_counts().accepted > 0 {
@@ -117,7 +128,8 @@ impl Connection {
     pub fn write(&mut self, cluster: &mut dyn Cluster) -> bool {
         let now = cluster.now();
         let ResponseCounts { accepted, rejected } = self.response_counts();
-        let is_due = accepted + rejected >= self.calls.len() as u64 || now > self.sent_at + RESPONSE_WAIT;
+        let is_due =
+            accepted + rejected >= self.calls.len() as u64 || now > self.sent_at + RESPONSE_WAIT;
         if self.writes_left > 0 && is_due && self.client.is_ready() {
             self.writes_left -= 1;
             let request_count = match self.close_mode {
@@ -153,7 +165,8 @@ impl Connection {
         let texts: Vec<_> = dict.texts.iter().map(|text| String::from_utf8_lossy(text)).collect();
         let recent_calls = self.calls[self.calls.len().saturating_sub(10)..].join(", ");
         format!(
-            "  client: {role:?}, {protocol:?}, node {node}\n  arguments: {texts:?} {:?}\n  latest calls: {recent_calls}",
+            "  client: {role:?}, {protocol:?}, node {node}\n  arguments: {texts:?} {:?}\n  latest \
+             calls: {recent_calls}",
             dict.numbers
         )
     }

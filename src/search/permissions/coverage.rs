@@ -41,7 +41,10 @@ impl Coverage {
         row.accepted += connection.response_counts().accepted;
         row.rejected += connection.response_counts().rejected;
         row.connections += 1;
-        row.aborts += u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
+        row.aborts += u64::from(matches!(
+            connection.close_mode,
+            CloseMode::MidRequest | CloseMode::AfterDelay(_)
+        ));
         row.call_names.extend(connection.calls);
     }
 
@@ -49,8 +52,9 @@ impl Coverage {
     pub fn check(&self) -> Result<()> {
         for (protocol, call_names) in &self.all_calls {
             let rows = self.rows.iter().filter(|((row_protocol, _), _)| row_protocol == protocol);
-            if let Some(name) =
-                call_names.iter().find(|name| !rows.clone().any(|(_, row)| row.call_names.contains(*name)))
+            if let Some(name) = call_names
+                .iter()
+                .find(|name| !rows.clone().any(|(_, row)| row.call_names.contains(*name)))
             {
                 bail!("no {protocol:?} client has sent {name}; check its generator");
             }
@@ -61,20 +65,37 @@ impl Coverage {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "protocol client         calls      sent  accepted  rejected connections   aborted")?;
-        for ((protocol, role), Row { call_names, sent_calls, accepted, rejected, connections, aborts }) in &self.rows {
+        writeln!(
+            f,
+            "protocol client         calls      sent  accepted  rejected connections   aborted"
+        )?;
+        for (
+            (protocol, role),
+            Row { call_names, sent_calls, accepted, rejected, connections, aborts },
+        ) in &self.rows
+        {
             let calls = format!("{}/{}", call_names.len(), self.all_calls[protocol].len());
-            let [protocol, role] = [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
+            let [protocol, role] =
+                [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
             writeln!(
                 f,
                 "{protocol:9}{role:10}{calls:>10}{sent_calls:10}{accepted:10}{rejected:10}{connections:12}{aborts:10}"
             )?;
         }
-        let Coverage { retries, restarts, revocations, comparisons, protected_objects, expiries, .. } = self;
+        let Coverage {
+            retries,
+            restarts,
+            revocations,
+            comparisons,
+            protected_objects,
+            expiries,
+            ..
+        } = self;
         write!(
             f,
-            "{retries} retries at another member, {restarts} restarts, {revocations} revocations, {comparisons} comparisons of \
-             {protected_objects} protected objects, {expiries} expiries on time"
+            "{retries} retries at another member, {restarts} restarts, {revocations} revocations, \
+             {comparisons} comparisons of {protected_objects} protected objects, {expiries} \
+             expiries on time"
         )
     }
 }

@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use super::owner::Owner;
 use super::roles::{
-    HIDDEN_LEASE, OPEN_PREFIXES, PRIVATE_ZONE, READ_ONLY_ZONE, Role, SECRET, SUPER_DIGEST, TENANT_SECRET, TENANT_ZONE,
-    VOLATILE, WORKLOAD_ZONE, base64, digest, password_hash,
+    HIDDEN_LEASE, OPEN_PREFIXES, PRIVATE_ZONE, READ_ONLY_ZONE, Role, SECRET, SUPER_DIGEST,
+    TENANT_SECRET, TENANT_ZONE, VOLATILE, WORKLOAD_ZONE, base64, digest, password_hash,
 };
 use super::state::as_list;
 use crate::cluster::{INITIAL_NODES, Settings};
 
-/// The tenant's Consul ACL rules in addition to those for its zones. It may read ACLs, and the nodes on which the agent API
-/// registers its services.
+/// The tenant's Consul ACL rules in addition to those for its zones. It may read ACLs, and the
+/// nodes on which the agent API registers its services.
 const TENANT_RULES: &str = r#"
     acl = "read"
     node_prefix "ip-" { policy = "read" }
@@ -28,8 +28,8 @@ pub const ZK_READ: i32 = 1;
 const ZK_ALL_BUT_ADMIN: i32 = 15;
 pub const ZK_ALL: i32 = 31;
 
-/// Rules that give the tenant the prefixes in `OPEN_PREFIXES`, except for the private zone. Only the `deny` rules protect that
-/// zone, and they do not match its name in upper case.
+/// Rules that give the tenant the prefixes in `OPEN_PREFIXES`, except for the private zone. Only
+/// the `deny` rules protect that zone, and they do not match its name in upper case.
 fn deny_rules() -> String {
     let mut rules = String::new();
     for kind in ["key", "service", "node", "session", "query", "event", "agent"] {
@@ -43,32 +43,42 @@ fn deny_rules() -> String {
 
 pub fn settings() -> Settings {
     let doors_toml = format!(
-        "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\nconsul-max-conns-per-address = 0\n\
-         zk-super-digest = 'super:{SUPER_DIGEST}'\nzk-sasl = 'jaas.conf'\nzk-four-letter-words = ['*']\nzk-reconfig = true\n\
+        "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\n\
+         consul-max-conns-per-address = 0\n\
+         zk-super-digest = 'super:{SUPER_DIGEST}'\nzk-sasl = 'jaas.conf'\nzk-four-letter-words = \
+         ['*']\nzk-reconfig = true\n\
          zk-max-conns-per-address = 0\n\
          zk-timeout-ms = [4000, 10000]\n"
     );
     let jaas_conf = format!(
-        "Server {{\norg.apache.zookeeper.server.auth.DigestLoginModule required\nuser_root=\"{SECRET}-sasl\";\n}};\n"
+        "Server {{\norg.apache.zookeeper.server.auth.DigestLoginModule required\n\
+         user_root=\"{SECRET}-sasl\";\n}};\n"
     );
     let files = vec![("management.token", Role::Owner.account().secret), ("jaas.conf", jaas_conf)];
     Settings { doors_toml, files, peer_secret: format!("{SECRET}-between-members") }
 }
 
-/// The secret to store in an object with this name: `TENANT_SECRET` if the tenant may read the object, and `SECRET` otherwise.
+/// The secret to store in an object with this name: `TENANT_SECRET` if the tenant may read the
+/// object, and `SECRET` otherwise.
 fn secret_of(name: &str) -> &'static str {
-    if Role::Tenant.zones().iter().any(|(zone, _)| name.starts_with(zone)) { TENANT_SECRET } else { SECRET }
+    if Role::Tenant.zones().iter().any(|(zone, _)| name.starts_with(zone)) {
+        TENANT_SECRET
+    } else {
+        SECRET
+    }
 }
 
-/// The names of the protected keys and znodes, parents first. The first three sort directly before and after the tenant's zone,
-/// to catch errors at the bounds of a range.
+/// The names of the protected keys and znodes, parents first. The first three sort directly before
+/// and after the tenant's zone, to catch errors at the bounds of a range.
 fn keys() -> Vec<String> {
-    let names = ["ow", "owm", "owo", READ_ONLY_ZONE, "shared/a", PRIVATE_ZONE, "vault/a", "vault/a/b"];
+    let names =
+        ["ow", "owm", "owo", READ_ONLY_ZONE, "shared/a", PRIVATE_ZONE, "vault/a", "vault/a/b"];
     names.map(String::from).into_iter().chain([format!("{PRIVATE_ZONE}/{SECRET}")]).collect()
 }
 
 impl Owner<'_> {
-    /// Creates the users and the data, and removes the last initial member. `enable_auth` must enable etcd's authentication.
+    /// Creates the users and the data, and removes the last initial member. `enable_auth` must
+    /// enable etcd's authentication.
     pub fn set_up(&mut self, enable_auth: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         self.set_up_consul()?;
         self.set_up_zk()?;
@@ -81,22 +91,30 @@ impl Owner<'_> {
         self.etcd("cluster/member/remove", json!({ "ID": id.to_string() }))?;
         self.cluster.kill(INITIAL_NODES);
         let member_count =
-            as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len();
-        ensure!(member_count == 3, "the cluster has {member_count} members after the removal of node {INITIAL_NODES}");
+            as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"])
+                .len();
+        ensure!(
+            member_count == 3,
+            "the cluster has {member_count} members after the removal of node {INITIAL_NODES}"
+        );
         Ok(())
     }
 
     fn add_etcd_users(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload, Role::Owner] {
             let Account { name, secret } = role.account();
-            self.etcd("auth/user/add", json!({ "name": name, "hashedPassword": password_hash(&secret) }))?;
+            self.etcd(
+                "auth/user/add",
+                json!({ "name": name, "hashedPassword": password_hash(&secret) }),
+            )?;
             self.etcd("auth/role/add", json!({ "name": name }))?;
             self.etcd("auth/user/grant", json!({ "user": name, "role": name }))?;
             for &(zone, can_write) in role.zones() {
                 let mut end = zone.as_bytes().to_vec();
                 end[zone.len() - 1] += 1;
                 let kind = if can_write { "READWRITE" } else { "READ" };
-                let permission = json!({ "permType": kind, "key": base64(zone), "range_end": base64(end) });
+                let permission =
+                    json!({ "permType": kind, "key": base64(zone), "range_end": base64(end) });
                 self.etcd("auth/role/grant", json!({ "name": name, "perm": permission }))?;
             }
         }
@@ -107,7 +125,9 @@ impl Owner<'_> {
     fn add_etcd_keys(&mut self) -> Result<()> {
         keys().iter().try_for_each(|key| self.put(key, 0))?;
         let elections = ["ow", "owm", "owo", "leader", "shared/leader", "vault/leader"];
-        for (name, lease) in elections.into_iter().zip(0x7a01..).chain([("vault/hidden", HIDDEN_LEASE)]) {
+        for (name, lease) in
+            elections.into_iter().zip(0x7a01..).chain([("vault/hidden", HIDDEN_LEASE)])
+        {
             self.etcd("lease/grant", json!({ "ID": lease.to_string(), "TTL": 10_000_000 }))?;
             let request = json!({ "name": base64(name), "lease": lease.to_string(), "value": base64(secret_of(name)) });
             self.etcd("election/campaign", request)?;
@@ -124,17 +144,33 @@ impl Owner<'_> {
     fn set_up_consul(&mut self) -> Result<()> {
         for role in [Role::Guest, Role::Tenant, Role::Workload] {
             let Account { name, secret } = role.account();
-            let mut rules = if role == Role::Tenant { TENANT_RULES.to_owned() + &deny_rules() } else { String::new() };
+            let mut rules = if role == Role::Tenant {
+                TENANT_RULES.to_owned() + &deny_rules()
+            } else {
+                String::new()
+            };
             for &(zone, can_write) in role.zones() {
                 let policy = if can_write { "write" } else { "read" };
                 for kind in ["key", "service", "node", "session", "query", "event"] {
                     rules += &format!("{kind}_prefix \"{zone}\" {{ policy = \"{policy}\" }}\n");
                 }
             }
-            self.consul("PUT", "acl/policy", json!({ "Name": name, "Rules": rules, "Description": TENANT_SECRET }))?;
-            self.consul("PUT", "acl/token", json!({ "SecretID": secret, "Policies": [{ "Name": name }] }))?;
+            self.consul(
+                "PUT",
+                "acl/policy",
+                json!({ "Name": name, "Rules": rules, "Description": TENANT_SECRET }),
+            )?;
+            self.consul(
+                "PUT",
+                "acl/token",
+                json!({ "SecretID": secret, "Policies": [{ "Name": name }] }),
+            )?;
         }
-        self.consul("PUT", "acl/role", json!({ "Name": PRIVATE_ZONE, "Description": TENANT_SECRET }))?;
+        self.consul(
+            "PUT",
+            "acl/role",
+            json!({ "Name": PRIVATE_ZONE, "Description": TENANT_SECRET }),
+        )?;
         for key in keys() {
             self.consul("PUT", &format!("kv/{key}"), secret_of(&key).into())?;
         }
@@ -159,8 +195,9 @@ impl Owner<'_> {
             self.lock(zone, &format!("{zone}/lock"), "")?;
             let service = json!({ "Service": PRIVATE_ZONE, "IgnoreCheckIDs": [secret_of(zone)] });
             self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
-            // A prepared query runs with its stored token for every caller. This query therefore selects a service without
-            // instances, so that running it legitimately reveals no secret.
+            // A prepared query runs with its stored token for every caller. This query therefore
+            // selects a service without instances, so that running it legitimately reveals no
+            // secret.
             let name = format!("{zone}-token");
             let token = Role::Owner.account().secret;
             let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });
@@ -180,7 +217,8 @@ impl Owner<'_> {
         self.consul("PUT", "catalog/register", registration).map(drop)
     }
 
-    /// Creates a Consul session on `node`, and acquires `key` with it. The key is deleted when the session ends.
+    /// Creates a Consul session on `node`, and acquires `key` with it. The key is deleted when the
+    /// session ends.
     pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<()> {
         let secret = secret_of(node);
         let session = json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
@@ -192,11 +230,13 @@ impl Owner<'_> {
     fn set_up_zk(&mut self) -> Result<()> {
         keys().iter().try_for_each(|name| self.create(name, false))?;
         [TENANT_ZONE, WORKLOAD_ZONE].iter().try_for_each(|name| self.create(name, false))?;
-        // Make the built-in znodes read-only for other clients. As in ZooKeeper, they initially allow everything to everyone.
+        // Make the built-in znodes read-only for other clients. As in ZooKeeper, they initially
+        // allow everything to everyone.
         for path in ["/zookeeper/quota", "/zookeeper", "/"] {
             let mut record = zk_acl("");
             record.put_i32(-1);
-            self.zk(op::SET_ACL, path, &record)?.map_err(|code| anyhow!("setACL of {path} failed with code {code}"))?;
+            self.zk(op::SET_ACL, path, &record)?
+                .map_err(|code| anyhow!("setACL of {path} failed with code {code}"))?;
         }
         Ok(())
     }
@@ -229,14 +269,18 @@ impl Owner<'_> {
     }
 }
 
-/// Encodes the ACL for the znode `name`: the owner has all permissions, and each role has those of its zones. If `name` is empty,
-/// all clients may also read.
+/// Encodes the ACL for the znode `name`: the owner has all permissions, and each role has those of
+/// its zones. If `name` is empty, all clients may also read.
 fn zk_acl(name: &str) -> Vec<u8> {
     let mut entries = vec![(ZK_ALL, "digest", digest(&Role::Owner.account()))];
     entries.extend(name.is_empty().then(|| (ZK_READ, "world", "anyone".into())));
     for role in [Role::Tenant, Role::Workload] {
         for (_, can_write) in role.zones().iter().filter(|(zone, _)| name.starts_with(zone)) {
-            entries.push((if *can_write { ZK_ALL_BUT_ADMIN } else { ZK_READ }, "digest", digest(&role.account())));
+            entries.push((
+                if *can_write { ZK_ALL_BUT_ADMIN } else { ZK_READ },
+                "digest",
+                digest(&role.account()),
+            ));
         }
     }
     let mut out = Vec::new();

@@ -1,4 +1,5 @@
-//! Requests that stay open and wait for changes: watches, observers, lock waiters and blocking queries.
+//! Requests that stay open and wait for changes: watches, observers, lock waiters and blocking
+//! queries.
 
 use quorate_base::Rng;
 use quorate_calls::responses::format_request;
@@ -30,7 +31,8 @@ pub struct Keys {
     pub watched: String,
     /// The key of the leader that an observer follows.
     pub leader: String,
-    /// The keys that hold a lock and win a campaign. Their names contain a secret, so the responses to their successors do too.
+    /// The keys that hold a lock and win a campaign. Their names contain a secret, so the responses
+    /// to their successors do too.
     pub holders: [String; 2],
 }
 
@@ -44,8 +46,8 @@ impl Keys {
     }
 }
 
-/// Returns start revisions for watches: none, a past one, the next one and a future one. The lock and the campaign of `etcd` use
-/// up two revisions.
+/// Returns start revisions for watches: none, a past one, the next one and a future one. The lock
+/// and the campaign of `etcd` use up two revisions.
 fn start_revisions(revision: u64, rng: &mut Rng) -> [u64; 4] {
     [0, revision, revision + 1, revision + rng.between(4, FUTURE_REVISIONS_MAX)]
 }
@@ -55,7 +57,8 @@ fn name_of(key: &str) -> String {
     base64(key.trim_end_matches("/0"))
 }
 
-/// Returns calls to etcd's gateway. `headers` holds the caller's token, and `revision` is the current revision.
+/// Returns calls to etcd's gateway. `headers` holds the caller's token, and `revision` is the
+/// current revision.
 pub fn etcd(keys: &Keys, headers: &str, revision: u64, rng: &mut Rng) -> Vec<Listener> {
     let call = |path: &str, body: Value| Listener {
         description: format!("{path} {body} at revision {revision}"),
@@ -81,19 +84,24 @@ pub fn etcd(keys: &Keys, headers: &str, revision: u64, rng: &mut Rng) -> Vec<Lis
 /// Returns watches of the native protocol, which has only anonymous clients.
 pub fn native(keys: &Keys, revision: u64, rng: &mut Rng) -> Vec<Listener> {
     let watch = |start_revision| {
-        let query =
-            HistoryQuery { key: keys.watched.clone().into(), revision: start_revision, ..HistoryQuery::default() };
+        let query = HistoryQuery {
+            key: keys.watched.clone().into(),
+            revision: start_revision,
+            ..HistoryQuery::default()
+        };
         let mut request = Vec::new();
         put_frame(&mut request, RequestKind::Hello as u8, 0, &Hello::default().encode());
         put_frame(&mut request, RequestKind::Watch as u8, 1, &query.encode());
 
-        let description = format!("native watch from revision {start_revision} at revision {revision}");
+        let description =
+            format!("native watch from revision {start_revision} at revision {revision}");
         Listener { description, port: Port::Native, request }
     };
     start_revisions(revision, rng).map(watch).into()
 }
 
-/// Returns blocking queries on the key, the node, the service and the events that are named `zone`. `index` is the current index.
+/// Returns blocking queries on the key, the node, the service and the events that are named `zone`.
+/// `index` is the current index.
 pub fn consul(zone: &str, token: &str, index: u64, rng: &mut Rng) -> Vec<Listener> {
     let targets = [
         format!("kv/{zone}?index={index}"),
@@ -108,7 +116,8 @@ pub fn consul(zone: &str, token: &str, index: u64, rng: &mut Rng) -> Vec<Listene
     ];
     let query = |target: String| {
         let target = format!("/v1/{target}{}", rng.pick(&["", "&stale"]));
-        let request = format_request("GET", &target, &format!("X-Consul-Token: {token}\r\n"), "").into();
+        let request =
+            format_request("GET", &target, &format!("X-Consul-Token: {token}\r\n"), "").into();
         Listener { description: target, port: Port::Consul, request }
     };
     targets.map(query).into()

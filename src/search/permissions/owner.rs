@@ -1,4 +1,5 @@
-//! The owner is the client with all permissions. It sets up the cluster and reads the protected state, one request at a time.
+//! The owner is the client with all permissions. It sets up the cluster and reads the protected
+//! state, one request at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,16 +24,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const ZK_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The xid that the owner uses for all its ZooKeeper requests, so that it can recognize their responses.
+/// The xid that the owner uses for all its ZooKeeper requests, so that it can recognize their
+/// responses.
 const XID: i32 = 0x0777_7777;
 
 /// The errors that a repeated request can get if its first attempt has succeeded.
-const ALREADY_DONE: [&str; 4] = ["already exists", "user name not found", "role name not found", "is not granted"];
+const ALREADY_DONE: [&str; 4] =
+    ["already exists", "user name not found", "role name not found", "is not granted"];
 
 pub struct Owner<'a> {
     pub cluster: &'a mut dyn Cluster,
     conns: BTreeMap<Port, Conn>,
-    /// The number of connections opened so far. It selects the member for the next connection, round-robin.
+    /// The number of connections opened so far. It selects the member for the next connection,
+    /// round-robin.
     dial_count: usize,
     etcd_auth_header: String,
 }
@@ -52,7 +56,8 @@ impl<'a> Owner<'a> {
 
     /// Logs in as an etcd user, and returns the header line with the token.
     pub fn authenticate(&mut self, name: &str, password: &str) -> Result<String> {
-        let response = self.etcd("auth/authenticate", json!({ "name": name, "password": password }))?;
+        let response =
+            self.etcd("auth/authenticate", json!({ "name": name, "password": password }))?;
         Ok(format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default()))
     }
 
@@ -60,7 +65,12 @@ impl<'a> Owner<'a> {
     pub fn etcd(&mut self, path: &str, body: Value) -> Result<Value> {
         self.http(
             Port::Etcd,
-            &format_request("POST", &format!("/v3/{path}"), &self.etcd_auth_header, &body.to_string()),
+            &format_request(
+                "POST",
+                &format!("/v3/{path}"),
+                &self.etcd_auth_header,
+                &body.to_string(),
+            ),
         )
     }
 
@@ -68,11 +78,14 @@ impl<'a> Owner<'a> {
     pub fn consul(&mut self, method: &str, path: &str, body: Value) -> Result<Value> {
         let token_header = format!("X-Consul-Token: {}\r\n", Role::Owner.account().secret);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token_header, &body))
+        self.http(
+            Port::Consul,
+            &format_request(method, &format!("/v1/{path}"), &token_header, &body),
+        )
     }
 
-    /// Sends an HTTP request and returns the JSON response. Returns JSON `null` for status 404, and for the errors in
-    /// `ALREADY_DONE`.
+    /// Sends an HTTP request and returns the JSON response. Returns JSON `null` for status 404, and
+    /// for the errors in `ALREADY_DONE`.
     fn http(&mut self, port: Port, request: &str) -> Result<Value> {
         let result = self.exchange(port, &[], request.as_bytes(), |mut input| {
             let response = take_response(&mut input, 1 << 30).ok()??;
@@ -84,11 +97,13 @@ impl<'a> Owner<'a> {
                 status => Err(anyhow!("{status} {body}")),
             })
         });
-        result.with_context(|| format!("the owner's request {} failed", request.lines().next().unwrap_or_default()))
+        result.with_context(|| {
+            format!("the owner's request {} failed", request.lines().next().unwrap_or_default())
+        })
     }
 
-    /// Sends a ZooKeeper request whose body is `path` followed by `rest`. The inner result is the response's body or its error
-    /// code.
+    /// Sends a ZooKeeper request whose body is `path` followed by `rest`. The inner result is the
+    /// response's body or its error code.
     pub fn zk(&mut self, operation: i32, path: &str, rest: &[u8]) -> Result<Result<Vec<u8>, i32>> {
         let mut request = Vec::new();
         write_frame(&mut request, |out| {
@@ -97,28 +112,35 @@ impl<'a> Owner<'a> {
             out.put_bytes(path.as_bytes());
             out.extend_from_slice(rest);
         });
-        let result = self.exchange(Port::Zk, &zk_handshake(&Role::Owner.account()), &request, |input| {
-            let mut frames = Reader::new(input);
-            loop {
-                let mut frame = Reader::new(frames.bytes().ok()??);
-                if let (Ok(XID), Ok(_), Ok(code)) = (frame.i32(), frame.i64(), frame.i32()) {
-                    return Some(Ok(if code == 0 { Ok(frame.rest().to_vec()) } else { Err(code) }));
+        let result =
+            self.exchange(Port::Zk, &zk_handshake(&Role::Owner.account()), &request, |input| {
+                let mut frames = Reader::new(input);
+                loop {
+                    let mut frame = Reader::new(frames.bytes().ok()??);
+                    if let (Ok(XID), Ok(_), Ok(code)) = (frame.i32(), frame.i64(), frame.i32()) {
+                        return Some(Ok(if code == 0 {
+                            Ok(frame.rest().to_vec())
+                        } else {
+                            Err(code)
+                        }));
+                    }
                 }
-            }
-        });
-        result.with_context(|| format!("the owner's ZooKeeper request {operation} for {path} failed"))
+            });
+        result
+            .with_context(|| format!("the owner's ZooKeeper request {operation} for {path} failed"))
     }
 
-    /// Closes the connection to this port, so that the next request reconnects to the next member. A ZooKeeper session is left to
-    /// expire.
+    /// Closes the connection to this port, so that the next request reconnects to the next member.
+    /// A ZooKeeper session is left to expire.
     pub fn disconnect(&mut self, port: Port) {
         if let Some(conn) = self.conns.remove(&port) {
             self.cluster.close(conn);
         }
     }
 
-    /// Sends `request`, and retries at the next member until it succeeds or `REQUEST_TIMEOUT` has passed. `handshake` is sent
-    /// first on each new connection. `parse` must return `None` while the response is incomplete.
+    /// Sends `request`, and retries at the next member until it succeeds or `REQUEST_TIMEOUT` has
+    /// passed. `handshake` is sent first on each new connection. `parse` must return `None` while
+    /// the response is incomplete.
     fn exchange<T>(
         &mut self,
         port: Port,
@@ -145,7 +167,9 @@ impl<'a> Owner<'a> {
                 }
                 match parse(&input) {
                     Some(result) => break result,
-                    None if self.cluster.now() > sent_at + ATTEMPT_TIMEOUT => break Err(anyhow!("no response")),
+                    None if self.cluster.now() > sent_at + ATTEMPT_TIMEOUT => {
+                        break Err(anyhow!("no response"));
+                    }
                     None => {}
                 }
             };

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use quorate_base::{NodeId, Rng};
-use quorate_calls::{Dictionary, RandomClient, ReceiveError, ResponseCounts, admin, consul, dns, etcd, native, zk};
+use quorate_calls::{
+    Dictionary, RandomClient, ReceiveError, ResponseCounts, admin, consul, dns, etcd, native, zk,
+};
 use quorate_doors::StateView;
 use quorate_doors::zk::pages::COMMANDS;
 use quorate_pipeline::peer::{CHALLENGE_PREFIX, DirKey, PeerQuery, Secrets, decode_response};
@@ -50,14 +52,17 @@ impl Protocol {
             Protocol::Zk => profile(2, &[Port::Zk, Port::ZkTls], &[Realm::Tree], ANY_LOGIN),
             Protocol::Etcd => profile(4, &[Port::Etcd], &[Realm::Kv], ANY_LOGIN),
             Protocol::Gateway => profile(2, &[Port::Etcd], &[Realm::Kv], ANY_LOGIN),
-            Protocol::Consul => profile(6, &[Port::Consul, Port::ConsulTls], &[Realm::Catalog], ANY_LOGIN),
+            Protocol::Consul => {
+                profile(6, &[Port::Consul, Port::ConsulTls], &[Realm::Catalog], ANY_LOGIN)
+            }
             Protocol::Dns => profile(1, &[Port::Dns], &[Realm::Catalog], NO_LOGIN),
             Protocol::Admin => profile(2, &[Port::Admin], ALL_REALMS, NO_LOGIN),
             Protocol::Peer => profile(2, &[Port::Peer], ALL_REALMS, NO_LOGIN),
         }
     }
 
-    /// Returns a client for a connection to `node`. `key` is the removed member's signing key, which only `Protocol::Peer` uses.
+    /// Returns a client for a connection to `node`. `key` is the removed member's signing key,
+    /// which only `Protocol::Peer` uses.
     pub fn client(self, role: Role, node: u8, key: &Arc<DirKey>) -> Box<dyn RandomClient> {
         let account = role.account();
         match self {
@@ -92,7 +97,8 @@ fn admin_calls() -> Vec<String> {
         .collect()
 }
 
-/// A removed member, which still has its key, its certificate and the cluster's secret. It makes one request per connection.
+/// A removed member, which still has its key, its certificate and the cluster's secret. It makes
+/// one request per connection.
 struct RemovedMember {
     node: NodeId,
     key: Arc<DirKey>,
@@ -108,19 +114,33 @@ impl RandomClient for RemovedMember {
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let name = rng.pick(&self.call_names()).clone();
-        let command = name.strip_prefix("order ").map(|call| admin::fill_arguments(call, rng, dict));
-        self.query =
-            PeerQuery::Page(command.map_or(name.clone(), |(method, target)| format!("order {method} {target}")));
+        let command =
+            name.strip_prefix("order ").map(|call| admin::fill_arguments(call, rng, dict));
+        self.query = PeerQuery::Page(
+            command.map_or(name.clone(), |(method, target)| format!("order {method} {target}")),
+        );
         out.extend(self.query.encode());
         name
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, _: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        out: &mut Vec<u8>,
+        _: &mut Vec<u8>,
+    ) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
-        if let Some(nonce) = self.input.strip_prefix(CHALLENGE_PREFIX).and_then(|rest| rest.first_chunk()) {
-            let secrets =
-                Secrets::new(fixture::settings().peer_secret.as_bytes(), false).expect("the fixture's secret is valid");
-            out.extend(self.query.challenge_response(self.node, nonce, Some(&secrets), Some(&self.key)));
+        if let Some(nonce) =
+            self.input.strip_prefix(CHALLENGE_PREFIX).and_then(|rest| rest.first_chunk())
+        {
+            let secrets = Secrets::new(fixture::settings().peer_secret.as_bytes(), false)
+                .expect("the fixture's secret is valid");
+            out.extend(self.query.challenge_response(
+                self.node,
+                nonce,
+                Some(&secrets),
+                Some(&self.key),
+            ));
             self.input.clear();
         } else if let Ok(Some(response)) = decode_response(&self.input) {
             self.counts.record(!response.starts_with(br#"{"error""#));
@@ -130,10 +150,15 @@ impl RandomClient for RemovedMember {
     }
 
     fn call_names(&self) -> Vec<String> {
-        let commands =
-            ENDPOINTS.iter().filter(|call| !call.name.starts_with("GET")).map(|call| format!("order {}", call.name));
+        let commands = ENDPOINTS
+            .iter()
+            .filter(|call| !call.name.starts_with("GET"))
+            .map(|call| format!("order {}", call.name));
         commands
-            .chain(["node", "lost", "trace last", "hour batch disk", "connections requests"].map(String::from))
+            .chain(
+                ["node", "lost", "trace last", "hour batch disk", "connections requests"]
+                    .map(String::from),
+            )
             .collect()
     }
 

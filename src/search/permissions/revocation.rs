@@ -1,5 +1,6 @@
-//! Revokes permissions while requests are open. The owner lends a new zone to a client, whose listeners then wait for changes in
-//! it. The owner revokes the permission, and only then writes secrets to the zone. No listener may receive one.
+//! Revokes permissions while requests are open. The owner lends a new zone to a client, whose
+//! listeners then wait for changes in it. The owner revokes the permission, and only then writes
+//! secrets to the zone. No listener may receive one.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ const ANY_VERSION: [u8; 4] = (-1i32).to_be_bytes();
 /// A way in which a client loses its permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Revocation {
-    /// The client keeps its permission, so each listener must receive the secret. This shows that the listeners work.
+    /// The client keeps its permission, so each listener must receive the secret. This shows that
+    /// the listeners work.
     None,
     EnableAuth,
     DeleteUser,
@@ -48,14 +50,22 @@ impl Revocation {
     pub fn all_of(realm: Realm) -> &'static [Revocation] {
         use Revocation::*;
         match realm {
-            Realm::Kv => &[DeleteUser, ChangePassword, RevokeRole, DeleteRole, RevokePermission, AllowOnlyWrites],
+            Realm::Kv => &[
+                DeleteUser,
+                ChangePassword,
+                RevokeRole,
+                DeleteRole,
+                RevokePermission,
+                AllowOnlyWrites,
+            ],
             Realm::Catalog => &[DeleteToken, RevokeRole, DeleteRole, DeletePolicy, DenyInPolicy],
             Realm::Tree => &[SetAcl],
         }
     }
 }
 
-/// One zone that the owner lends to a client and takes back. The user, role and policy are named after the zone.
+/// One zone that the owner lends to a client and takes back. The user, role and policy are named
+/// after the zone.
 pub struct Loan<'a, 'b> {
     owner: &'a mut Owner<'b>,
     rng: &'a mut Rng,
@@ -70,7 +80,8 @@ impl<'a, 'b> Loan<'a, 'b> {
         Loan { owner, rng, revocation, zone, open_listeners: Vec::new() }
     }
 
-    /// Lends the zone, revokes the permission, and checks what the listeners receive. Then removes all that it has created.
+    /// Lends the zone, revokes the permission, and checks what the listeners receive. Then removes
+    /// all that it has created.
     pub fn run(mut self, realm: Realm) -> Result<()> {
         match realm {
             Realm::Kv => self.run_etcd(),
@@ -101,7 +112,10 @@ impl<'a, 'b> Loan<'a, 'b> {
                     input.escape_ascii()
                 );
             } else if let Err(text) = scanner.scan(&mut input) {
-                bail!("a client has received a secret after {:?}: {text}\n  listener: {description}", self.revocation);
+                bail!(
+                    "a client has received a secret after {:?}: {text}\n  listener: {description}",
+                    self.revocation
+                );
             }
         }
         Ok(())
@@ -149,7 +163,10 @@ impl<'a, 'b> Loan<'a, 'b> {
     /// Adds a user who may read and write the zone. Returns the header with the user's token.
     fn add_etcd_user(&mut self) -> Result<String> {
         let name = self.zone.clone();
-        self.owner.etcd("auth/user/add", json!({ "name": name, "hashedPassword": password_hash(&name) }))?;
+        self.owner.etcd(
+            "auth/user/add",
+            json!({ "name": name, "hashedPassword": password_hash(&name) }),
+        )?;
         self.owner.etcd("auth/role/add", json!({ "name": name }))?;
         self.owner.etcd("auth/user/grant", json!({ "user": name, "role": name }))?;
         self.grant_etcd_permission("READWRITE")?;
@@ -162,9 +179,10 @@ impl<'a, 'b> Loan<'a, 'b> {
             Revocation::EnableAuth => return self.owner.enable_auth(),
             Revocation::AllowOnlyWrites => return self.grant_etcd_permission("WRITE").map(drop),
             Revocation::DeleteUser => ("auth/user/delete", json!({ "name": name })),
-            Revocation::ChangePassword => {
-                ("auth/user/changepw", json!({ "name": name, "hashedPassword": password_hash("other") }))
-            }
+            Revocation::ChangePassword => (
+                "auth/user/changepw",
+                json!({ "name": name, "hashedPassword": password_hash("other") }),
+            ),
             Revocation::RevokeRole => ("auth/user/revoke", json!({ "name": name, "role": name })),
             Revocation::DeleteRole => ("auth/role/delete", json!({ "role": name })),
             Revocation::RevokePermission => {
@@ -186,7 +204,8 @@ impl<'a, 'b> Loan<'a, 'b> {
         let zone = self.zone.clone();
         let link = json!([{ "Name": zone }]);
         let policy = self.owner.consul("PUT", "acl/policy", self.consul_policy("read"))?;
-        let role = self.owner.consul("PUT", "acl/role", json!({ "Name": zone, "Policies": link }))?;
+        let role =
+            self.owner.consul("PUT", "acl/role", json!({ "Name": zone, "Policies": link }))?;
         let token = self.owner.consul("PUT", "acl/token", json!({ "Roles": link }))?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let policy_path = format!("acl/policy/{}", text(&policy["ID"]));
@@ -201,10 +220,14 @@ impl<'a, 'b> Loan<'a, 'b> {
 
         match self.revocation {
             Revocation::DeleteToken => self.owner.consul("DELETE", &token_path, Value::Null)?,
-            Revocation::RevokeRole => self.owner.consul("PUT", &token_path, json!({ "Roles": [] }))?,
+            Revocation::RevokeRole => {
+                self.owner.consul("PUT", &token_path, json!({ "Roles": [] }))?
+            }
             Revocation::DeleteRole => self.owner.consul("DELETE", &role_path, Value::Null)?,
             Revocation::DeletePolicy => self.owner.consul("DELETE", &policy_path, Value::Null)?,
-            Revocation::DenyInPolicy => self.owner.consul("PUT", &policy_path, self.consul_policy("deny"))?,
+            Revocation::DenyInPolicy => {
+                self.owner.consul("PUT", &policy_path, self.consul_policy("deny"))?
+            }
             _ => Value::Null,
         };
 

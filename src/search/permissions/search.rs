@@ -1,5 +1,5 @@
-//! The main loop of the permission search. In each round, the generated clients send requests, and then the owner checks the
-//! state.
+//! The main loop of the permission search. In each round, the generated clients send requests, and
+//! then the owner checks the state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,8 +50,8 @@ pub struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Prepares the search: creates the users and the protected data in `cluster`. If `selected_protocols` is empty, all
-    /// protocols are used.
+    /// Prepares the search: creates the users and the protected data in `cluster`. If
+    /// `selected_protocols` is empty, all protocols are used.
     pub fn new(
         cluster: &'a mut dyn Cluster,
         coverage: &'a mut Coverage,
@@ -60,25 +60,31 @@ impl<'a> Search<'a> {
     ) -> Result<Search<'a>> {
         let removed_member_key = cluster.dir_key(INITIAL_NODES)?;
         let mut protocols = Vec::new();
-        for &protocol in if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols } {
+        for &protocol in if selected_protocols.is_empty() {
+            Protocol::value_variants()
+        } else {
+            selected_protocols
+        } {
             if protocol != Protocol::Admin || !cluster.is_simulated() {
                 protocols.extend(vec![protocol; protocol.profile().weight]);
-                let names =
-                    MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_member_key).call_names());
+                let names = MEMBERS.map(|node| {
+                    protocol.client(Role::Anonymous, node, &removed_member_key).call_names()
+                });
                 coverage.all_calls.insert(protocol, names.into_iter().flatten().collect());
             }
         }
         ensure!(!protocols.is_empty(), "a simulated cluster has no admin port; pass --server");
         let mut owner = Owner::new(cluster);
         let mut rng = Rng::new(seed);
-        let has_etcd_keys = protocols.iter().any(|protocol| protocol.profile().realms == [Realm::Kv]);
+        let has_etcd_keys =
+            protocols.iter().any(|protocol| protocol.profile().realms == [Realm::Kv]);
         owner.set_up(|owner| match has_etcd_keys {
             true => Loan::new(owner, &mut rng, Revocation::EnableAuth).run(Realm::Kv),
             false => owner.enable_auth(),
         })?;
         owner.trigger_watches(0)?;
-        // Wait until the members have registered themselves in the catalog and the tree, so that their registration does not
-        // count as a change of the protected state.
+        // Wait until the members have registered themselves in the catalog and the tree, so that
+        // their registration does not count as a change of the protected state.
         owner.cluster.wait(2 * ROUND_DURATION)?;
         // On a loaded machine, a listener of a real process may receive its change too late.
         if owner.cluster.is_simulated() {
@@ -86,8 +92,8 @@ impl<'a> Search<'a> {
                 Loan::new(&mut owner, &mut rng, Revocation::None).run(realm)?;
             }
         }
-        let expiring_keys =
-            [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
+        let expiring_keys = [Realm::Kv, Realm::Catalog, Realm::Tree]
+            .map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
         let expiring_keys = expiring_keys.into_iter().collect::<Result<_, _>>()?;
         let state = State::read(&mut owner)?;
         coverage.protected_objects = state.protected_contents().len();
@@ -108,8 +114,13 @@ impl<'a> Search<'a> {
     }
 
     pub fn run_round(&mut self) -> Result<()> {
-        // Use longer rounds with real processes, because checking their state after each round takes longer.
-        self.send_for(if self.owner.cluster.is_simulated() { ROUND_DURATION } else { 2 * ROUND_DURATION })?;
+        // Use longer rounds with real processes, because checking their state after each round
+        // takes longer.
+        self.send_for(if self.owner.cluster.is_simulated() {
+            ROUND_DURATION
+        } else {
+            2 * ROUND_DURATION
+        })?;
         self.rounds = self.rounds.wrapping_add(1);
         self.owner.trigger_watches(self.rounds)?;
         self.check()?;
@@ -120,7 +131,8 @@ impl<'a> Search<'a> {
         self.revoke()
     }
 
-    /// Lends a zone to a client of a random protocol, and takes it back while the client waits for changes.
+    /// Lends a zone to a client of a random protocol, and takes it back while the client waits for
+    /// changes.
     fn revoke(&mut self) -> Result<()> {
         let protocol = *self.rng.pick(&self.protocols);
         let realm = *self.rng.pick(protocol.profile().realms);
@@ -142,10 +154,13 @@ impl<'a> Search<'a> {
         self.owner.cluster.start(node)
     }
 
-    /// Closes all connections, checks the state once more, and returns the digest on which all members agree.
+    /// Closes all connections, checks the state once more, and returns the digest on which all
+    /// members agree.
     pub fn finish(mut self) -> Result<u128> {
         self.active_connections.append(&mut self.watching_connections);
-        std::mem::take(&mut self.active_connections).into_iter().for_each(|connection| self.close(connection));
+        std::mem::take(&mut self.active_connections)
+            .into_iter()
+            .for_each(|connection| self.close(connection));
         self.owner.cluster.wait(ROUND_DURATION / 4)?;
         self.check()?;
         common_digest(self.owner.cluster, &MEMBERS)
@@ -177,9 +192,15 @@ impl<'a> Search<'a> {
         let rng = &mut self.rng;
         let protocol = *rng.pick(&self.protocols);
         let role = *rng.pick(protocol.profile().roles);
-        let mut dict = self.state.random_dictionary(*rng.pick(protocol.profile().realms), &self.scanners[0], rng);
+        let mut dict = self.state.random_dictionary(
+            *rng.pick(protocol.profile().realms),
+            &self.scanners[0],
+            rng,
+        );
         dict.texts.retain(|text| text != INTRUDER_TEXT.as_bytes());
-        dict.texts.extend((role != Role::Tenant && rng.chance(0.5)).then(|| INTRUDER_TEXT.as_bytes().to_vec()));
+        dict.texts.extend(
+            (role != Role::Tenant && rng.chance(0.5)).then(|| INTRUDER_TEXT.as_bytes().to_vec()),
+        );
         Plan { protocol, role, node: *rng.pick(&MEMBERS), dict, seed: rng.next_u64() }
     }
 
@@ -187,7 +208,10 @@ impl<'a> Search<'a> {
     fn retry(&mut self, plan: &Plan) {
         if self.rng.chance(0.15) {
             self.coverage.retries += 1;
-            self.open(Plan { node: MEMBERS[usize::from(plan.node) % MEMBERS.len()], ..plan.clone() });
+            self.open(Plan {
+                node: MEMBERS[usize::from(plan.node) % MEMBERS.len()],
+                ..plan.clone()
+            });
         }
     }
 
@@ -197,7 +221,10 @@ impl<'a> Search<'a> {
     }
 
     fn read(&mut self, connection: &mut Connection) -> Result<bool> {
-        connection.read(self.owner.cluster, &self.scanners[usize::from(connection.plan.role == Role::Tenant)])
+        connection.read(
+            self.owner.cluster,
+            &self.scanners[usize::from(connection.plan.role == Role::Tenant)],
+        )
     }
 
     fn close(&mut self, connection: Connection) {
@@ -213,7 +240,10 @@ impl<'a> Search<'a> {
             bail!("a client without permissions has written {key}");
         }
         if state.term != self.state.term {
-            ensure!(self.has_restarted || !self.owner.cluster.is_simulated(), "the clients have caused an election");
+            ensure!(
+                self.has_restarted || !self.owner.cluster.is_simulated(),
+                "the clients have caused an election"
+            );
             self.expiring_keys.iter_mut().for_each(|key| key.restart(self.owner.cluster.now()));
         }
         for key in &mut self.expiring_keys {

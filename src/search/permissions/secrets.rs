@@ -7,7 +7,8 @@ use regex::bytes::Regex;
 
 use super::roles::{self, Role, SECRET, TENANT_SECRET};
 
-/// A scanner keeps this many bytes of earlier input, so that it finds a secret that arrives in two parts.
+/// A scanner keeps this many bytes of earlier input, so that it finds a secret that arrives in two
+/// parts.
 const OVERLAP_BYTES: usize = 160;
 
 /// Finds the secrets that one role must not receive.
@@ -19,17 +20,23 @@ impl Scanner {
         let mut varint = Vec::new();
         put_varint(&mut varint, lease);
         let mut texts = vec![SECRET.into(), lease.to_string(), roles::SUPER_DIGEST.into()];
-        // The bcrypt hashes of all users start with the same salt, so this prefix finds any of them.
+        // The bcrypt hashes of all users start with the same salt, so this prefix finds any of
+        // them.
         texts.push(roles::password_hash("")[..28].into());
         texts.push(roles::digest(&Role::Owner.account()));
         if role != Role::Tenant {
             texts.push(TENANT_SECRET.into());
         }
         let binary_lease_ids = [varint, lease.to_le_bytes().into(), lease.to_be_bytes().into()];
-        let encoded_secrets =
-            texts.into_iter().map(String::into_bytes).chain(binary_lease_ids).flat_map(|secret| encodings(&secret));
-        let to_regex_literal = |bytes: Vec<u8>| bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect::<String>();
-        let pattern = format!("(?-u){}", encoded_secrets.map(to_regex_literal).collect::<Vec<_>>().join("|"));
+        let encoded_secrets = texts
+            .into_iter()
+            .map(String::into_bytes)
+            .chain(binary_lease_ids)
+            .flat_map(|secret| encodings(&secret));
+        let to_regex_literal =
+            |bytes: Vec<u8>| bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect::<String>();
+        let pattern =
+            format!("(?-u){}", encoded_secrets.map(to_regex_literal).collect::<Vec<_>>().join("|"));
         Scanner(Regex::new(&pattern).expect("a list of literals is a valid pattern"))
     }
 
@@ -37,8 +44,8 @@ impl Scanner {
         self.0.is_match(bytes)
     }
 
-    /// If `input` contains a secret, returns an error that quotes the surrounding text. Otherwise keeps only the last
-    /// `OVERLAP_BYTES` bytes of `input`, for the next scan.
+    /// If `input` contains a secret, returns an error that quotes the surrounding text. Otherwise
+    /// keeps only the last `OVERLAP_BYTES` bytes of `input`, for the next scan.
     pub fn scan(&self, input: &mut Vec<u8>) -> Result<()> {
         if let Some(hit) = self.0.find(input) {
             let context = hit.start().saturating_sub(60)..input.len().min(hit.end() + 40);
@@ -49,11 +56,17 @@ impl Scanner {
     }
 }
 
-/// Returns the forms in which a secret can appear: verbatim, in hexadecimal, and in base64 at each of the three alignments.
+/// Returns the forms in which a secret can appear: verbatim, in hexadecimal, and in base64 at each
+/// of the three alignments.
 fn encodings(secret: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
-    let base64 = (0..3).map(|skip| BASE64_STANDARD.encode(secret[skip..].as_chunks::<3>().0.as_flattened()));
-    base64.chain([hex.to_uppercase(), hex]).map(String::into_bytes).chain([secret.to_vec()]).collect()
+    let base64 =
+        (0..3).map(|skip| BASE64_STANDARD.encode(secret[skip..].as_chunks::<3>().0.as_flattened()));
+    base64
+        .chain([hex.to_uppercase(), hex])
+        .map(String::into_bytes)
+        .chain([secret.to_vec()])
+        .collect()
 }
 
 #[cfg(test)]

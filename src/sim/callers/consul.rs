@@ -1,6 +1,6 @@
-//! A simulated Consul client. It writes, swaps, locks and reads keys, runs blocking queries and renews a session, one
-//! HTTP/1.1 request at a time. Its responses are not checked against the log, but must be consistent with the other
-//! clients' responses.
+//! A simulated Consul client. It writes, swaps, locks and reads keys, runs blocking queries and
+//! renews a session, one HTTP/1.1 request at a time. Its responses are not checked against the log,
+//! but must be consistent with the other clients' responses.
 
 pub mod agent;
 pub mod history;
@@ -45,8 +45,8 @@ pub struct ConsulClient {
     conn: ClientConn,
     pending: Option<PendingRequest>,
     session: Option<String>,
-    /// Whether the session was successfully destroyed. The client keeps using the session for a while, and those requests must
-    /// fail.
+    /// Whether the session was successfully destroyed. The client keeps using the session for a
+    /// while, and those requests must fail.
     is_destroyed: bool,
     sent_at: Nanos,
     /// The last `ModifyIndex` that this client has seen for each key.
@@ -58,12 +58,17 @@ impl ConsulClient {
         ConsulClient { conn, ..ConsulClient::default() }
     }
 
-    fn random_request(&mut self, now: Nanos, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
+    fn random_request(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+    ) -> (PendingRequest, Vec<u8>) {
         let key = format!("k{}", self.conn.rng.below(KEY_COUNT));
         let value = STANDARD.encode(format!("{}-{}", self.conn.client_id, shared.next_id()));
         let min_index = shared.consul.min_index(&key);
         let seen_index = self.seen_indexes.get(&key).copied();
-        let txn_request = |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
+        let txn_request =
+            |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
         let read_request = |parameters: &str, min_index| {
             let bytes = encode_request("GET", &format!("kv/{key}{parameters}"), "");
             (PendingRequest::Read { key: key.clone(), min_index }, bytes)
@@ -79,29 +84,40 @@ impl ConsulClient {
             }
             (30..50, _) => {
                 let cas_index = seen_index.unwrap_or(0);
-                let bytes = txn_request(json!({ "Verb": "cas", "Key": key, "Value": value, "Index": cas_index }));
+                let bytes = txn_request(
+                    json!({ "Verb": "cas", "Key": key, "Value": value, "Index": cas_index }),
+                );
                 (PendingRequest::Write { key, value, cas_index: Some(cas_index), min_index }, bytes)
             }
             (50..60, Some(session)) => {
-                let bytes = txn_request(json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }));
+                let bytes = txn_request(
+                    json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }),
+                );
                 (PendingRequest::Lock, bytes)
             }
             (60..65, Some(session)) => {
-                let bytes =
-                    txn_request(json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }));
+                let bytes = txn_request(
+                    json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }),
+                );
                 (PendingRequest::Unlock, bytes)
             }
             (65..71, Some(session)) => {
                 if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
                     ttl_state.renewed_at = now;
                 }
-                (PendingRequest::Renew, encode_request("PUT", &format!("session/renew/{session}"), ""))
+                (
+                    PendingRequest::Renew,
+                    encode_request("PUT", &format!("session/renew/{session}"), ""),
+                )
             }
             (71, Some(session)) if !self.is_destroyed => {
                 if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
                     ttl_state.is_destroying = true;
                 }
-                (PendingRequest::DestroySession, encode_request("PUT", &format!("session/destroy/{session}"), ""))
+                (
+                    PendingRequest::DestroySession,
+                    encode_request("PUT", &format!("session/destroy/{session}"), ""),
+                )
             }
             (50..72, None) => {
                 let ttl = SESSION_TTL.0 / 1_000_000_000;
@@ -116,7 +132,12 @@ impl ConsulClient {
         }
     }
 
-    fn on_response(&mut self, now: Nanos, response: &Response, shared: &mut SharedState) -> Result<()> {
+    fn on_response(
+        &mut self,
+        now: Nanos,
+        response: &Response,
+        shared: &mut SharedState,
+    ) -> Result<()> {
         let pending = self.pending.take().context("a response without a request")?;
         shared.stats.consul_replies += 1;
         if response.status >= 500 {
@@ -135,15 +156,20 @@ impl ConsulClient {
         match (pending, response.status) {
             (PendingRequest::Write { key, value, cas_index, min_index }, 200) => {
                 let index = number_field(kv_result, "ModifyIndex");
-                let is_first_swap =
-                    cas_index.is_none_or(|from| shared.consul.successful_swaps.insert((key.clone(), from)));
+                let is_first_swap = cas_index
+                    .is_none_or(|from| shared.consul.successful_swaps.insert((key.clone(), from)));
                 ensure!(is_first_swap, "12: {key} was swapped twice from index {cas_index:?}");
                 shared.consul.observe(&key, index, &value, min_index + 1)?;
                 self.seen_indexes.insert(key, index);
             }
             (PendingRequest::Read { key, min_index }, 200) => {
                 let index = number_field(&body[0], "ModifyIndex");
-                shared.consul.observe(&key, index, body[0]["Value"].as_str().unwrap_or_default(), min_index)?;
+                shared.consul.observe(
+                    &key,
+                    index,
+                    body[0]["Value"].as_str().unwrap_or_default(),
+                    min_index,
+                )?;
                 self.seen_indexes.insert(key, index);
             }
             (PendingRequest::Read { key, min_index: 1.. }, 404) => {
@@ -155,17 +181,27 @@ impl ConsulClient {
             (PendingRequest::Lock, 200) => {
                 let lock_index = number_field(kv_result, "LockIndex");
                 let session = self.session.clone().unwrap_or_default();
-                let holder = shared.consul.lock_holders.entry(lock_index).or_insert_with(|| session.clone());
-                ensure!(*holder == session, "29: two sessions hold the lock with lock index {lock_index}");
+                let holder =
+                    shared.consul.lock_holders.entry(lock_index).or_insert_with(|| session.clone());
+                ensure!(
+                    *holder == session,
+                    "29: two sessions hold the lock with lock index {lock_index}"
+                );
             }
             (PendingRequest::CreateSession, 200) => {
                 let id = body["ID"].as_str().context("a session without an id")?;
-                shared.catalog_oracle.sessions.insert(id.into(), TtlState::new(SESSION_LIFETIME, self.sent_at));
+                shared
+                    .catalog_oracle
+                    .sessions
+                    .insert(id.into(), TtlState::new(SESSION_LIFETIME, self.sent_at));
                 self.session = Some(id.into());
             }
             (PendingRequest::Renew, 200) => {
-                let ttl_state = self.session.as_ref().and_then(|id| shared.catalog_oracle.sessions.get_mut(id));
-                ttl_state.into_iter().for_each(|ttl_state| ttl_state.on_renewal_acked(self.sent_at, now, true));
+                let ttl_state =
+                    self.session.as_ref().and_then(|id| shared.catalog_oracle.sessions.get_mut(id));
+                ttl_state
+                    .into_iter()
+                    .for_each(|ttl_state| ttl_state.on_renewal_acked(self.sent_at, now, true));
             }
             // `CatalogOracle` checks whether the session expired too early.
             (PendingRequest::Renew, 404) => {
@@ -175,7 +211,9 @@ impl ConsulClient {
             (PendingRequest::DestroySession, 200) => self.is_destroyed = true,
             (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock, 409) => {}
             (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 200 | 409) => {}
-            (_, status) => bail!("12: unexpected response with status {status}: {}", response.text()),
+            (_, status) => {
+                bail!("12: unexpected response with status {status}: {}", response.text())
+            }
         }
         Ok(())
     }

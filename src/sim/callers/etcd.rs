@@ -1,5 +1,5 @@
-//! A simulated etcd client. It uses one HTTP/2 connection, with one stream for watches and one for lease renewals, and
-//! checks each response against the log.
+//! A simulated etcd client. It uses one HTTP/2 connection, with one stream for watches and one for
+//! lease renewals, and checks each response against the log.
 
 mod codec;
 pub mod contender;
@@ -20,9 +20,9 @@ use quorate_realms::kv::model::generator::OpGenerator;
 use quorate_realms::kv::ops::{Delete, Grant, Op, Range, Sort, Step, flag};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::etcd::{
-    EmptyRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, LockRequest, LockResponse, RangeRequest,
-    RangeResponse, RangeStreamResponse, RequestOp, UnlockRequest, WatchCancelRequest, WatchRequest, WatchResponse,
-    header_revision, rpc,
+    EmptyRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, LockRequest, LockResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, UnlockRequest, WatchCancelRequest,
+    WatchRequest, WatchResponse, header_revision, rpc,
 };
 use quorate_wire::protobuf::{Message, bytes_field};
 use watch::Watch;
@@ -41,20 +41,23 @@ const NOT_FOUND: u8 = 5;
 /// The name of the lock for which all clients compete.
 const LOCK_NAME: &[u8] = b"lock";
 const WATCHES_MAX: usize = 6;
-/// Clients renew a lease up to this long after its deadline, so that the renewal races with the expiry.
+/// Clients renew a lease up to this long after its deadline, so that the renewal races with the
+/// expiry.
 const RENEW_RACE_WINDOW: Nanos = Nanos(16_000_000);
 
-/// A pending call. Its response must show at least `min_revision`, the highest revision that any client had seen when
-/// the call was sent. For a serializable read, only the revisions seen on this connection count.
+/// A pending call. Its response must show at least `min_revision`, the highest revision that any
+/// client had seen when the call was sent. For a serializable read, only the revisions seen on this
+/// connection count.
 enum PendingCall {
-    /// A put, delete or transaction. `payload_hash` is the hash of its command in the log, or `None` if the door must
-    /// reject the request.
+    /// A put, delete or transaction. `payload_hash` is the hash of its command in the log, or
+    /// `None` if the door must reject the request.
     Write {
         payload_hash: Option<u128>,
         kind: u64,
         min_revision: u64,
     },
-    /// A request to grant or revoke a lease. For a grant, `granted_lease` is the id of the new lease.
+    /// A request to grant or revoke a lease. For a grant, `granted_lease` is the id of the new
+    /// lease.
     Lease {
         payload_hash: u128,
         granted_lease: Option<u64>,
@@ -79,7 +82,8 @@ pub struct EtcdClient {
     leases: Vec<u64>,
     /// The approximate deadlines of recently granted or renewed leases.
     lease_deadlines: BTreeMap<u64, Nanos>,
-    /// For each pending renewal, the lease id and the cluster time when the request was sent, if the lease existed then.
+    /// For each pending renewal, the lease id and the cluster time when the request was sent, if
+    /// the lease existed then.
     pending_renewals: VecDeque<(u64, Option<Nanos>)>,
     keep_alive_stream: u32,
     watches: BTreeMap<i64, Watch>,
@@ -107,7 +111,14 @@ impl EtcdClient {
     }
 
     /// Starts a gRPC call that sends a single request message.
-    fn call(&mut self, now: Nanos, out: &mut Vec<u8>, path: &'static str, message: &[u8], pending: PendingCall) {
+    fn call(
+        &mut self,
+        now: Nanos,
+        out: &mut Vec<u8>,
+        path: &'static str,
+        message: &[u8],
+        pending: PendingCall,
+    ) {
         self.start_timer(now);
         let stream = self.grpc.call(out, path, message);
         self.pending_calls.insert(stream, pending);
@@ -118,9 +129,11 @@ impl EtcdClient {
         let compacted = shared.oracle.model.compacted.min(revision);
         let choice = self.conn.rng.below(100);
         let is_due = |deadline: Nanos| {
-            now.plus(Nanos(RENEW_RACE_WINDOW.0 / 8)) > deadline && deadline.plus(RENEW_RACE_WINDOW) > now
+            now.plus(Nanos(RENEW_RACE_WINDOW.0 / 8)) > deadline
+                && deadline.plus(RENEW_RACE_WINDOW) > now
         };
-        if let Some((&lease, _)) = self.lease_deadlines.iter().find(|(_, deadline)| is_due(**deadline))
+        if let Some((&lease, _)) =
+            self.lease_deadlines.iter().find(|(_, deadline)| is_due(**deadline))
             && choice.is_multiple_of(4)
         {
             return self.renew(now, shared, out, lease);
@@ -128,7 +141,8 @@ impl EtcdClient {
         let unique_id = shared.next_id();
         let rng = &mut self.conn.rng;
         let leases = &self.leases;
-        let mut generator = OpGenerator { rng, compacted, revision, open_end: HOT_KEYS_END, leases };
+        let mut generator =
+            OpGenerator { rng, compacted, revision, open_end: HOT_KEYS_END, leases };
         match choice {
             0..25 => {
                 let op = Op::Put(generator.put());
@@ -140,7 +154,11 @@ impl EtcdClient {
             }
             32..50 => {
                 let mut txn = generator.txn();
-                for step in txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise)) {
+                for step in txn
+                    .nodes
+                    .iter_mut()
+                    .flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise))
+                {
                     if let Step::Range(range) = step {
                         simplify_range(range);
                         range.limit = 0;
@@ -172,20 +190,26 @@ impl EtcdClient {
                     1 => (generator.key(), vec![]),
                     _ => (b"k".to_vec(), b"l".to_vec()),
                 };
-                let watch = Watch::new(&shared.oracle, key, end, start_revision, generator.rng.below(16));
+                let watch =
+                    Watch::new(&shared.oracle, key, end, start_revision, generator.rng.below(16));
                 self.watch(now, watch, out);
             }
             72..74 => {
-                let Some((&id, watch)) = self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling) else {
+                let Some((&id, watch)) =
+                    self.watches.iter_mut().find(|(_, watch)| !watch.is_cancelling)
+                else {
                     return;
                 };
                 watch.is_cancelling = true;
-                let request =
-                    WatchRequest { cancel: Some(WatchCancelRequest { watch_id: id }), ..WatchRequest::default() };
+                let request = WatchRequest {
+                    cancel: Some(WatchCancelRequest { watch_id: id }),
+                    ..WatchRequest::default()
+                };
                 self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
             }
             74..80 if self.watch_stream != 0 => {
-                let request = WatchRequest { progress: Some(EmptyRequest {}), ..WatchRequest::default() };
+                let request =
+                    WatchRequest { progress: Some(EmptyRequest {}), ..WatchRequest::default() };
                 self.grpc.write_message(out, self.watch_stream, &request.encode_to_vec(), false);
             }
             80..82 => {
@@ -193,12 +217,16 @@ impl EtcdClient {
                 self.call(now, out, path, &message, PendingCall::Members);
             }
             82..86 if !self.lock_key.is_empty() => {
-                let message = UnlockRequest { key: std::mem::take(&mut self.lock_key) }.encode_to_vec();
+                let message =
+                    UnlockRequest { key: std::mem::take(&mut self.lock_key) }.encode_to_vec();
                 self.call(now, out, rpc::UNLOCK.path, &message, PendingCall::Unlock);
             }
             82..86 if !self.leases.is_empty() => {
-                let message =
-                    LockRequest { name: LOCK_NAME.into(), lease: *self.conn.rng.pick(&self.leases) }.encode_to_vec();
+                let message = LockRequest {
+                    name: LOCK_NAME.into(),
+                    lease: *self.conn.rng.pick(&self.leases),
+                }
+                .encode_to_vec();
                 self.call(now, out, rpc::LOCK.path, &message, PendingCall::Lock);
             }
             86..89 if shared.workload.has_compactions => {
@@ -219,7 +247,14 @@ impl EtcdClient {
         }
     }
 
-    fn write(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, kind: u64, op: &Op) {
+    fn write(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+        out: &mut Vec<u8>,
+        kind: u64,
+        op: &Op,
+    ) {
         let (path, message) = encode_request(op);
         let payload_hash = encode_command(kind, &message).ok().map(|payload| hash128(&payload));
         if !self.grpc.has_window(message.len())
@@ -228,12 +263,24 @@ impl EtcdClient {
             return;
         }
         let min_revision = shared.acked_revision;
-        self.call(now, out, path, &message, PendingCall::Write { payload_hash, kind, min_revision });
+        self.call(
+            now,
+            out,
+            path,
+            &message,
+            PendingCall::Write { payload_hash, kind, min_revision },
+        );
     }
 
-    /// Deletes many keys, puts one, and compacts before any watch can have read the deletion from the history. The client does not
-    /// know the revision of its put, so it tries several.
-    fn delete_and_compact(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, put: &Op) {
+    /// Deletes many keys, puts one, and compacts before any watch can have read the deletion from
+    /// the history. The client does not know the revision of its put, so it tries several.
+    fn delete_and_compact(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+        out: &mut Vec<u8>,
+        put: &Op,
+    ) {
         let delete = Op::Delete(Delete { key: b"k".to_vec(), end: b"l".to_vec(), flags: 0 });
         self.write(now, shared, out, RequestOp::DELETE_RANGE, &delete);
         self.write(now, shared, out, RequestOp::PUT, put);
@@ -264,21 +311,25 @@ impl EtcdClient {
         }
         let message = LeaseId { id: lease }.encode_to_vec();
         self.grpc.write_message(out, self.keep_alive_stream, &message, false);
-        self.pending_renewals
-            .push_back((lease, shared.oracle.model.leases.contains_key(&lease).then_some(shared.oracle.time)));
+        self.pending_renewals.push_back((
+            lease,
+            shared.oracle.model.leases.contains_key(&lease).then_some(shared.oracle.time),
+        ));
     }
 
     /// Computes and records a lease's deadline from the TTL in a response.
     fn record_deadline(&mut self, lease: u64, ttl_s: u64) {
         self.lease_deadlines.retain(|lease, _| self.leases.contains(lease));
-        self.lease_deadlines.insert(lease, self.conn.waiting_since.plus(Nanos::from_millis(1_000 * ttl_s)));
+        self.lease_deadlines
+            .insert(lease, self.conn.waiting_since.plus(Nanos::from_millis(1_000 * ttl_s)));
     }
 
     fn read(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, range: Range) {
         let is_local = self.conn.rng.chance(0.3);
         let is_streamed = self.conn.rng.chance(0.2);
         let is_streamed = is_streamed && range.flags & flag::DESCEND == 0;
-        let message = RangeRequest { serializable: is_local, ..range_request(&range) }.encode_to_vec();
+        let message =
+            RangeRequest { serializable: is_local, ..range_request(&range) }.encode_to_vec();
         let path = if is_streamed { rpc::RANGE_STREAM.path } else { rpc::RANGE.path };
         let min_revision = if is_local { self.seen_revision } else { shared.acked_revision };
         let pending = PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed };
@@ -294,7 +345,12 @@ impl EtcdClient {
         self.pending_watches.push_back(watch);
     }
 
-    fn on_message(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Result<()> {
+    fn on_message(
+        &mut self,
+        stream: u32,
+        message: Vec<u8>,
+        shared: &mut SharedState,
+    ) -> Result<()> {
         let revision = if stream == self.watch_stream {
             self.on_watch_response(decode(&message)?, shared)?
         } else if stream == self.keep_alive_stream {
@@ -316,20 +372,27 @@ impl EtcdClient {
         Ok(())
     }
 
-    fn on_response(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Result<()> {
+    fn on_response(
+        &mut self,
+        stream: u32,
+        message: Vec<u8>,
+        shared: &mut SharedState,
+    ) -> Result<()> {
         let revision = header_revision(&message);
         match self.pending_calls.get_mut(&stream) {
-            Some(PendingCall::Read { response, is_streamed: true, .. }) => {
-                response.extend_from_slice(bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE))
-            }
+            Some(PendingCall::Read { response, is_streamed: true, .. }) => response
+                .extend_from_slice(bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE)),
             Some(PendingCall::Read { response, .. }) => *response = message,
             Some(PendingCall::Write { payload_hash, kind, min_revision }) => {
-                let payload_hash =
-                    payload_hash.with_context(|| format!("12: an invalid write of kind {kind} succeeded"))?;
+                let payload_hash = payload_hash
+                    .with_context(|| format!("12: an invalid write of kind {kind} succeeded"))?;
                 let response = codec::write_result(*kind, &message)?;
                 shared.oracle.check_etcd_write(payload_hash, revision, &response)?;
                 if revision < *min_revision {
-                    bail!("12: a write returned revision {revision}, but {min_revision} was seen before");
+                    bail!(
+                        "12: a write returned revision {revision}, but {min_revision} was seen \
+                         before"
+                    );
                 }
                 return self.observe_revision(revision, shared);
             }
@@ -359,7 +422,13 @@ impl EtcdClient {
         Ok(())
     }
 
-    fn on_stream_ended(&mut self, stream: u32, code: u8, text: &str, shared: &mut SharedState) -> Result<()> {
+    fn on_stream_ended(
+        &mut self,
+        stream: u32,
+        code: u8,
+        text: &str,
+        shared: &mut SharedState,
+    ) -> Result<()> {
         if stream == self.watch_stream || stream == self.keep_alive_stream {
             self.conn.should_close = true;
             ensure!(code == UNAVAILABLE, "a stream ends with {code}: {text}");
@@ -369,19 +438,22 @@ impl EtcdClient {
         let unexpected_status = |call: &str| Err(anyhow!("12: {call} ends with {code}: {text}"));
         shared.stats.etcd_replies += 1;
         match (code, pending) {
-            (UNAVAILABLE, _) | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
+            (UNAVAILABLE, _)
+            | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
             (0, PendingCall::Read { range, min_revision, response, .. }) => {
                 let response: RangeResponse = decode(&response)?;
                 let revision = response.header.unwrap_or_default().revision;
                 let read_revision = if range.revision == 0 { revision } else { range.revision };
-                let mut expected = shared.oracle.model.range(&Range { revision: read_revision, ..range.clone() });
+                let mut expected =
+                    shared.oracle.model.range(&Range { revision: read_revision, ..range.clone() });
                 if range.flags & flag::KEYS_ONLY != 0 {
                     codec::clear_leases(&mut expected);
                 }
                 let response = codec::range_result(response);
                 if response != expected || revision < min_revision {
                     bail!(
-                        "12: a range returned {} at revision {revision} instead of {}; {min_revision} was seen before: {}",
+                        "12: a range returned {} at revision {revision} instead of {}; \
+                         {min_revision} was seen before: {}",
                         abbreviate(&response),
                         abbreviate(&expected),
                         abbreviate(&range)
@@ -395,14 +467,19 @@ impl EtcdClient {
             (UNKNOWN | NOT_FOUND | RESOURCE_EXHAUSTED, PendingCall::Lock)
             | (RESOURCE_EXHAUSTED, PendingCall::Unlock) => Ok(()),
             (OUT_OF_RANGE, PendingCall::Read { range, min_revision, .. }) => {
-                let is_readable = (shared.oracle.model.compacted..=min_revision).contains(&range.revision);
-                ensure!(!is_readable && range.revision != 0, "12: a read of an existing revision failed: {text}");
+                let is_readable =
+                    (shared.oracle.model.compacted..=min_revision).contains(&range.revision);
+                ensure!(
+                    !is_readable && range.revision != 0,
+                    "12: a read of an existing revision failed: {text}"
+                );
                 Ok(())
             }
             (_, PendingCall::Write { payload_hash: None, .. }) => Ok(()),
             (
                 _,
-                PendingCall::Write { payload_hash: Some(payload_hash), .. } | PendingCall::Lease { payload_hash, .. },
+                PendingCall::Write { payload_hash: Some(payload_hash), .. }
+                | PendingCall::Lease { payload_hash, .. },
             ) => match shared.oracle.has_rejected(payload_hash) {
                 true => Ok(()),
                 false => unexpected_status("a write that the model accepts"),
@@ -412,10 +489,14 @@ impl EtcdClient {
     }
 
     fn on_renewal_response(&mut self, message: &[u8], shared: &mut SharedState) -> Result<u64> {
-        let (lease, sent_at) = self.pending_renewals.pop_front().context("a renewal response without a request")?;
+        let (lease, sent_at) =
+            self.pending_renewals.pop_front().context("a renewal response without a request")?;
         let LeaseKeepAliveResponse { id: response_lease, ttl, .. } = decode(message)?;
         shared.stats.etcd_replies += 1;
-        ensure!(response_lease == lease, "24: lease {response_lease} was renewed instead of {lease}");
+        ensure!(
+            response_lease == lease,
+            "24: lease {response_lease} was renewed instead of {lease}"
+        );
         if ttl == 0 {
             let lease_exists = shared.oracle.model.leases.contains_key(&lease);
             ensure!(!lease_exists, "24: lease {lease} is reported as expired, but still exists");
@@ -428,12 +509,19 @@ impl EtcdClient {
         Ok(header_revision(message))
     }
 
-    fn on_watch_response(&mut self, response: WatchResponse, shared: &mut SharedState) -> Result<u64> {
+    fn on_watch_response(
+        &mut self,
+        response: WatchResponse,
+        shared: &mut SharedState,
+    ) -> Result<u64> {
         let WatchResponse { watch_id: id, created, canceled, compact_revision, .. } = response;
         let revision = response.header.unwrap_or_default().revision;
         let oracle = &shared.oracle;
         if created {
-            let mut watch = self.pending_watches.pop_front().context("30: a watch was created without a request")?;
+            let mut watch = self
+                .pending_watches
+                .pop_front()
+                .context("30: a watch was created without a request")?;
             if !canceled {
                 watch.on_created(oracle, revision);
                 self.watches.insert(id, watch);
@@ -443,13 +531,22 @@ impl EtcdClient {
         if canceled {
             let watch = self.watches.remove(&id).context("30: a watch ends that is not open")?;
             shared.stats.watches_compacted += u64::from(compact_revision != 0);
-            ensure!(watch.is_cancelling || compact_revision != 0, "30: a watch ends: {}", response.cancel_reason);
+            ensure!(
+                watch.is_cancelling || compact_revision != 0,
+                "30: a watch ends: {}",
+                response.cancel_reason
+            );
             let must_last = shared.is_calm && watch.is_up_to_date && !watch.is_cancelling;
-            ensure!(!must_last, "30: the compaction to revision {compact_revision} has cancelled an up-to-date watch");
+            ensure!(
+                !must_last,
+                "30: the compaction to revision {compact_revision} has cancelled an up-to-date \
+                 watch"
+            );
             return Ok(revision);
         }
         if !response.events.is_empty() {
-            let watch = self.watches.get_mut(&id).context("30: events of a watch that is not open")?;
+            let watch =
+                self.watches.get_mut(&id).context("30: events of a watch that is not open")?;
             shared.stats.etcd_events += watch.on_events(oracle, response)?;
             return Ok(revision);
         }
@@ -463,7 +560,8 @@ impl EtcdClient {
     }
 }
 
-/// Removes the range's filters and makes it sort by key, so that the range has only one correct result.
+/// Removes the range's filters and makes it sort by key, so that the range has only one correct
+/// result.
 fn simplify_range(range: &mut Range) {
     range.flags &= flag::KEYS_ONLY | flag::COUNT_ONLY | flag::DESCEND;
     let Range { key, end, revision, limit, flags, .. } = std::mem::take(range);
@@ -489,13 +587,15 @@ impl ProtocolClient for EtcdClient {
         self.grpc.connect()
     }
 
-    /// Forgets the pending calls, whose outcomes stay unknown, and saves the watches to resume them on the next
-    /// connection.
+    /// Forgets the pending calls, whose outcomes stay unknown, and saves the watches to resume them
+    /// on the next connection.
     fn on_disconnect(&mut self, _shared: &mut SharedState) {
         self.pending_calls.clear();
         self.pending_renewals.clear();
-        let watches = std::mem::take(&mut self.watches).into_values().filter(|watch| !watch.is_cancelling);
-        self.watches_to_resume.extend(watches.chain(self.pending_watches.drain(..)).map(Watch::rewind));
+        let watches =
+            std::mem::take(&mut self.watches).into_values().filter(|watch| !watch.is_cancelling);
+        self.watches_to_resume
+            .extend(watches.chain(self.pending_watches.drain(..)).map(Watch::rewind));
     }
 
     fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {
@@ -524,7 +624,9 @@ impl ProtocolClient for EtcdClient {
                     Ok(())
                 }
                 GrpcEvent::Message(stream, message) => self.on_message(stream, message, shared),
-                GrpcEvent::Ended(stream, code, text) => self.on_stream_ended(stream, code, &text, shared),
+                GrpcEvent::Ended(stream, code, text) => {
+                    self.on_stream_ended(stream, code, &text, shared)
+                }
             };
             result.map_err(|error| with_client_id(&error))?;
         }
@@ -533,7 +635,12 @@ impl ProtocolClient for EtcdClient {
 
     fn missed_event(&self, shared: &SharedState) -> Option<String> {
         let mut watches = self.watches.values().filter(|watch| !watch.is_cancelling);
-        let missed_change = watches.find_map(|watch| watch.first_missed(&shared.oracle.model, u64::MAX))?;
-        Some(format!("client {} watches and did not receive {}", self.conn.client_id, abbreviate(missed_change)))
+        let missed_change =
+            watches.find_map(|watch| watch.first_missed(&shared.oracle.model, u64::MAX))?;
+        Some(format!(
+            "client {} watches and did not receive {}",
+            self.conn.client_id,
+            abbreviate(missed_change)
+        ))
     }
 }

@@ -1,5 +1,5 @@
-//! Generates random native requests. Clients compete for a few hot keys. They also fill and delete whole folders (sets
-//! of keys with a common prefix) in single requests.
+//! Generates random native requests. Clients compete for a few hot keys. They also fill and delete
+//! whole folders (sets of keys with a common prefix) in single requests.
 
 use quorate_base::Rng;
 use quorate_realms::kv::model::generator::OpGenerator;
@@ -12,10 +12,11 @@ pub struct Workload {
     pub bulk_count_max: u64,
     /// The maximum size of a command in bytes.
     pub command_bytes_max: usize,
-    /// The probability that a large write is sent when the generator has picked that kind of request. Its value has the maximum
-    /// size.
+    /// The probability that a large write is sent when the generator has picked that kind of
+    /// request. Its value has the maximum size.
     pub large_value_chance: f64,
-    /// A factor for the probability that a client opens a session. Within a session, each write takes effect exactly once.
+    /// A factor for the probability that a client opens a session. Within a session, each write
+    /// takes effect exactly once.
     pub session_chance: f64,
     /// The maximum number of pending requests per client.
     pub pipeline_depth: usize,
@@ -56,7 +57,13 @@ impl NativeGenerator<'_> {
     fn op_generator(&mut self) -> OpGenerator<'_> {
         let compacted = self.compacted;
         let revision = self.revision;
-        OpGenerator { rng: self.rng, compacted, revision, open_end: HOT_KEYS_END, leases: self.leases }
+        OpGenerator {
+            rng: self.rng,
+            compacted,
+            revision,
+            open_end: HOT_KEYS_END,
+            leases: self.leases,
+        }
     }
 
     fn random_op(&mut self) -> Op {
@@ -73,9 +80,9 @@ impl NativeGenerator<'_> {
         let write_action = |op| NativeAction::Write(Write { ops: vec![op] });
         match self.rng.below(100) {
             0..30 => write_action(self.random_op()),
-            30..38 => {
-                NativeAction::Write(Write { ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect() })
-            }
+            30..38 => NativeAction::Write(Write {
+                ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect(),
+            }),
             38..42 if has_folders => NativeAction::Write(self.bulk_put()),
             42..45 if has_folders => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
@@ -87,9 +94,15 @@ impl NativeGenerator<'_> {
                 write_action(Op::Put(Put { key: b"large".into(), value, ..Put::default() }))
             }
             48..52 => write_action(Op::Grant(Grant { lease: unique_id, ttl_s: self.rng.below(5) })),
-            52..54 if !self.leases.is_empty() => write_action(Op::Revoke { lease: *self.rng.pick(self.leases) }),
-            54..56 => write_action(Op::Compact { revision: self.rng.between(self.compacted, self.revision) }),
-            56..74 => NativeAction::Read(Query::Range(self.op_generator().range()), self.rng.chance(0.5)),
+            52..54 if !self.leases.is_empty() => {
+                write_action(Op::Revoke { lease: *self.rng.pick(self.leases) })
+            }
+            54..56 => write_action(Op::Compact {
+                revision: self.rng.between(self.compacted, self.revision),
+            }),
+            56..74 => {
+                NativeAction::Read(Query::Range(self.op_generator().range()), self.rng.chance(0.5))
+            }
             74..78 if has_folders => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
                 let revision = if self.rng.chance(0.7) { 0 } else { self.revision };
@@ -99,7 +112,10 @@ impl NativeGenerator<'_> {
             }
             78..82 if !self.leases.is_empty() => {
                 let lease = *self.rng.pick(self.leases);
-                NativeAction::Read(Query::Lease { lease, keys: self.rng.chance(0.5), from: vec![] }, true)
+                NativeAction::Read(
+                    Query::Lease { lease, keys: self.rng.chance(0.5), from: vec![] },
+                    true,
+                )
             }
             82..90 => {
                 let (key, end) = match self.rng.below(4) {
@@ -117,7 +133,9 @@ impl NativeGenerator<'_> {
                 NativeAction::Watch(HistoryQuery { key, end, revision, sub_revision: 0, flags })
             }
             90..92 => NativeAction::Unwatch,
-            92..97 if !self.leases.is_empty() => NativeAction::KeepAlive(*self.rng.pick(self.leases)),
+            92..97 if !self.leases.is_empty() => {
+                NativeAction::KeepAlive(*self.rng.pick(self.leases))
+            }
             _ => NativeAction::Ping,
         }
     }
@@ -126,8 +144,13 @@ impl NativeGenerator<'_> {
     fn bulk_put(&mut self) -> Write {
         let (folder, _) = folder_range(self.rng.below(FOLDER_COUNT));
         let put_count = self.rng.between(1, self.workload.bulk_count_max);
-        let first_number = self.rng.below(if self.workload.bulk_count_max < 100 { 20 } else { 2_000 });
-        let lease = if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
+        let first_number =
+            self.rng.below(if self.workload.bulk_count_max < 100 { 20 } else { 2_000 });
+        let lease = if self.rng.chance(0.3) && !self.leases.is_empty() {
+            *self.rng.pick(self.leases)
+        } else {
+            0
+        };
         let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
         let value_size = self.rng.below(20) as usize;
         let new_put = |offset: u64| {

@@ -1,7 +1,8 @@
-//! Computes the expected result of every write and read by replaying the committed log on simple models. The models
-//! have no turns, stages or snapshots.
+//! Computes the expected result of every write and read by replaying the committed log on simple
+//! models. The models have no turns, stages or snapshots.
 //!
-//! The oracle takes each batch from the first node that applies it, so it is never behind a node that responds.
+//! The oracle takes each batch from the first node that applies it, so it is never behind a node
+//! that responds.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -49,15 +50,16 @@ pub struct ModelOracle {
     sessions: BTreeMap<u64, Session>,
     /// The number of sessions opened so far.
     session_count: u64,
-    /// The expected results of the writes in the log, by the hash of their payload. Native clients send the same bytes twice only
-    /// as a retry.
+    /// The expected results of the writes in the log, by the hash of their payload. Native clients
+    /// send the same bytes twice only as a retry.
     outcomes: BTreeMap<u128, Vec<ExpectedWrite>>,
-    /// How often etcd clients have sent each write, by the hash of its payload. Unlike native clients, they may send identical
-    /// writes.
+    /// How often etcd clients have sent each write, by the hash of its payload. Unlike native
+    /// clients, they may send identical writes.
     pub send_counts: BTreeMap<u128, u64>,
     /// When each lease was granted and last renewed. The renewal time is 0 until the first renewal.
     lease_times: BTreeMap<u64, (Nanos, Nanos)>,
-    /// For each lease, a cluster time before its last acknowledged renewal was sent. Such renewals need not be in the log.
+    /// For each lease, a cluster time before its last acknowledged renewal was sent. Such renewals
+    /// need not be in the log.
     acked_renewals: BTreeMap<u64, Nanos>,
     /// For each expired lease, the time of the expiry minus the TTL.
     expired_leases: BTreeMap<u64, Nanos>,
@@ -80,9 +82,13 @@ impl ModelOracle {
         self.model.changes.partition_point(|change| change.mod_revision < revision)
     }
 
-    /// Finds the first change in `Model::changes`, from the index `start` on, that `matches` accepts. Also returns the index at
-    /// which to continue the search.
-    pub fn next_change(&self, start: usize, matches: impl Fn(&ModelRecord) -> bool) -> (Option<&ModelRecord>, usize) {
+    /// Finds the first change in `Model::changes`, from the index `start` on, that `matches`
+    /// accepts. Also returns the index at which to continue the search.
+    pub fn next_change(
+        &self,
+        start: usize,
+        matches: impl Fn(&ModelRecord) -> bool,
+    ) -> (Option<&ModelRecord>, usize) {
         let changes = &self.model.changes;
         match (start..changes.len()).find(|&index| matches(&changes[index])) {
             Some(index) => (Some(&changes[index]), index + 1),
@@ -98,7 +104,10 @@ impl ModelOracle {
         }
         let index = header.index;
         let next_index = self.next_index;
-        ensure!(index == next_index, "10: batch {index} is applied, but no node has applied {next_index}");
+        ensure!(
+            index == next_index,
+            "10: batch {index} is applied, but no node has applied {next_index}"
+        );
         self.next_index = header.index.next();
         self.time = header.ticks;
         if batch.has_flag(flag::EPOCH_START) {
@@ -119,7 +128,10 @@ impl ModelOracle {
                     Some(RealmId::Tree) => {
                         let wall_ms = header.wall_ms;
                         let ticks = header.ticks;
-                        self.on_tree(&ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() }, &command)?;
+                        self.on_tree(
+                            &ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() },
+                            &command,
+                        )?;
                     }
                     _ => {}
                 }
@@ -128,8 +140,9 @@ impl ModelOracle {
         Ok(())
     }
 
-    /// Decides whether to apply a command, and records its sequence number. The command must be the next in its origin's
-    /// sequence. It is rejected if a command from a later boot of the same node has already been applied.
+    /// Decides whether to apply a command, and records its sequence number. The command must be the
+    /// next in its origin's sequence. It is rejected if a command from a later boot of the same
+    /// node has already been applied.
     fn accept_sequence(&mut self, command: &Command<'_>) -> bool {
         let origin = command.envelope.origin;
         let sequence = command.envelope.sequence;
@@ -161,16 +174,26 @@ impl ModelOracle {
             core::OPEN_SESSION => {
                 let Some(open) = core::OpenSession::decode(payload) else { return Ok(()) };
                 self.session_count += 1;
-                let ttl = Nanos::from_millis(open.ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX).into());
+                let ttl = Nanos::from_millis(
+                    open.ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX).into(),
+                );
                 let window = open.window.clamp(1, core::WINDOW_MAX).into();
-                let session = Session { window, opened_at: now, ttl, slots: BTreeMap::new(), max_request: 0 };
+                let session =
+                    Session { window, opened_at: now, ttl, slots: BTreeMap::new(), max_request: 0 };
                 self.sessions.insert(self.session_count, session);
             }
-            core::RAISE_LEVEL => self.level = self.level.max(payload.try_into().map_or(0, u16::from_le_bytes)),
+            core::RAISE_LEVEL => {
+                self.level = self.level.max(payload.try_into().map_or(0, u16::from_le_bytes))
+            }
             core::CLOSE_SESSION => drop(self.sessions.remove(&id)),
             core::EXPIRE => {
                 if let Some(session) = self.sessions.remove(&id) {
-                    self.check_expiry(&format!("session {id}"), session.opened_at, session.ttl, now)?;
+                    self.check_expiry(
+                        &format!("session {id}"),
+                        session.opened_at,
+                        session.ttl,
+                        now,
+                    )?;
                 }
             }
             _ => {}
@@ -187,16 +210,23 @@ impl ModelOracle {
                 let lease = words.next().unwrap_or(0);
                 let seen_renewal = words.next();
                 let Some(ttl) = self.model.leases.get(&lease).copied() else { return Ok(()) };
-                let (granted_at, renewed_at) = self.lease_times.get(&lease).copied().unwrap_or_default();
+                let (granted_at, renewed_at) =
+                    self.lease_times.get(&lease).copied().unwrap_or_default();
                 if seen_renewal.is_some_and(|seen_renewal| seen_renewal != renewed_at.0) {
                     return Ok(()); // The lease was renewed after the expiry was proposed.
                 }
                 self.lease_times.remove(&lease);
                 self.model.revoke_lease(lease);
-                let ttl_started_at =
-                    granted_at.max(renewed_at).max(self.acked_renewals.remove(&lease).unwrap_or_default());
+                let ttl_started_at = granted_at
+                    .max(renewed_at)
+                    .max(self.acked_renewals.remove(&lease).unwrap_or_default());
                 self.expired_leases.insert(lease, now.since(Nanos(ttl * 1_000_000_000)));
-                self.check_expiry(&format!("lease {lease}"), ttl_started_at, Nanos(ttl * 1_000_000_000), now)
+                self.check_expiry(
+                    &format!("lease {lease}"),
+                    ttl_started_at,
+                    Nanos(ttl * 1_000_000_000),
+                    now,
+                )
             }
             ops::COMPACT_STEP if command.payload == self.model.revision.to_le_bytes() => {
                 self.model.revision += 1;
@@ -216,9 +246,11 @@ impl ModelOracle {
         }
     }
 
-    /// Invariant 24: a lease lasts its TTL after an acknowledged renewal. `sent_at` is `None` if the lease had ended by then.
+    /// Invariant 24: a lease lasts its TTL after an acknowledged renewal. `sent_at` is `None` if
+    /// the lease had ended by then.
     pub fn on_renewal_acked(&mut self, lease: u64, sent_at: Option<Nanos>) -> Result<()> {
-        let sent_at = sent_at.with_context(|| format!("24: lease {lease} was renewed after its end"))?;
+        let sent_at =
+            sent_at.with_context(|| format!("24: lease {lease} was renewed after its end"))?;
         ensure!(
             self.expired_leases.get(&lease).is_none_or(|start| sent_at <= *start),
             "24: lease {lease} was renewed, but has expired"
@@ -240,21 +272,30 @@ impl ModelOracle {
         match expiring_session.filter(|(id, _)| !self.tree.sessions.contains_key(id)) {
             Some((id, session)) => {
                 let timeout = Nanos::from_millis(session.timeout_ms.into());
-                self.check_expiry(&format!("ZooKeeper session {id:x}"), session.handshake_at, timeout, ctx.ticks)
+                self.check_expiry(
+                    &format!("ZooKeeper session {id:x}"),
+                    session.handshake_at,
+                    timeout,
+                    ctx.ticks,
+                )
             }
             None => Ok(()),
         }
     }
 
-    /// Applies the command to `real_tree`. If it is a multi, returns the part that has failed with `BAD_ARGUMENTS`.
+    /// Applies the command to `real_tree`. If it is a multi, returns the part that has failed with
+    /// `BAD_ARGUMENTS`.
     fn find_over_limit_part(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Option<usize> {
         use quorate_realms::{Effects, Progress, Realm};
         let mut effects = Effects::new(true);
         let mut failed_part = Vec::new();
         match command.envelope.rejected_replies {
             0 => {
-                while self.real_tree.apply(&ApplyContext { level: self.level, ..*ctx }, command, &mut effects)
-                    == Progress::Pending
+                while self.real_tree.apply(
+                    &ApplyContext { level: self.level, ..*ctx },
+                    command,
+                    &mut effects,
+                ) == Progress::Pending
                 {}
             }
             _ => self.real_tree.reject(command, &mut effects),
@@ -263,7 +304,8 @@ impl ModelOracle {
         effects.reply.get(12..)?.chunks(failed_part.len()).position(|part| part == failed_part)
     }
 
-    /// Invariant 24: an expiry comes at least one TTL after both `since` and the start of the epoch, in cluster time.
+    /// Invariant 24: an expiry comes at least one TTL after both `since` and the start of the
+    /// epoch, in cluster time.
     fn check_expiry(&mut self, name: &str, since: Nanos, ttl: Nanos, now: Nanos) -> Result<()> {
         self.expired_count += 1;
         let elapsed = now.since(since.max(self.epoch_start));
@@ -271,7 +313,8 @@ impl ModelOracle {
         let elapsed_ms = elapsed.as_millis();
         ensure!(
             elapsed >= ttl,
-            "24: {name} with a TTL of {ttl_ms} ms expired {elapsed_ms} ms after its renewal or the start of the epoch"
+            "24: {name} with a TTL of {ttl_ms} ms expired {elapsed_ms} ms after its renewal or the \
+             start of the epoch"
         );
         Ok(())
     }
@@ -286,28 +329,39 @@ impl ModelOracle {
             }
         }
         if command.envelope.rejected_replies > 0 {
-            return Ok(()); // The write was rejected for lack of disk space, so only the session records it.
+            // The write was rejected for lack of disk space, so only the session records it.
+            return Ok(());
         }
-        let (payload_hash, write) = decode_write(command).context("a write in the log is malformed")?;
+        let (payload_hash, write) =
+            decode_write(command).context("a write in the log is malformed")?;
         let mut results = Vec::with_capacity(write.ops.len());
         for op in &write.ops {
             let result = self.model.apply(op);
             match (op, &result) {
-                (Op::Grant(grant), OpResult::Done) => drop(self.lease_times.insert(grant.lease, (now, Nanos(0)))),
-                (Op::Revoke { lease }, OpResult::Deleted { .. }) => drop(self.lease_times.remove(lease)),
+                (Op::Grant(grant), OpResult::Done) => {
+                    drop(self.lease_times.insert(grant.lease, (now, Nanos(0))))
+                }
+                (Op::Revoke { lease }, OpResult::Deleted { .. }) => {
+                    drop(self.lease_times.remove(lease))
+                }
                 _ => {}
             }
             results.push((result, self.model.revision));
         }
-        // Skip the duplicate check for the leader's compactions and the etcd door's lock writes. The server creates
-        // these commands, and may create identical commands twice.
-        if command.envelope.origin == Origin::default() || command.payload.windows(5).any(|part| part == b"lock/") {
+        // Skip the duplicate check for the leader's compactions and the etcd door's lock writes.
+        // The server creates these commands, and may create identical commands twice.
+        if command.envelope.origin == Origin::default()
+            || command.payload.windows(5).any(|part| part == b"lock/")
+        {
             return Ok(());
         }
         let outcomes = self.outcomes.entry(payload_hash).or_default();
         outcomes.push(ExpectedWrite { write, results });
         let send_count = self.send_counts.get(&payload_hash).copied().unwrap_or(1);
-        ensure!(outcomes.len() as u64 <= send_count, "11: request {request} of session {session} is in the log twice");
+        ensure!(
+            outcomes.len() as u64 <= send_count,
+            "11: request {request} of session {session} is in the log twice"
+        );
         Ok(())
     }
 
@@ -317,17 +371,25 @@ impl ModelOracle {
     }
 
     pub fn has_rejected(&self, payload_hash: u128) -> bool {
-        let is_rejection = |outcome: &ExpectedWrite| matches!(outcome.results[..], [(OpResult::Rejected(_), _)]);
+        let is_rejection =
+            |outcome: &ExpectedWrite| matches!(outcome.results[..], [(OpResult::Rejected(_), _)]);
         self.outcomes.get(&payload_hash).is_some_and(|outcomes| outcomes.iter().any(is_rejection))
     }
 
     /// Invariant 29: a lock is granted to the waiter whose key is the oldest one that still exists.
     pub fn check_lock(&self, key: &[u8], revision: u64) -> Result<()> {
-        let name = &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |index| index + 1)];
+        let name =
+            &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |index| index + 1)];
         let end = [&name[..name.len() - 1], b"0"].concat();
-        let holder =
-            self.model.records_in(name, &end, revision).into_iter().min_by_key(|record| record.create_revision);
-        if holder.as_ref().is_some_and(|holder| holder.key == key || revision < self.model.compacted) {
+        let holder = self
+            .model
+            .records_in(name, &end, revision)
+            .into_iter()
+            .min_by_key(|record| record.create_revision);
+        if holder
+            .as_ref()
+            .is_some_and(|holder| holder.key == key || revision < self.model.compacted)
+        {
             return Ok(());
         }
         let key = key.escape_ascii();
@@ -335,23 +397,38 @@ impl ModelOracle {
         bail!("29: {key} was granted the lock at revision {revision}, but it belongs to {holder}")
     }
 
-    /// Checks the response to an etcd write. The response must match the result of one of the identical writes in the
-    /// log.
-    pub fn check_etcd_write(&self, payload_hash: u128, revision: u64, actual: &OpResult) -> Result<()> {
+    /// Checks the response to an etcd write. The response must match the result of one of the
+    /// identical writes in the log.
+    pub fn check_etcd_write(
+        &self,
+        payload_hash: u128,
+        revision: u64,
+        actual: &OpResult,
+    ) -> Result<()> {
         let outcomes = self.outcomes.get(&payload_hash).map_or(&[][..], Vec::as_slice);
         if outcomes.iter().any(|outcome| *outcome.results == [(actual.clone(), revision)]) {
             return Ok(());
         }
-        let logged_writes: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
+        let logged_writes: Vec<_> =
+            outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
         let invariant = if logged_writes.is_empty() { 5 } else { 12 };
         let actual = abbreviate(actual);
         let expected = abbreviate(&logged_writes);
-        bail!("{invariant}: a write returned {actual} at revision {revision}, but the model has {expected}")
+        bail!(
+            "{invariant}: a write returned {actual} at revision {revision}, but the model has \
+             {expected}"
+        )
     }
 
-    /// Checks the response to a native write. Returns the revision that the response shows, 0 if it shows none, or `None` if the
-    /// session has ended.
-    pub fn check_write(&self, payload_hash: u128, session: u64, is_retry: bool, body: &[u8]) -> Result<Option<u64>> {
+    /// Checks the response to a native write. Returns the revision that the response shows, 0 if it
+    /// shows none, or `None` if the session has ended.
+    pub fn check_write(
+        &self,
+        payload_hash: u128,
+        session: u64,
+        is_retry: bool,
+        body: &[u8],
+    ) -> Result<Option<u64>> {
         let mut rest = body;
         let mut next_reply = || Reply::decode(&mut rest);
         let Some([outcome, ..]) = self.outcomes.get(&payload_hash).map(Vec::as_slice) else {
@@ -362,18 +439,23 @@ impl ModelOracle {
             };
         };
         let mut last_revision = 0;
-        for (index, (op, (result, revision))) in outcome.write.ops.iter().zip(&outcome.results).enumerate() {
+        for (index, (op, (result, revision))) in
+            outcome.write.ops.iter().zip(&outcome.results).enumerate()
+        {
             let reply = next_reply().context("11: fewer replies than operations")?;
             match reply.status {
                 // The write was applied, but its retry arrived after the session had ended.
                 Status::SessionExpired if is_retry && self.has_ended(session) => return Ok(None),
-                Status::ResultLost if is_retry && outcome.reply_size() > core::RESULT_MAX => return Ok(Some(0)),
+                Status::ResultLost if is_retry && outcome.reply_size() > core::RESULT_MAX => {
+                    return Ok(Some(0));
+                }
                 _ => {}
             }
             let (actual, actual_revision) = decode::operation(op, &reply)?;
             if !actual.matches(result) || actual_revision != *revision {
                 bail!(
-                    "12: operation {index} returned {} at revision {actual_revision}, but the model has {} at {revision}: {}",
+                    "12: operation {index} returned {} at revision {actual_revision}, but the \
+                     model has {} at {revision}: {}",
                     abbreviate(&actual),
                     abbreviate(result),
                     abbreviate(op)
@@ -393,7 +475,8 @@ impl ModelOracle {
         (1..=self.session_count).contains(&session)
     }
 
-    /// Checks the response to a read. Returns its revision and, for a truncated range, the key at which to continue.
+    /// Checks the response to a read. Returns its revision and, for a truncated range, the key at
+    /// which to continue.
     pub fn check_read(&self, query: &Query, body: &[u8]) -> Result<(u64, Option<Vec<u8>>)> {
         let reply = Reply::decode(&mut &body[..]).context("a malformed response")?;
         let revision = reply.revision;
@@ -402,46 +485,71 @@ impl ModelOracle {
             revision <= model_revision,
             "12: a read returned revision {revision}, but the log ends at {model_revision}"
         );
-        let mismatch_error =
-            |detail: String| Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)));
+        let mismatch_error = |detail: String| {
+            Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)))
+        };
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
                 let (actual, next_key) = decode::range(&reply)?;
                 let mut returned_range = range.clone();
-                returned_range.revision = if range.revision == 0 { revision } else { range.revision };
+                returned_range.revision =
+                    if range.revision == 0 { revision } else { range.revision };
                 if !next_key.is_empty() {
-                    let bound = if is_descending(range) { &mut returned_range.key } else { &mut returned_range.end };
+                    let bound = if is_descending(range) {
+                        &mut returned_range.key
+                    } else {
+                        &mut returned_range.end
+                    };
                     *bound = next_key.to_vec();
                 }
                 let mut expected = self.model.range(&returned_range);
-                if let (OpResult::Range { is_complete, .. }, false) = (&mut expected, next_key.is_empty()) {
+                if let (OpResult::Range { is_complete, .. }, false) =
+                    (&mut expected, next_key.is_empty())
+                {
                     *is_complete = false;
                 }
                 if actual != expected {
                     let actual = abbreviate(&actual);
                     let expected = abbreviate(&expected);
-                    return mismatch_error(format!("a range returned {actual} instead of {expected}"));
+                    return mismatch_error(format!(
+                        "a range returned {actual} instead of {expected}"
+                    ));
                 }
                 Ok((revision, (!next_key.is_empty()).then(|| next_key.to_vec())))
             }
-            (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => Ok((revision, None)),
-            (Query::Range(range), Status::FutureRevision) if range.revision > revision => Ok((revision, None)),
+            (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => {
+                Ok((revision, None))
+            }
+            (Query::Range(range), Status::FutureRevision) if range.revision > revision => {
+                Ok((revision, None))
+            }
             (Query::Lease { lease, keys, .. }, Status::Ok) => {
-                let (header, records) =
-                    reply.body.split_first_chunk::<32>().context("a lease response without a header")?;
-                let next_key_len = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
+                let (header, records) = reply
+                    .body
+                    .split_first_chunk::<32>()
+                    .context("a lease response without a header")?;
+                let next_key_len =
+                    u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
                 let records = decode::parse_records(&records[..records.len() - next_key_len])?;
                 let all_records = self.model.records_in(&[0], &[0], revision);
-                let mut attached_records = all_records.iter().filter(|record| record.lease == *lease);
-                let keys_match =
-                    records.iter().all(|record| attached_records.next().is_some_and(|other| record.key == other.key));
+                let mut attached_records =
+                    all_records.iter().filter(|record| record.lease == *lease);
+                let keys_match = records.iter().all(|record| {
+                    attached_records.next().is_some_and(|other| record.key == other.key)
+                });
                 if keys_match && (!keys || next_key_len > 0 || attached_records.next().is_none()) {
                     return Ok((revision, None));
                 }
-                mismatch_error(format!("a lease lists {} keys, which differ from its attached keys", records.len()))
+                mismatch_error(format!(
+                    "a lease lists {} keys, which differ from its attached keys",
+                    records.len()
+                ))
             }
-            // Clients query only leases whose grant was acknowledged, so a missing lease must have ended.
-            (Query::Lease { lease, .. }, Status::LeaseNotFound) if !self.model.leases.contains_key(lease) => {
+            // Clients query only leases whose grant was acknowledged, so a missing lease must have
+            // ended.
+            (Query::Lease { lease, .. }, Status::LeaseNotFound)
+                if !self.model.leases.contains_key(lease) =>
+            {
                 Ok((revision, None))
             }
             (Query::Leases { .. } | Query::Totals, Status::Ok) => Ok((revision, None)),
@@ -450,13 +558,18 @@ impl ModelOracle {
     }
 }
 
-/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. A `PUT` or an `UPDATE` is first
-/// converted back into the client's operation.
+/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. A
+/// `PUT` or an `UPDATE` is first converted back into the client's operation.
 fn decode_write(&Command { envelope, payload }: &Command<'_>) -> Option<(u128, Write)> {
     let op = match envelope.kind {
         ops::PUT => PlainPut::parse(payload)?.to_op(),
         ops::UPDATE => GuardedPut::parse(payload)?.to_op(),
-        _ => return Some((hash128(payload), rkyv::deserialize::<Write, Failure>(Write::open(payload)?).ok()?)),
+        _ => {
+            return Some((
+                hash128(payload),
+                rkyv::deserialize::<Write, Failure>(Write::open(payload)?).ok()?,
+            ));
+        }
     };
     let write = Write { ops: vec![op] };
     Some((hash128(&write.encode()), write))
@@ -467,7 +580,8 @@ pub fn is_descending(range: &Range) -> bool {
 }
 
 impl Session {
-    /// Records the request number and returns true, unless it is a duplicate or lies `window` or more below the highest number.
+    /// Records the request number and returns true, unless it is a duplicate or lies `window` or
+    /// more below the highest number.
     fn accept(&mut self, request: u64) -> bool {
         let last_request = self.slots.get(&(request % self.window)).copied().unwrap_or(0);
         let is_accepted = request > last_request && request + self.window > self.max_request;

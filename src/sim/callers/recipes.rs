@@ -1,4 +1,5 @@
-//! Worlds in which ZooKeeper and Consul clients contend for locks with the usual recipes (`--recipes`).
+//! Worlds in which ZooKeeper and Consul clients contend for locks with the usual recipes
+//! (`--recipes`).
 
 mod consul;
 pub mod oracle;
@@ -69,7 +70,9 @@ impl World {
 
     /// Checks the locks after a node's turn.
     pub(crate) fn check_recipes(&mut self, node: NodeId) {
-        let Some(callers) = self.callers.as_mut().filter(|_| self.swarm.has_lock_recipes) else { return };
+        let Some(callers) = self.callers.as_mut().filter(|_| self.swarm.has_lock_recipes) else {
+            return;
+        };
         let Some(process) = &self.machines[node].process else { return };
 
         let healthy_since = callers.healthy_since.get().filter(|_| self.phase == Phase::Converging);

@@ -37,7 +37,13 @@ pub struct SharedState {
 
 impl SharedState {
     pub fn new(workload: Workload, is_calm: bool) -> SharedState {
-        SharedState { workload, is_calm, oracle: ModelOracle::new(), last_id: 1_000, ..SharedState::default() }
+        SharedState {
+            workload,
+            is_calm,
+            oracle: ModelOracle::new(),
+            last_id: 1_000,
+            ..SharedState::default()
+        }
     }
 
     /// Returns a number that is unique in the run.
@@ -46,24 +52,28 @@ impl SharedState {
         self.last_id
     }
 
-    /// Registers a write from a client whose writes need not be unique. Returns false if a native client has sent the
-    /// same bytes, because native writes must stay unique.
+    /// Registers a write from a client whose writes need not be unique. Returns false if a native
+    /// client has sent the same bytes, because native writes must stay unique.
     pub fn try_register_write(&mut self, payload_hash: u128) -> bool {
-        if !self.write_hashes.insert(payload_hash) && !self.oracle.send_counts.contains_key(&payload_hash) {
+        if !self.write_hashes.insert(payload_hash)
+            && !self.oracle.send_counts.contains_key(&payload_hash)
+        {
             return false;
         }
         *self.oracle.send_counts.entry(payload_hash).or_default() += 1;
         true
     }
 
-    /// Encodes a write so that its bytes are unique in the run, because the oracle identifies writes by their hash. Returns the
-    /// hash and the bytes. A duplicate gets a fresh prefix, which the server's decoder ignores. The server would re-encode a lone
-    /// `GuardedPut` or a `PlainPut` without that prefix, so an empty transaction is also appended to such a write.
+    /// Encodes a write so that its bytes are unique in the run, because the oracle identifies
+    /// writes by their hash. Returns the hash and the bytes. A duplicate gets a fresh prefix, which
+    /// the server's decoder ignores. The server would re-encode a lone `GuardedPut` or a `PlainPut`
+    /// without that prefix, so an empty transaction is also appended to such a write.
     pub fn encode_unique(&mut self, mut write: Write) -> (u128, Rc<Vec<u8>>) {
         let mut bytes = write.encode();
         if !self.write_hashes.insert(hash128(&bytes)) {
             if Write::open(&bytes).is_some_and(|write| {
-                GuardedPut::from_write(write).is_some() || PlainPut::from_write(write, u16::MAX).is_some()
+                GuardedPut::from_write(write).is_some()
+                    || PlainPut::from_write(write, u16::MAX).is_some()
             }) {
                 write.ops.push(Op::Txn(Txn { nodes: vec![Node::default()] }));
                 bytes = write.encode();

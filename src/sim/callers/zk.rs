@@ -1,5 +1,5 @@
-//! The ZooKeeper client of the `--native` worlds. It sends all kinds of requests and checks each response and event against the
-//! log.
+//! The ZooKeeper client of the `--native` worlds. It sends all kinds of requests and checks each
+//! response and event against the log.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,15 @@ use super::{ClientConn, ProtocolClient};
 use crate::net::{address, caller_id};
 use crate::zk_session::{Frame, Session, path_and_int_record};
 
-/// The credentials with which some clients authenticate. `DIGEST_ID` is the identity that they result in.
+/// The credentials with which some clients authenticate. `DIGEST_ID` is the identity that they
+/// result in.
 const CREDENTIALS: &[u8] = b"user:password";
 const DIGEST_ID: &[u8] = b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=";
 /// The maximum number of znodes that a client remembers.
 const KNOWN_ZNODES_MAX: usize = 300;
 
-/// A pending request. Its response must show at least `min_zxid`, a zxid that was seen before the request was sent.
+/// A pending request. Its response must show at least `min_zxid`, a zxid that was seen before the
+/// request was sent.
 enum PendingRequest {
     Write {
         kind: u8,
@@ -41,7 +43,8 @@ enum PendingRequest {
     },
     /// Adds a persistent watch. The fields are its path, and whether it is recursive.
     PersistentWatch(Vec<u8>, bool),
-    /// Restores the watches on a new connection. The field is the last zxid that the client saw before it reconnected.
+    /// Restores the watches on a new connection. The field is the last zxid that the client saw
+    /// before it reconnected.
     SetWatches(u64),
     Other,
 }
@@ -63,7 +66,8 @@ pub struct ZkClient {
     has_credentials: bool,
     session: Session<PendingRequest>,
     watches: BTreeMap<WatchKey, WatchCursor>,
-    /// The type and path of each event that was received for a change that happened while the client was disconnected.
+    /// The type and path of each event that was received for a change that happened while the
+    /// client was disconnected.
     catch_up_events: Vec<(u8, Vec<u8>)>,
     known_znodes: Vec<KnownZnode>,
 }
@@ -81,7 +85,14 @@ impl ZkClient {
         ZkClient { conn, ids, has_credentials, session, watches, catch_up_events, known_znodes }
     }
 
-    fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], pending: PendingRequest) {
+    fn send(
+        &mut self,
+        now: Nanos,
+        out: &mut Vec<u8>,
+        code: i32,
+        record: &[u8],
+        pending: PendingRequest,
+    ) {
         if self.session.pending.is_empty() {
             self.conn.waiting_since = now;
         }
@@ -96,42 +107,70 @@ impl ZkClient {
 
     fn random_action(&mut self, shared: &SharedState) -> ZkAction {
         let workload = &shared.workload;
-        let bulk_count_max = if workload.bulk_count_max == 0 { 20 } else { workload.bulk_count_max };
+        let bulk_count_max =
+            if workload.bulk_count_max == 0 { 20 } else { workload.bulk_count_max };
         let large_data = (workload.large_value_chance, workload.command_bytes_max / 2);
         let ClientConn { rng, client_id, .. } = &mut self.conn;
-        ZkGenerator { rng, client_id: *client_id, known_znodes: &self.known_znodes, bulk_count_max, large_data }
-            .generate(workload.has_keeper_requests)
+        ZkGenerator {
+            rng,
+            client_id: *client_id,
+            known_znodes: &self.known_znodes,
+            bulk_count_max,
+            large_data,
+        }
+        .generate(workload.has_keeper_requests)
     }
 
     fn send_random_request(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>) {
         let min_zxid = shared.acked_zxid;
         match self.random_action(shared) {
-            ZkAction::Write(_, record) if record.len() + 400 > shared.workload.command_bytes_max => {}
+            ZkAction::Write(_, record)
+                if record.len() + 400 > shared.workload.command_bytes_max => {}
             ZkAction::Write(code, record) => {
-                let pending = PendingRequest::Write { kind: code as u8, record: record.clone(), min_zxid };
+                let pending =
+                    PendingRequest::Write { kind: code as u8, record: record.clone(), min_zxid };
                 self.send(now, out, code, &record, pending);
             }
             ZkAction::Read(code, record, watch) => {
-                let pending =
-                    PendingRequest::Read { code, record: record.clone(), watch, min_zxid: self.session.last_zxid };
+                let pending = PendingRequest::Read {
+                    code,
+                    record: record.clone(),
+                    watch,
+                    min_zxid: self.session.last_zxid,
+                };
                 self.send(now, out, code, &record, pending);
             }
-            // Add a persistent watch only when no request is pending. Otherwise the client could not tell which changes
-            // precede the watch.
+            // Add a persistent watch only when no request is pending. Otherwise the client could
+            // not tell which changes precede the watch.
             ZkAction::PersistentWatch(path, is_recursive)
                 if self.session.pending.is_empty() && self.watches.len() < 20 =>
             {
                 let record = path_and_int_record(&path, is_recursive.into());
-                self.send(now, out, op::ADD_WATCH, &record, PendingRequest::PersistentWatch(path, is_recursive));
+                self.send(
+                    now,
+                    out,
+                    op::ADD_WATCH,
+                    &record,
+                    PendingRequest::PersistentWatch(path, is_recursive),
+                );
             }
             ZkAction::Sync | ZkAction::PersistentWatch(..) => {
                 let mut record = Vec::new();
                 record.put_bytes(b"/a");
-                let pending = PendingRequest::Read { code: op::SYNC, record: record.clone(), watch: false, min_zxid };
+                let pending = PendingRequest::Read {
+                    code: op::SYNC,
+                    record: record.clone(),
+                    watch: false,
+                    min_zxid,
+                };
                 self.send(now, out, op::SYNC, &record, pending);
             }
             ZkAction::CloseSession => {
-                let pending = PendingRequest::Write { kind: kind::CLOSE_SESSION, record: Vec::new(), min_zxid };
+                let pending = PendingRequest::Write {
+                    kind: kind::CLOSE_SESSION,
+                    record: Vec::new(),
+                    min_zxid,
+                };
                 self.send(now, out, op::CLOSE_SESSION, &[], pending);
             }
         }
@@ -142,7 +181,8 @@ impl ZkClient {
         let is_blocking = |pending: &PendingRequest| {
             matches!(
                 pending,
-                PendingRequest::PersistentWatch(..) | PendingRequest::Write { kind: kind::CLOSE_SESSION, .. }
+                PendingRequest::PersistentWatch(..)
+                    | PendingRequest::Write { kind: kind::CLOSE_SESSION, .. }
             )
         };
         self.session.pending.iter().any(|(_, pending)| is_blocking(pending))
@@ -154,14 +194,16 @@ impl ZkClient {
         &(watch_kind, is_persistent, was_missing): &(WatchKind, bool, bool),
     ) -> impl Iterator<Item = (&WatchKey, &WatchCursor)> {
         let is_match = move |(watch, cursor): &(&WatchKey, &WatchCursor)| {
-            (watch.0, watch.1) == (watch_kind, is_persistent) && (is_persistent || cursor.was_missing == was_missing)
+            (watch.0, watch.1) == (watch_kind, is_persistent)
+                && (is_persistent || cursor.was_missing == was_missing)
         };
         self.watches.iter().filter(is_match)
     }
 
     fn process_frames(&mut self, now: Nanos, shared: &mut SharedState) -> Result<()> {
         while !self.conn.should_close
-            && let Some(frame) = self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
+            && let Some(frame) =
+                self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
         {
             match frame {
                 Frame::Connected => self.conn.is_ready = true,
@@ -198,7 +240,11 @@ impl ZkClient {
     ) -> Result<()> {
         let Some(zxid) = u64::try_from(zxid).ok().filter(|zxid| *zxid > 0) else { return Ok(()) };
         let tree = &shared.oracle.tree;
-        ensure!(zxid <= tree.zxid, "13: a response has zxid {zxid}, but the log ends at {}", tree.zxid);
+        ensure!(
+            zxid <= tree.zxid,
+            "13: a response has zxid {zxid}, but the log ends at {}",
+            tree.zxid
+        );
         if let PendingRequest::SetWatches(last_zxid) = pending {
             self.on_watches_restored(last_zxid, zxid, tree)?;
         }
@@ -211,34 +257,51 @@ impl ZkClient {
         Ok(())
     }
 
-    /// Compares the body of a response with the model, and registers the watches that the request has set.
-    fn check_reply(&mut self, zxid: u64, err: i32, pending: PendingRequest, reply: &[u8], tree: &Model) -> Result<()> {
-        let next_event_index =
-            |watch_kind, path: &[u8]| tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid);
+    /// Compares the body of a response with the model, and registers the watches that the request
+    /// has set.
+    fn check_reply(
+        &mut self,
+        zxid: u64,
+        err: i32,
+        pending: PendingRequest,
+        reply: &[u8],
+        tree: &Model,
+    ) -> Result<()> {
+        let next_event_index = |watch_kind, path: &[u8]| {
+            tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid)
+        };
         match pending {
             PendingRequest::Write { kind, record, min_zxid } => {
                 let logged_write = tree.outcomes.get(&zxid).filter(|outcome| {
-                    let is_same_record = outcome.record_hash.is_none_or(|logged_hash| logged_hash == hash128(&record));
+                    let is_same_record = outcome
+                        .record_hash
+                        .is_none_or(|logged_hash| logged_hash == hash128(&record));
                     is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
                 });
-                // The server may answer a write that changes nothing without logging it. Check such a response like a
-                // linearizable read.
+                // The server may answer a write that changes nothing without logging it. Check such
+                // a response like a linearizable read.
                 if logged_write.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
                     && zxid >= min_zxid
                     && kind != kind::CLOSE_SESSION
                 {
                     let payload = [self.ids.bytes(), &record].concat();
-                    if tree.reply_without_change(kind, &payload, zxid).is_some_and(|expected| expected == reply) {
+                    if tree
+                        .reply_without_change(kind, &payload, zxid)
+                        .is_some_and(|expected| expected == reply)
+                    {
                         return Ok(());
                     }
                 }
                 let Some(outcome) = logged_write else {
-                    bail!("5: a write of kind {kind} returned zxid {zxid}, but is not in the log there")
+                    bail!(
+                        "5: a write of kind {kind} returned zxid {zxid}, but is not in the log \
+                         there"
+                    )
                 };
                 if outcome.reply != reply || zxid <= min_zxid {
                     bail!(
-                        "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has {}; \
-                         {min_zxid} was seen before it was sent",
+                        "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has \
+                         {}; {min_zxid} was seen before it was sent",
                         abbreviate_bytes(reply),
                         abbreviate_bytes(&outcome.reply)
                     );
@@ -253,13 +316,18 @@ impl ZkClient {
             }
             PendingRequest::Read { code, record, watch, min_zxid } => {
                 let mut query = Vec::new();
-                Query { session: self.session.id, ids: self.ids.bytes(), opcode: code, record: &record }
-                    .write(&mut query);
+                Query {
+                    session: self.session.id,
+                    ids: self.ids.bytes(),
+                    opcode: code,
+                    record: &record,
+                }
+                .write(&mut query);
                 let expected = tree.read(&query, zxid);
                 if expected != reply || zxid < min_zxid {
                     bail!(
-                        "12: operation {code} of {} returned {} at zxid {zxid}, but the model has {}; \
-                         {min_zxid} was seen before it was sent",
+                        "12: operation {code} of {} returned {} at zxid {zxid}, but the model has \
+                         {}; {min_zxid} was seen before it was sent",
                         record.escape_ascii(),
                         abbreviate_bytes(reply),
                         abbreviate_bytes(&expected)
@@ -267,16 +335,19 @@ impl ZkClient {
                 }
                 let path = Reader::new(&record).bytes().ok().flatten().unwrap_or_default();
                 let watch_kind = match code {
-                    op::GET_CHILDREN | op::GET_CHILDREN2 | op::FILTERED_LIST | op::LIST_WITH_DATA => {
-                        WatchKind::Children
-                    }
+                    op::GET_CHILDREN
+                    | op::GET_CHILDREN2
+                    | op::FILTERED_LIST
+                    | op::LIST_WITH_DATA => WatchKind::Children,
                     _ => WatchKind::Data,
                 };
-                // A long listing that fails at a child's ACL may have set its watch. A new connection removes that doubt.
+                // A long listing that fails at a child's ACL may have set its watch. A new
+                // connection removes that doubt.
                 self.conn.should_close |= watch && err == code::NO_AUTH && keeper::is_op(code);
                 let was_missing = err == code::NO_NODE;
                 if watch && (err == code::OK || code == op::EXISTS && was_missing) {
-                    let cursor = WatchCursor { next_event: next_event_index(watch_kind, path), was_missing };
+                    let cursor =
+                        WatchCursor { next_event: next_event_index(watch_kind, path), was_missing };
                     self.watches.insert((watch_kind, false, path.to_vec()), cursor);
                 }
                 if err == code::OK {
@@ -284,10 +355,16 @@ impl ZkClient {
                 }
             }
             PendingRequest::PersistentWatch(path, is_recursive) => {
-                let kinds =
-                    if is_recursive { &[WatchKind::Recursive][..] } else { &[WatchKind::Data, WatchKind::Children] };
+                let kinds = if is_recursive {
+                    &[WatchKind::Recursive][..]
+                } else {
+                    &[WatchKind::Data, WatchKind::Children]
+                };
                 for &watch_kind in kinds {
-                    let cursor = WatchCursor { next_event: next_event_index(watch_kind, &path), was_missing: false };
+                    let cursor = WatchCursor {
+                        next_event: next_event_index(watch_kind, &path),
+                        was_missing: false,
+                    };
                     self.watches.insert((watch_kind, true, path.clone()), cursor);
                 }
             }
@@ -316,7 +393,9 @@ impl ZkClient {
             }
             op::GET_CHILDREN | op::GET_CHILDREN2 if path != b"/" => {
                 let child_names: Vec<&[u8]> = strings(body).take(KNOWN_ZNODES_MAX / 2).collect();
-                child_names.iter().for_each(|name| self.remember_znode(&[path, b"/", name].concat(), 0));
+                child_names
+                    .iter()
+                    .for_each(|name| self.remember_znode(&[path, b"/", name].concat(), 0));
             }
             _ => {}
         }
@@ -327,36 +406,50 @@ impl ZkClient {
         let ids = &self.ids;
         let mut is_expected = false;
         self.watches.retain(|(watch_kind, is_persistent, watch_path), cursor| {
-            let events = tree.events(*watch_kind, watch_path).get(cursor.next_event..).unwrap_or_default();
-            // An event that the client may not read is not delivered, but still consumes a one-time watch.
-            let hidden_count =
-                events.iter().take_while(|event| event.zxid <= zxid && !event.is_visible_to(ids.ids())).count();
+            let events =
+                tree.events(*watch_kind, watch_path).get(cursor.next_event..).unwrap_or_default();
+            // An event that the client may not read is not delivered, but still consumes a one-time
+            // watch.
+            let hidden_count = events
+                .iter()
+                .take_while(|event| event.zxid <= zxid && !event.is_visible_to(ids.ids()))
+                .count();
             cursor.next_event += hidden_count;
             if hidden_count > 0 && !is_persistent {
                 return false;
             }
-            let matching_event = events
-                .get(hidden_count)
-                .filter(|event| (event.zxid, event.event_type) == (zxid, event_type) && *event.path == *path);
+            let matching_event = events.get(hidden_count).filter(|event| {
+                (event.zxid, event.event_type) == (zxid, event_type) && *event.path == *path
+            });
             cursor.next_event += usize::from(matching_event.is_some());
             is_expected |= matching_event.is_some();
             matching_event.is_none() || *is_persistent
         });
-        ensure!(is_expected, "26: event {event_type} of {} at zxid {zxid} was not expected", path.escape_ascii());
+        ensure!(
+            is_expected,
+            "26: event {event_type} of {} at zxid {zxid} was not expected",
+            path.escape_ascii()
+        );
         Ok(())
     }
 
-    /// Invariant 26: a response never shows a change before the watch event for that change has arrived.
+    /// Invariant 26: a response never shows a change before the watch event for that change has
+    /// arrived.
     fn check_events_delivered(&mut self, zxid: u64, tree: &Model) -> Result<()> {
         let ids = &self.ids;
         let mut error = None;
         self.watches.retain(|(watch_kind, is_persistent, path), cursor| {
-            let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
+            let events =
+                tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
             let due_events = events.iter().take_while(|event| event.zxid <= zxid);
-            let due_events = if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
+            let due_events =
+                if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
             let due_count = due_events.clone().count();
-            if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids())) {
-                error = Some(anyhow!("26: a response has zxid {zxid}, but a watch has not received {event:?}"));
+            if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids()))
+            {
+                error = Some(anyhow!(
+                    "26: a response has zxid {zxid}, but a watch has not received {event:?}"
+                ));
             }
             cursor.next_event += due_count;
             due_count == 0 || *is_persistent
@@ -364,34 +457,49 @@ impl ZkClient {
         error.map_or(Ok(()), Err)
     }
 
-    /// Invariant 26: after a reconnection, one-time watches fire for the changes that they have missed since `last_zxid`. The
-    /// remaining watches continue from `zxid`.
+    /// Invariant 26: after a reconnection, one-time watches fire for the changes that they have
+    /// missed since `last_zxid`. The remaining watches continue from `zxid`.
     fn on_watches_restored(&mut self, last_zxid: u64, zxid: u64, tree: &Model) -> Result<()> {
         // Events arrive in the order in which the request listed the watches.
         let one_time_watches = WATCH_LISTS[..3].iter().flat_map(|list| self.watches_in(list));
         let expected = one_time_watches.map(|(watch, cursor)| {
-            (tree.missed_event(watch.0, cursor.was_missing, &watch.2, last_zxid, zxid, self.ids.ids()), watch.clone())
+            (
+                tree.missed_event(
+                    watch.0,
+                    cursor.was_missing,
+                    &watch.2,
+                    last_zxid,
+                    zxid,
+                    self.ids.ids(),
+                ),
+                watch.clone(),
+            )
         });
-        let expected: Vec<(u8, WatchKey)> = expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
+        let expected: Vec<(u8, WatchKey)> =
+            expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
         let received_events = std::mem::take(&mut self.catch_up_events);
-        let expected_events = expected.iter().map(|(event_type, (.., path))| (*event_type, path.clone()));
+        let expected_events =
+            expected.iter().map(|(event_type, (.., path))| (*event_type, path.clone()));
         if received_events != expected_events.collect::<Vec<_>>() {
             bail!(
-                "26: a client restored its watches from zxid {last_zxid}, and received {} instead of {} at {zxid}",
+                "26: a client restored its watches from zxid {last_zxid}, and received {} instead \
+                 of {} at {zxid}",
                 abbreviate(&received_events),
                 abbreviate(&expected)
             );
         }
-        self.watches.retain(|watch, _| !expected.iter().any(|(_, fired_watch)| fired_watch == watch));
+        self.watches
+            .retain(|watch, _| !expected.iter().any(|(_, fired_watch)| fired_watch == watch));
         for ((watch_kind, _, path), cursor) in &mut self.watches {
-            cursor.next_event = tree.events(*watch_kind, path).partition_point(|event| event.zxid <= zxid);
+            cursor.next_event =
+                tree.events(*watch_kind, path).partition_point(|event| event.zxid <= zxid);
         }
         Ok(())
     }
 }
 
-/// The lists of paths in a `SetWatches2` record, in order. Each entry gives the kind of the list's watches, whether they are
-/// persistent, and whether their znodes were missing.
+/// The lists of paths in a `SetWatches2` record, in order. Each entry gives the kind of the list's
+/// watches, whether they are persistent, and whether their znodes were missing.
 const WATCH_LISTS: [(WatchKind, bool, bool); 5] = [
     (WatchKind::Data, false, false),
     (WatchKind::Data, false, true),
@@ -420,15 +528,22 @@ impl ProtocolClient for ZkClient {
             self.send(now, &mut out, op::AUTH, &record, PendingRequest::Other);
         }
         if !self.watches.is_empty() {
-            let path_lists = WATCH_LISTS.map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
+            let path_lists = WATCH_LISTS
+                .map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
             let record = self.session.encode_set_watches(&path_lists);
-            self.send(now, &mut out, op::SET_WATCHES2, &record, PendingRequest::SetWatches(self.session.last_zxid));
+            self.send(
+                now,
+                &mut out,
+                op::SET_WATCHES2,
+                &record,
+                PendingRequest::SetWatches(self.session.last_zxid),
+            );
         }
         out
     }
 
-    /// Resets the connection's state. With a probability of one in five, the client also abandons its session, which then expires
-    /// and takes its ephemeral znodes with it.
+    /// Resets the connection's state. With a probability of one in five, the client also abandons
+    /// its session, which then expires and takes its ephemeral znodes with it.
     fn on_disconnect(&mut self, _: &mut SharedState) {
         self.session.disconnect();
         self.catch_up_events.clear();
@@ -439,7 +554,10 @@ impl ProtocolClient for ZkClient {
 
     fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {
         let mut out = Vec::new();
-        while is_active && !self.is_busy() && self.session.pending.len() < shared.workload.pipeline_depth {
+        while is_active
+            && !self.is_busy()
+            && self.session.pending.len() < shared.workload.pipeline_depth
+        {
             self.send_random_request(now, shared, &mut out);
             if self.conn.rng.chance(0.5) {
                 break;
@@ -462,10 +580,14 @@ impl ProtocolClient for ZkClient {
         let tree = &shared.oracle.tree;
         let mut watches = self.watches.iter().filter(|_| self.session.is_idle());
         watches.find_map(|((watch_kind, is_persistent, path), cursor)| {
-            let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
+            let events =
+                tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
             let due_events = if *is_persistent { events } else { &events[..events.len().min(1)] };
             let event = due_events.iter().find(|event| event.is_visible_to(self.ids.ids()))?;
-            Some(format!("the watch of ZooKeeper client {} did not receive {event:?}", self.conn.client_id))
+            Some(format!(
+                "the watch of ZooKeeper client {} did not receive {event:?}",
+                self.conn.client_id
+            ))
         })
     }
 }

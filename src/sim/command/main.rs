@@ -9,7 +9,8 @@ use anyhow::{Result, anyhow};
 use quorate_sim::run::{self, RunResult, Scenario};
 use quorate_sim::stats::Stats;
 
-/// Run virtual clusters with random faults derived from seeds, and check that they keep all guarantees.
+/// Run virtual clusters with random faults derived from seeds, and check that they keep all
+/// guarantees.
 #[derive(clap::Parser, Clone, Debug)]
 #[command(name = "quorate-sim", version)]
 pub struct Args {
@@ -86,8 +87,8 @@ const COVERAGE_SEEDS_MIN: u64 = 300;
 
 /// Exits with status 1 if a seed fails.
 fn main() -> ExitCode {
-    // SAFETY: restores the default action of a signal before any other thread runs, so that a closed pipe ends the
-    // trace quietly.
+    // SAFETY: restores the default action of a signal before any other thread runs, so that a
+    // closed pipe ends the trace quietly.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
     retain_freed_memory();
     let args: Args = clap::Parser::parse();
@@ -97,8 +98,8 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Makes the allocator keep freed memory, which the virtual disks of the next world can reuse. Returning the memory to the kernel
-/// after each world took a quarter of the run time.
+/// Makes the allocator keep freed memory, which the virtual disks of the next world can reuse.
+/// Returning the memory to the kernel after each world took a quarter of the run time.
 fn retain_freed_memory() {
     for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
         // SAFETY: sets two options of the allocator before any other thread runs.
@@ -132,7 +133,10 @@ impl Args {
             (self.outsiders, Scenario::Outsiders),
             (self.first_seconds, Scenario::FirstSeconds),
         ];
-        flags.into_iter().find_map(|(is_set, scenario)| is_set.then_some(scenario)).unwrap_or_default()
+        flags
+            .into_iter()
+            .find_map(|(is_set, scenario)| is_set.then_some(scenario))
+            .unwrap_or_default()
     }
 
     fn sweep(&self) -> Result<()> {
@@ -153,8 +157,12 @@ impl Args {
             }
         }
         print!("{stats}");
-        let missing_counters: Vec<&str> =
-            stats.required_counters(scenario).iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name).collect();
+        let missing_counters: Vec<&str> = stats
+            .required_counters(scenario)
+            .iter()
+            .filter(|(_, count)| *count == 0)
+            .map(|(name, _)| *name)
+            .collect();
         let seconds = started_at.elapsed().as_secs_f64();
         println!("{seconds:.1} s, {:.1} seeds/s", completed_count as f64 / seconds);
         if self.seeds >= COVERAGE_SEEDS_MIN && !missing_counters.is_empty() {

@@ -27,21 +27,30 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    /// Creates a sweep. A panic would abort the process, so this function installs a panic hook that reports the panic
-    /// and parks the thread forever. Call the function only once per process, because the hook cannot be replaced while
-    /// a thread is inside it.
+    /// Creates a sweep. A panic would abort the process, so this function installs a panic hook
+    /// that reports the panic and parks the thread forever. Call the function only once per
+    /// process, because the hook cannot be replaced while a thread is inside it.
     pub fn new(scenario: Scenario, seeds: Range<u64>, thread_count: usize) -> Sweep {
         let (sender, results) = mpsc::channel();
         let panic_sender = sender.clone();
         panic::set_hook(Box::new(move |info| {
-            let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
+            let location =
+                info.location().map(|location| format!("{}:{}", location.file(), location.line()));
             let message = info.payload_as_str().unwrap_or("a panic without a message");
-            let _ = panic_sender.send((SEED.get(), Err(anyhow!("{message} ({})", location.unwrap_or_default()))));
+            let _ = panic_sender
+                .send((SEED.get(), Err(anyhow!("{message} ({})", location.unwrap_or_default()))));
             loop {
                 thread::park();
             }
         }));
-        Sweep { scenario, seeds, thread_count: thread_count.max(1), running_count: 0, sender, results }
+        Sweep {
+            scenario,
+            seeds,
+            thread_count: thread_count.max(1),
+            running_count: 0,
+            sender,
+            results,
+        }
     }
 }
 

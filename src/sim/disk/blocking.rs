@@ -8,7 +8,8 @@ use quorate_base::{Block, Nanos, PAGE};
 use super::{VirtualDisk, fault};
 
 impl BlockingDisk for VirtualDisk {
-    /// Persists the previous process's pending writes without advancing time, as if the node had started later.
+    /// Persists the previous process's pending writes without advancing time, as if the node had
+    /// started later.
     fn wait_for_prior_writes(&mut self) -> Result<(), DiskFault> {
         self.persist_late_writes(Nanos::MAX);
         Ok(())
@@ -26,7 +27,10 @@ impl BlockingDisk for VirtualDisk {
     }
 
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
-        assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not aligned to a page");
+        assert!(
+            offset.is_multiple_of(PAGE as u64),
+            "{file}: a direct write at {offset} is not aligned to a page"
+        );
         if !self.has_crashed && self.tick_crash_countdown() {
             self.persist_at_crash(file, offset, block);
         }

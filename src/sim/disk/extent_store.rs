@@ -1,8 +1,9 @@
 //! Undamaged copies of the extents that a disk has reported as written.
 //!
-//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking reads
-//! through `PageReader` also use the store. They meet only the damage of `--storage`, because a command that blocks on damage would
-//! terminate the simulator's own process. All other reads are subject to the disk's faults.
+//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a
+//! disk fault. Blocking reads through `PageReader` also use the store. They meet only the damage of
+//! `--storage`, because a command that blocks on damage would terminate the simulator's own
+//! process. All other reads are subject to the disk's faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,8 @@ pub type Extents = BTreeMap<(File, u64), Block>;
 pub struct ExtentStore {
     extents: Mutex<Extents>,
     damaged_bytes: Mutex<BTreeSet<(File, u64)>>,
-    /// Whether the process has requested a restart. The next process must then verify its whole checkpoint.
+    /// Whether the process has requested a restart. The next process must then verify its whole
+    /// checkpoint.
     is_restart_requested: AtomicBool,
     needs_full_check: AtomicBool,
     interrupted_command: Mutex<Option<CommandPosition>>,
@@ -35,7 +37,8 @@ impl ExtentStore {
     }
 
     pub fn on_start(&self) {
-        self.needs_full_check.store(self.is_restart_requested.swap(false, Ordering::Relaxed), Ordering::Relaxed);
+        self.needs_full_check
+            .store(self.is_restart_requested.swap(false, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// The bytes that blocking reads find damaged.
@@ -45,13 +48,17 @@ impl ExtentStore {
 
     pub fn on_written(&self, file: File, offset: u64, block: &Block) {
         self.extents().insert((file, offset), block.clone());
-        self.damaged_bytes().extract_if((file, offset)..(file, offset + block.len() as u64), |_| true).count();
+        self.damaged_bytes()
+            .extract_if((file, offset)..(file, offset + block.len() as u64), |_| true)
+            .count();
     }
 
     pub fn read_intact(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
         let extents = self.extents();
         let entry = extents.range((file, 0)..=(file, offset)).next_back();
-        let bytes = entry.and_then(|((_, start), extent)| extent.get((offset - start) as usize..)?.get(..buf.len()));
+        let bytes = entry.and_then(|((_, start), extent)| {
+            extent.get((offset - start) as usize..)?.get(..buf.len())
+        });
         buf.copy_from_slice(bytes.ok_or_else(|| fault("read", file, offset, "never written"))?);
         Ok(())
     }
@@ -60,7 +67,9 @@ impl ExtentStore {
 impl PageReader for ExtentStore {
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
         self.read_intact(file, offset, buf)?;
-        for (_, position) in self.damaged_bytes().range((file, offset)..(file, offset + buf.len() as u64)) {
+        for (_, position) in
+            self.damaged_bytes().range((file, offset)..(file, offset + buf.len() as u64))
+        {
             buf[(position - offset) as usize] ^= 1;
         }
         Ok(())

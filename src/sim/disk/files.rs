@@ -23,7 +23,8 @@ impl VirtualDisk {
     }
 
     pub(super) fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        // A new snapshot reuses a removed snapshot file (`spare_file`) if there is one, and then needs no extra space.
+        // A new snapshot reuses a removed snapshot file (`spare_file`) if there is one, and then
+        // needs no extra space.
         let reuses_spare = self.spare_file.is_some() && file.snapshot_index().is_some();
         if !reuses_spare && !self.has_space((len as usize).max(PAGE)) {
             return Err(fault("create", file, 0, "no space left on device"));
@@ -42,21 +43,25 @@ impl VirtualDisk {
             self.fault_stats.errors += 1;
             return Err(fault("end", file, len, "input/output error"));
         }
-        let image = self.contents.get_mut(&file).ok_or_else(|| fault("end", file, len, "no such file"))?;
+        let image =
+            self.contents.get_mut(&file).ok_or_else(|| fault("end", file, len, "no such file"))?;
         image.truncate(len as usize);
         Ok(())
     }
 
     pub(super) fn erase(&mut self, file: File, range: Range<u64>) {
-        self.extent_store.extents().retain(|(other, offset), _| *other != file || !range.contains(offset));
+        self.extent_store
+            .extents()
+            .retain(|(other, offset), _| *other != file || !range.contains(offset));
         if let Some(image) = self.contents.get_mut(&file) {
-            let [start, end] = [range.start, range.end].map(|offset| image.len().min(offset as usize));
+            let [start, end] =
+                [range.start, range.end].map(|offset| image.len().min(offset as usize));
             image[start..end].fill(0);
         }
     }
 
-    /// Removes a file. Like the real runtime, the disk keeps one removed snapshot file for reuse, and invalidates that
-    /// file by cutting off its last page.
+    /// Removes a file. Like the real runtime, the disk keeps one removed snapshot file for reuse,
+    /// and invalidates that file by cutting off its last page.
     pub(super) fn remove_file(&mut self, file: File) {
         let Some(mut image) = self.contents.remove(&file) else { return };
         self.bad_pages.retain(|(other, _)| *other != file);

@@ -34,8 +34,14 @@ fn a_crash_tears_writes_only_at_sector_boundaries() {
         disk.crash(true);
         let image = &disk.contents()[&File::Segment(0)];
         let sectors = || image[PAGE..2 * PAGE].chunks(SECTOR);
-        assert!(sectors().all(|sector| sector == [0; SECTOR] || sector == [9; SECTOR]), "seed {seed}: a torn sector");
-        outcomes.insert((sectors().any(|sector| sector[0] == 0), sectors().any(|sector| sector[0] == 9)));
+        assert!(
+            sectors().all(|sector| sector == [0; SECTOR] || sector == [9; SECTOR]),
+            "seed {seed}: a torn sector"
+        );
+        outcomes.insert((
+            sectors().any(|sector| sector[0] == 0),
+            sectors().any(|sector| sector[0] == 9),
+        ));
         assert!(image[..PAGE].iter().chain(&image[2 * PAGE..]).all(|&byte| byte == 0));
     }
     assert_eq!(outcomes.len(), 3, "complete, lost and torn writes must all occur");
@@ -55,8 +61,11 @@ fn later_writes_overtake_a_delayed_write() {
     let mut disk = new_disk(5);
     let delayed_until = Nanos::from_millis(900);
     disk.options.delay_writes_until = Some(delayed_until);
-    (0..20).for_each(|token| Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1)));
-    let delayed_count = disk.outbox.iter().filter(|(completes_at, _)| *completes_at == delayed_until).count();
+    (0..20).for_each(|token| {
+        Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1))
+    });
+    let delayed_count =
+        disk.outbox.iter().filter(|(completes_at, _)| *completes_at == delayed_until).count();
     assert!((1..20).contains(&delayed_count), "only some writes must be delayed: {delayed_count}");
     disk.outbox.clear();
     Disk::write(&mut disk, 20, File::Superblock, 0, page(2));
@@ -68,7 +77,8 @@ fn recovery_crashes_at_the_chosen_write() {
     let mut disk = new_disk(4);
     disk.writes_until_crash = Some(2);
     for page_number in 0..5 {
-        let result = BlockingDisk::write(&mut disk, File::Segment(0), page_number * PAGE as u64, &page(1));
+        let result =
+            BlockingDisk::write(&mut disk, File::Segment(0), page_number * PAGE as u64, &page(1));
         assert_eq!(result.is_ok(), page_number < 2);
     }
     assert!(disk.has_crashed);

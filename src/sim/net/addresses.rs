@@ -16,9 +16,9 @@ pub fn as_session_client(node: NodeId) -> Option<usize> {
 
 const SESSION_CLIENT_BASE: u8 = 200;
 
-/// The machine id of caller `index`. A caller is a simulated client of a door. The indexes of native clients start at 0, those of
-/// ZooKeeper clients at `FIRST_ZK_CLIENT`, those of etcd clients at `FIRST_ETCD_CLIENT`, and those of Consul clients at
-/// `FIRST_CONSUL_CLIENT`.
+/// The machine id of caller `index`. A caller is a simulated client of a door. The indexes of
+/// native clients start at 0, those of ZooKeeper clients at `FIRST_ZK_CLIENT`, those of etcd
+/// clients at `FIRST_ETCD_CLIENT`, and those of Consul clients at `FIRST_CONSUL_CLIENT`.
 pub fn caller_id(index: usize) -> NodeId {
     NodeId(CALLER_BASE + index as u8)
 }

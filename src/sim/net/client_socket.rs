@@ -29,8 +29,8 @@ pub struct ClientSocket {
     outbox: Vec<u8>,
     is_sending: bool,
     dial_count: u64,
-    /// When the client last dialled. The client needs its own timeout for a dial, because a server that dies while it accepts the
-    /// connection never responds.
+    /// When the client last dialled. The client needs its own timeout for a dial, because a server
+    /// that dies while it accepts the connection never responds.
     pub dialled_at: Nanos,
 }
 
@@ -79,7 +79,9 @@ impl ClientSocket {
                 return Some(SocketEvent::Connected);
             }
             OwnedNetEvent::Dialled { conn, .. } => net.for_node(self.machine).close(conn),
-            OwnedNetEvent::DialFailed { token, .. } if self.state == DialState::Dialling(token) => self.reset(),
+            OwnedNetEvent::DialFailed { token, .. } if self.state == DialState::Dialling(token) => {
+                self.reset()
+            }
             OwnedNetEvent::Sent { conn, .. } if self.state == DialState::Connected(conn) => {
                 self.is_sending = false;
                 self.send(net, &[]);

@@ -14,7 +14,12 @@ pub struct Datagram {
 
 impl VirtualNet {
     /// Sends each datagram to `listener` on its destination machine.
-    pub(super) fn send_datagrams(&mut self, from: NodeId, listener: Listener, datagrams: &Datagrams) {
+    pub(super) fn send_datagrams(
+        &mut self,
+        from: NodeId,
+        listener: Listener,
+        datagrams: &Datagrams,
+    ) {
         for (to, bytes) in datagrams.iter() {
             let Some(to) = node_at(to.remote) else { continue };
             let is_lost = self.rng.chance(self.options.loss_chance);
@@ -22,7 +27,8 @@ impl VirtualNet {
             for _ in usize::from(is_lost)..1 + usize::from(is_duplicated) {
                 self.last_id += 1;
                 let due_at = self.now.plus(self.random_delay());
-                self.datagrams.insert(self.last_id, Datagram { from, to, listener, bytes: bytes.to_vec() });
+                self.datagrams
+                    .insert(self.last_id, Datagram { from, to, listener, bytes: bytes.to_vec() });
                 self.outbox.push((due_at, NetTask::Datagram(self.last_id)));
             }
         }

@@ -21,8 +21,11 @@ fn connected_pair(seed: u64) -> (VirtualNet, ConnId, ConnId) {
     net.start(NodeId(2));
     net.for_node(NodeId(1)).dial(5, address(NodeId(2)));
     let events = run(&mut net, Nanos::MAX);
-    let (NodeId(2), OwnedNetEvent::Accepted { conn: server_conn, .. }) = events[0] else { panic!("{events:?}") };
-    let [_, (NodeId(1), OwnedNetEvent::Dialled { token: 5, conn: client_conn })] = events[..] else {
+    let (NodeId(2), OwnedNetEvent::Accepted { conn: server_conn, .. }) = events[0] else {
+        panic!("{events:?}")
+    };
+    let [_, (NodeId(1), OwnedNetEvent::Dialled { token: 5, conn: client_conn })] = events[..]
+    else {
         panic!("{events:?}")
     };
     (net, client_conn, server_conn)
@@ -38,7 +41,8 @@ fn received_bytes(events: &[(NodeId, OwnedNetEvent)]) -> Vec<u8> {
 
 /// The number of connections that were closed for this reason.
 fn count_closed(events: &[(NodeId, OwnedNetEvent)], expected: CloseReason) -> usize {
-    let is_match = |event: &_| matches!(event, OwnedNetEvent::Closed { reason, .. } if *reason == expected);
+    let is_match =
+        |event: &_| matches!(event, OwnedNetEvent::Closed { reason, .. } if *reason == expected);
     events.iter().filter(|(_, event)| is_match(event)).count()
 }
 
@@ -83,13 +87,18 @@ fn dial_is_refused_after_a_crash_and_times_out_after_a_power_loss() {
     net.for_node(NodeId(1)).dial(6, address(NodeId(2)));
     let events = run(&mut net, Nanos::MAX);
     assert!(count_closed(&events, CloseReason::Closed) > 0, "{events:?}");
-    let is_refusal = |event: &_| matches!(event, OwnedNetEvent::DialFailed { token: 6, reason: CloseReason::Refused });
+    let is_refusal = |event: &_| {
+        matches!(event, OwnedNetEvent::DialFailed { token: 6, reason: CloseReason::Refused })
+    };
     assert!(events.iter().any(|(_, event)| is_refusal(event)), "{events:?}");
     net.stop(NodeId(2), true);
     net.for_node(NodeId(1)).dial(7, address(NodeId(2)));
     let start = net.now;
     let events = run(&mut net, Nanos::MAX);
-    assert!(matches!(events[..], [(_, OwnedNetEvent::DialFailed { token: 7, reason: CloseReason::Broken })]));
+    assert!(matches!(
+        events[..],
+        [(_, OwnedNetEvent::DialFailed { token: 7, reason: CloseReason::Broken })]
+    ));
     assert!(net.now.since(start) >= Nanos::from_millis(500));
 }
 
@@ -115,8 +124,8 @@ fn a_paused_end_gets_nothing_until_it_resumes() {
     assert_eq!(received_bytes(&run(&mut net, Nanos::MAX)), [7]);
 }
 
-/// Checks that bytes that are sent after a reset are not delivered. The first message may have been lost, and a client would
-/// mistake the second response for the first.
+/// Checks that bytes that are sent after a reset are not delivered. The first message may have been
+/// lost, and a client would mistake the second response for the first.
 #[test]
 fn no_bytes_are_delivered_after_a_loss() {
     for seed in 0..50 {

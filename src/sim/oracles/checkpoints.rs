@@ -1,5 +1,6 @@
-//! Invariants 39 to 43: checkpoints match the state and stay intact while they are retained, commands find their table pages in
-//! memory, deltas reproduce the sender's state, and read-only views of a table stay readable.
+//! Invariants 39 to 43: checkpoints match the state and stay intact while they are retained,
+//! commands find their table pages in memory, deltas reproduce the sender's state, and read-only
+//! views of a table stay readable.
 
 use std::ops::Bound;
 
@@ -13,8 +14,8 @@ use quorate_state::Table;
 use super::{Oracles, is_intact};
 use crate::disk::VirtualDisk;
 
-/// The number of checkpoints after which a read-only view of a table is verified. By then the node would have overwritten the
-/// view's extents on disk, had the view not pinned them.
+/// The number of checkpoints after which a read-only view of a table is verified. By then the node
+/// would have overwritten the view's extents on disk, had the view not pinned them.
 const READ_VIEW_AGE: u8 = 5;
 
 /// Only every eighth checkpoint above this size is read, because that would dominate the run.
@@ -43,8 +44,10 @@ impl Oracles {
             *view = Some((registers.view(), 0));
         }
         let Some(&newest_base) = replica.snapshots().last() else { return Ok(()) };
-        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint_index, newest_base.index)
-            == newest_base.index
+        if std::mem::replace(
+            &mut self.views.entry(node_id).or_default().checkpoint_index,
+            newest_base.index,
+        ) == newest_base.index
         {
             return Ok(());
         }
@@ -52,34 +55,48 @@ impl Oracles {
         view.iter_mut().for_each(|(_, age)| *age += 1);
         if let Some((view, _)) = view.take_if(|(_, age)| *age > READ_VIEW_AGE) {
             let mut copy = Table::new();
-            view.ascend(Bound::Unbounded)
-                .for_each(|(key, value)| _ = copy.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value));
+            view.ascend(Bound::Unbounded).for_each(|(key, value)| {
+                _ = copy.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value)
+            });
             if copy.digest() != view.digest() {
                 bail!("43: a read view of node {node_id} has changed since it was created");
             }
         }
-        if counters.used_bytes.read() > LARGE_CHECKPOINT_BYTES && !counters.completed.read().is_multiple_of(8) {
+        if counters.used_bytes.read() > LARGE_CHECKPOINT_BYTES
+            && !counters.completed.read().is_multiple_of(8)
+        {
             return Ok(());
         }
-        // Skip an index that has two files, because one may be a damaged root file that the other replaces. Also skip corrupted
-        // files, because pages that a fault has reverted can form an intact root file that was removed long ago.
+        // Skip an index that has two files, because one may be a damaged root file that the other
+        // replaces. Also skip corrupted files, because pages that a fault has reverted can form an
+        // intact root file that was removed long ago.
         let is_corrupted = |index| {
-            [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| disk.corrupted_files.contains(file))
+            [File::Snapshot(index), File::AltSnapshot(index)]
+                .iter()
+                .any(|file| disk.corrupted_files.contains(file))
         };
-        let root_at =
-            |index| match [File::Snapshot(index), File::AltSnapshot(index)].map(|file| disk.contents().get(&file)) {
-                [Some(image), None] | [None, Some(image)] if !is_corrupted(index) => decode_root(image),
-                _ => None,
-            };
+        let root_at = |index| match [File::Snapshot(index), File::AltSnapshot(index)]
+            .map(|file| disk.contents().get(&file))
+        {
+            [Some(image), None] | [None, Some(image)] if !is_corrupted(index) => decode_root(image),
+            _ => None,
+        };
         for root in replica.snapshots().iter().filter_map(|base| root_at(base.index)) {
             let extents = disk.extent_store.extents();
             let is_lost = |slot, checksum| {
-                extents.get(&locate(slot, root.extent_bytes)).is_none_or(|bytes| hash64(bytes) != checksum)
+                extents
+                    .get(&locate(slot, root.extent_bytes))
+                    .is_none_or(|bytes| hash64(bytes) != checksum)
             };
-            if let Some(extent) = root.extents.iter().find(|extent| is_lost(extent.slot, extent.checksum)) {
+            if let Some(extent) =
+                root.extents.iter().find(|extent| is_lost(extent.slot, extent.checksum))
+            {
                 let index = root.index;
                 let slot = extent.slot;
-                bail!("40: node {node_id} counts its checkpoint at {index}, but slot {slot} lacks its extent");
+                bail!(
+                    "40: node {node_id} counts its checkpoint at {index}, but slot {slot} lacks \
+                     its extent"
+                );
             }
         }
         let Some(root) = root_at(newest_base.index) else { return Ok(()) };

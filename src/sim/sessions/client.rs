@@ -1,5 +1,5 @@
-//! The ZooKeeper workload that tests sessions. It checks responses and events against ZooKeeper's guarantees to a
-//! client, without access to the log.
+//! The ZooKeeper workload that tests sessions. It checks responses and events against ZooKeeper's
+//! guarantees to a client, without access to the log.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,9 @@ use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
 use crate::stats::Stats;
-use crate::zk_session::{Frame, Session, create_record, malformed, path_and_int_record, read_record, set_data_record};
+use crate::zk_session::{
+    Frame, Session, create_record, malformed, path_and_int_record, read_record, set_data_record,
+};
 
 const SHARED_PATH_COUNT: u64 = 4;
 
@@ -26,7 +28,8 @@ pub(super) enum Request {
     AddWatch(String),
     Ping,
     SetWatches,
-    /// A `sync`. The field is the zxid of the last write that was acknowledged to any client before the `sync` was sent.
+    /// A `sync`. The field is the zxid of the last write that was acknowledged to any client before
+    /// the `sync` was sent.
     Sync(i64),
     Close,
 }
@@ -63,7 +66,8 @@ pub struct Client {
     pub(super) session: Session<Request>,
     /// Whether the client is disconnected or wants to disconnect.
     pub is_disconnected: bool,
-    /// One-time watches that have not fired, by path, with the znode's mzxid when the watch was set.
+    /// One-time watches that have not fired, by path, with the znode's mzxid when the watch was
+    /// set.
     watches: BTreeMap<String, i64>,
     persistent_watches: BTreeMap<String, PersistentWatch>,
     /// For each path, the znode's mzxid when it was last read or written on this connection.
@@ -97,30 +101,34 @@ impl Client {
         !self.session.pending.is_empty()
     }
 
-    /// Whether a request to close the session is pending. Such a request does not keep the session alive.
+    /// Whether a request to close the session is pending. Such a request does not keep the session
+    /// alive.
     pub fn is_closing(&self) -> bool {
         self.session.pending.iter().any(|(_, request)| *request == Request::Close)
     }
 
-    /// The path and mzxid of each one-time watch that has not fired. Empty unless the client is connected and has no pending
-    /// requests.
+    /// The path and mzxid of each one-time watch that has not fired. Empty unless the client is
+    /// connected and has no pending requests.
     pub fn pending_watches(&self) -> impl Iterator<Item = (&String, i64)> {
         self.watches.iter().filter(|_| self.session.is_idle()).map(|(path, zxid)| (path, *zxid))
     }
 
-    /// The ephemeral znodes that must exist. Empty unless the client is connected and has no pending requests.
+    /// The ephemeral znodes that must exist. Empty unless the client is connected and has no
+    /// pending requests.
     pub fn expected_ephemerals(&self) -> impl Iterator<Item = &String> {
         self.ephemerals.iter().filter(|_| self.session.is_idle())
     }
 
-    /// Returns the bytes to send. The client sends new requests with probability `request_chance`. Otherwise it sends a
-    /// ping if one is due. `acked_zxid` is the zxid of the last write acknowledged to any client.
+    /// Returns the bytes to send. The client sends new requests with probability `request_chance`.
+    /// Otherwise it sends a ping if one is due. `acked_zxid` is the zxid of the last write
+    /// acknowledged to any client.
     pub fn next_requests(&mut self, now: Nanos, request_chance: f64, acked_zxid: i64) -> Vec<u8> {
         let mut out = Vec::new();
-        if request_chance > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_chance) {
+        if request_chance > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_chance)
+        {
             self.send_random_request(now, acked_zxid, &mut out);
-            // Pipeline several requests. This catches, for example, a ping between two writes whose response shows a higher zxid
-            // than the second write (seed 1).
+            // Pipeline several requests. This catches, for example, a ping between two writes whose
+            // response shows a higher zxid than the second write (seed 1).
             while self.session.pending.len() < 6 && self.rng.chance(0.4) {
                 self.send_random_request(now, acked_zxid, &mut out);
             }
@@ -145,9 +153,12 @@ impl Client {
         self.last_mzxids.clear();
     }
 
-    /// Checks that a path's mzxid never decreases from one response to the next, and that a write increases it.
+    /// Checks that a path's mzxid never decreases from one response to the next, and that a write
+    /// increases it.
     fn check_mzxid(&mut self, path: &str, mzxid: i64, is_write: bool) -> Result<()> {
-        let Some(previous_mzxid) = self.last_mzxids.insert(path.to_owned(), mzxid) else { return Ok(()) };
+        let Some(previous_mzxid) = self.last_mzxids.insert(path.to_owned(), mzxid) else {
+            return Ok(());
+        };
         let action = if is_write { "written" } else { "read" };
         let min_mzxid = previous_mzxid + i64::from(is_write);
         ensure!(
@@ -163,14 +174,20 @@ impl Client {
         self.received_at = now;
         let mut out = self.session.handshake();
         // Like a real client library, restore the watches right after the handshake request.
-        if self.session.id != 0 && !(self.watches.is_empty() && self.persistent_watches.is_empty()) {
-            // Reset the event counts, because a persistent watch gets no events for the changes that happen while the client is
-            // disconnected.
-            self.persistent_watches.values_mut().for_each(|watch| *watch = PersistentWatch::default());
+        if self.session.id != 0 && !(self.watches.is_empty() && self.persistent_watches.is_empty())
+        {
+            // Reset the event counts, because a persistent watch gets no events for the changes
+            // that happen while the client is disconnected.
+            self.persistent_watches
+                .values_mut()
+                .for_each(|watch| *watch = PersistentWatch::default());
             let one_time_watches = self.watches.keys().map(String::as_bytes).collect();
             let persistent_watches = self.persistent_watches.keys().map(String::as_bytes).collect();
-            let (code, list_count) =
-                if self.persistent_watches.is_empty() { (op::SET_WATCHES, 3) } else { (op::SET_WATCHES2, 5) };
+            let (code, list_count) = if self.persistent_watches.is_empty() {
+                (op::SET_WATCHES, 3)
+            } else {
+                (op::SET_WATCHES2, 5)
+            };
             let path_lists = [one_time_watches, vec![], vec![], persistent_watches, vec![]];
             let record = self.session.encode_set_watches(&path_lists[..list_count]);
             self.session.send(now, &mut out, code, &record, Request::SetWatches);
@@ -189,8 +206,12 @@ impl Client {
                 let path = self.rng.pick(&self.ephemerals).clone();
                 (op::GET_DATA, read_record(path.as_bytes(), false), Request::GetEphemeral(path))
             }
-            40..47 => (op::ADD_WATCH, path_and_int_record(path.as_bytes(), 0), Request::AddWatch(path)),
-            47..70 => (op::SET_DATA, set_data_record(path.as_bytes(), b"v", -1), Request::Set(path)),
+            40..47 => {
+                (op::ADD_WATCH, path_and_int_record(path.as_bytes(), 0), Request::AddWatch(path))
+            }
+            47..70 => {
+                (op::SET_DATA, set_data_record(path.as_bytes(), b"v", -1), Request::Set(path))
+            }
             70..90 => {
                 // The paths that all clients share (`/r...`) are never ephemeral.
                 let prefix = if self.rng.chance(0.5) { "/e" } else { "/p" };
@@ -244,7 +265,9 @@ impl Client {
 
     /// Replaces `Cutoff::NextResponse` with `cutoff` in all creates with an unknown outcome.
     fn set_cutoff(&mut self, cutoff: Cutoff) {
-        for create in self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse) {
+        for create in
+            self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse)
+        {
             create.cutoff = cutoff;
         }
     }
@@ -262,19 +285,32 @@ impl Client {
     fn on_event(&mut self, zxid: i64, path: &str) -> Result<()> {
         if let Some(watch) = self.persistent_watches.get_mut(path).filter(|_| zxid != -1) {
             let previous_zxid = std::mem::replace(&mut watch.last_event_zxid, zxid);
-            ensure!(zxid > previous_zxid, "26: an event of {path} at {zxid} follows one at {previous_zxid}");
+            ensure!(
+                zxid > previous_zxid,
+                "26: an event of {path} at {zxid} follows one at {previous_zxid}"
+            );
             watch.event_count += 1;
         }
         match self.watches.remove(path) {
             Some(watch_zxid) if zxid != -1 && zxid <= watch_zxid => {
-                bail!("26: an event of {path} at {zxid} is not newer than the watch at {watch_zxid}")
+                bail!(
+                    "26: an event of {path} at {zxid} is not newer than the watch at {watch_zxid}"
+                )
             }
-            None if !self.persistent_watches.contains_key(path) => bail!("26: an event of the unwatched path {path}"),
+            None if !self.persistent_watches.contains_key(path) => {
+                bail!("26: an event of the unwatched path {path}")
+            }
             _ => Ok(()),
         }
     }
 
-    fn on_response(&mut self, request: Request, zxid: i64, err: i32, mut reader: Reader<'_>) -> Result<()> {
+    fn on_response(
+        &mut self,
+        request: Request,
+        zxid: i64,
+        err: i32,
+        mut reader: Reader<'_>,
+    ) -> Result<()> {
         if zxid > 0 {
             self.set_cutoff(Cutoff::Zxid(zxid));
         }
@@ -288,7 +324,10 @@ impl Client {
                 bail!("23: the session is live, but a read of its ephemeral {path} returned {err}");
             }
             Request::Sync(acked_zxid) if zxid < acked_zxid => {
-                bail!("12: a sync returned zxid {zxid}, but {acked_zxid} was acknowledged before it was sent");
+                bail!(
+                    "12: a sync returned zxid {zxid}, but {acked_zxid} was acknowledged before it \
+                     was sent"
+                );
             }
             Request::Set(path) if err == code::OK => {
                 self.last_write_zxid = zxid;
@@ -313,8 +352,11 @@ impl Client {
         let mzxid = stat.mzxid;
         let version = stat.version;
         self.check_mzxid(&path, mzxid, false)?;
-        if let Some(watch_zxid) = self.watches.get(&path).filter(|&&watch_zxid| mzxid > watch_zxid) {
-            bail!("26: {path} shows zxid {mzxid} before its event; the watch was set at {watch_zxid}");
+        if let Some(watch_zxid) = self.watches.get(&path).filter(|&&watch_zxid| mzxid > watch_zxid)
+        {
+            bail!(
+                "26: {path} shows zxid {mzxid} before its event; the watch was set at {watch_zxid}"
+            );
         }
         if let Some(persistent_watch) = self.persistent_watches.get_mut(&path) {
             let event_count = std::mem::take(&mut persistent_watch.event_count);
@@ -322,7 +364,8 @@ impl Client {
                 && version - last_version != event_count
             {
                 bail!(
-                    "26: {path} went from version {last_version} to {version}, but its watch got {event_count} events"
+                    "26: {path} went from version {last_version} to {version}, but its watch got \
+                     {event_count} events"
                 );
             }
         }

@@ -1,5 +1,5 @@
-//! The oracle for ZooKeeper sessions in a cluster (invariants 22 to 25). It tracks which sessions are alive, when
-//! servers received their heartbeats, and which nodes are partitioned.
+//! The oracle for ZooKeeper sessions in a cluster (invariants 22 to 25). It tracks which sessions
+//! are alive, when servers received their heartbeats, and which nodes are partitioned.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,17 @@ use crate::machine::{Machine, Machines};
 use crate::net::VirtualNet;
 use crate::oracles::Oracles;
 
-/// How late a session may expire in the absence of faults. This covers a round of heartbeats and a commit.
+/// How late a session may expire in the absence of faults. This covers a round of heartbeats and a
+/// commit.
 const EXPIRY_TOLERANCE: Nanos = Nanos(1_000_000_000);
 /// The time within which a proposal is applied if there are no faults.
 const COMMIT_DELAY_MAX: Nanos = Nanos(300_000_000);
-/// After a pause, a node may respond to queued requests for this long before it notices a partition.
+/// After a pause, a node may respond to queued requests for this long before it notices a
+/// partition.
 const RESUME_GRACE: Nanos = Nanos(200_000_000);
 
-/// A heartbeat of a session: `node` received bytes from the session while its link to `leader` was healthy.
+/// A heartbeat of a session: `node` received bytes from the session while its link to `leader` was
+/// healthy.
 #[derive(Clone, Copy)]
 struct Heartbeat {
     time: Nanos,
@@ -31,7 +34,8 @@ struct Heartbeat {
 
 #[derive(Default)]
 struct SessionRecord {
-    /// Whether the session has been seen in a node's state, so that its absence from a later state means that it has ended.
+    /// Whether the session has been seen in a node's state, so that its absence from a later state
+    /// means that it has ended.
     is_confirmed: bool,
     /// Whether the client has sent a request to close the session.
     is_closing: bool,
@@ -40,8 +44,8 @@ struct SessionRecord {
     /// When any server last received bytes from the session.
     last_contact: Nanos,
     heartbeats: Vec<Heartbeat>,
-    /// The cluster time of the session's last handshake in the log. It can be much later than `handshake_at`, because a
-    /// partitioned server may have delayed the handshake (seed 70).
+    /// The cluster time of the session's last handshake in the log. It can be much later than
+    /// `handshake_at`, because a partitioned server may have delayed the handshake (seed 70).
     logged_handshake: Option<Nanos>,
 }
 
@@ -100,8 +104,8 @@ impl SessionOracle {
         }
     }
 
-    /// Records that `node` has received bytes from this session. `is_current_conn` is true if the bytes arrived on the
-    /// session's current connection.
+    /// Records that `node` has received bytes from this session. `is_current_conn` is true if the
+    /// bytes arrived on the session's current connection.
     pub fn on_contact(
         &mut self,
         id: u64,
@@ -114,11 +118,14 @@ impl SessionOracle {
         let Some(record) = self.sessions.get_mut(&id) else { return };
         record.last_contact = now;
         let process = machines[node].process.as_ref();
-        let Some(process) = process.filter(|process| is_current_conn && process.is_serving) else { return };
+        let Some(process) = process.filter(|process| is_current_conn && process.is_serving) else {
+            return;
+        };
         let replica = process.replica();
         let (Some(leader), epoch) = (replica.leader(), replica.promised()) else { return };
         let is_connected = leader == node || process.core.peers.is_link_up(leader);
-        let is_slow = |id: NodeId| machines[id].slowdown_factor > 1 || machines[id].paused_until > now;
+        let is_slow =
+            |id: NodeId| machines[id].slowdown_factor > 1 || machines[id].paused_until > now;
         if is_connected && !is_slow(node) && !is_slow(leader) && !net.is_blocked(node, leader) {
             let disturbances = (net.disturbances(node), net.disturbances(leader));
             record.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
@@ -132,8 +139,8 @@ impl SessionOracle {
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
-    /// Checks a node after its turn. `stable_since` is the time of the last disturbance, or `None` during the fault
-    /// phase.
+    /// Checks a node after its turn. `stable_since` is the time of the last disturbance, or `None`
+    /// during the fault phase.
     pub fn check_node(
         &mut self,
         machine: &Machine,
@@ -158,14 +165,16 @@ impl SessionOracle {
             let last_index = apply.applied().next();
             self.zxid = tree.zxid();
             self.index = apply.applied();
-            let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
+            let ended_sessions: Vec<u64> =
+                self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
             for id in ended_sessions {
                 let record = self.sessions.remove(&id).expect("just listed");
                 self.end_zxids.insert(id, tree.zxid() as i64);
                 self.expired_count += u64::from(!record.is_closing);
                 if record.is_confirmed && !record.is_closing {
-                    let epochs =
-                        (first_index.0..=last_index.0).filter_map(|index| oracles.epoch(Index(index))).collect();
+                    let epochs = (first_index.0..=last_index.0)
+                        .filter_map(|index| oracles.epoch(Index(index)))
+                        .collect();
                     self.check_not_early(id, &record, epochs, now, net)?;
                 }
             }
@@ -175,7 +184,9 @@ impl SessionOracle {
             Some(stable_since) if replica.leader_epoch().is_some() => {
                 for (&id, record) in &mut self.sessions {
                     let logged_handshake = tree.last_handshake(id);
-                    if std::mem::replace(&mut record.logged_handshake, logged_handshake) != logged_handshake {
+                    if std::mem::replace(&mut record.logged_handshake, logged_handshake)
+                        != logged_handshake
+                    {
                         record.last_contact = now;
                     }
                 }
@@ -185,8 +196,8 @@ impl SessionOracle {
         }
     }
 
-    /// Invariant 24: a session does not expire within one timeout of the start of the leader's epoch, of its last handshake, or
-    /// of its last heartbeat.
+    /// Invariant 24: a session does not expire within one timeout of the start of the leader's
+    /// epoch, of its last handshake, or of its last heartbeat.
     fn check_not_early(
         &self,
         id: u64,
@@ -200,9 +211,13 @@ impl SessionOracle {
         let early_error = |event: &str, since: Nanos| {
             let elapsed = now.since(since).as_millis();
             let timeout_ms = self.timeout.as_millis();
-            Err(anyhow!("24: session {id:x} with a timeout of {timeout_ms} ms expired {elapsed} ms after {event}"))
+            Err(anyhow!(
+                "24: session {id:x} with a timeout of {timeout_ms} ms expired {elapsed} ms after \
+                 {event}"
+            ))
         };
-        if let Some((leader, since)) = leaderships.into_iter().flatten().min_by_key(|leadership| leadership.1)
+        if let Some((leader, since)) =
+            leaderships.into_iter().flatten().min_by_key(|leadership| leadership.1)
             && now.since(since) < self.min_timeout
         {
             return early_error(&format!("node {leader} became the leader"), since);
@@ -213,19 +228,22 @@ impl SessionOracle {
         let was_delivered = |heartbeat: &&Heartbeat| {
             let elapsed = now.since(heartbeat.time);
             epochs.iter().all(|epoch| *epoch == heartbeat.epoch)
-                && (net.disturbances(heartbeat.node), net.disturbances(heartbeat.leader)) == heartbeat.disturbances
+                && (net.disturbances(heartbeat.node), net.disturbances(heartbeat.leader))
+                    == heartbeat.disturbances
                 && elapsed < self.min_timeout
                 && elapsed > self.max_heartbeat_delay.plus(COMMIT_DELAY_MAX)
         };
         match record.heartbeats.iter().rev().find(was_delivered) {
-            Some(&Heartbeat { node, leader, time, .. }) => {
-                early_error(&format!("its heartbeat at node {node}, which was connected to leader {leader}"), time)
-            }
+            Some(&Heartbeat { node, leader, time, .. }) => early_error(
+                &format!("its heartbeat at node {node}, which was connected to leader {leader}"),
+                time,
+            ),
             None => Ok(()),
         }
     }
 
-    /// Invariant 24: without faults, a silent session expires at most `EXPIRY_TOLERANCE` after its timeout.
+    /// Invariant 24: without faults, a silent session expires at most `EXPIRY_TOLERANCE` after its
+    /// timeout.
     fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<()> {
         let Some(&(leader, since)) = self.leaderships.get(&epoch) else { return Ok(()) };
         let earliest_start = since.max(stable_since).max(self.log_full_at);
@@ -235,8 +253,8 @@ impl SessionOracle {
         match self.sessions.iter().find(|(_, record)| record.is_confirmed && is_overdue(record)) {
             None => Ok(()),
             Some((id, record)) => Err(anyhow!(
-                "24: session {id:x} with a timeout of {} ms still exists {} ms after its last heartbeat, \
-                 {} ms into the epoch of node {leader}",
+                "24: session {id:x} with a timeout of {} ms still exists {} ms after its last \
+                 heartbeat, {} ms into the epoch of node {leader}",
                 self.timeout.as_millis(),
                 now.since(record.last_contact).as_millis(),
                 now.since(since).as_millis()
@@ -255,7 +273,8 @@ impl SessionOracle {
             let mut next_position = 0;
             while let Some(&current) = reachable_nodes.get(next_position) {
                 next_position += 1;
-                let is_linked = |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
+                let is_linked =
+                    |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
                 let neighbours: Vec<NodeId> = (1..=voter_count)
                     .map(NodeId)
                     .filter(|other| !reachable_nodes.contains(other) && is_linked(other))
@@ -270,15 +289,22 @@ impl SessionOracle {
         }
     }
 
-    /// Invariant 25: a node that has had time to notice that it cannot reach a majority sends nothing to clients.
+    /// Invariant 25: a node that has had time to notice that it cannot reach a majority sends
+    /// nothing to clients.
     pub fn check_silent_if_isolated(&self, machine: &Machine, now: Nanos) -> Result<()> {
         let Some(&since) = self.isolated_since.get(&machine.id) else { return Ok(()) };
         let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
         let running_time = now.since(since.max(machine.paused_until));
-        if machine.slowdown_factor == 1 && now.since(since) > detection_delay && running_time > RESUME_GRACE {
+        if machine.slowdown_factor == 1
+            && now.since(since) > detection_delay
+            && running_time > RESUME_GRACE
+        {
             let node = machine.id;
             let elapsed_ms = now.since(since).as_millis();
-            bail!("25: node {node} has been partitioned for {elapsed_ms} ms, but still responds to clients");
+            bail!(
+                "25: node {node} has been partitioned for {elapsed_ms} ms, but still responds to \
+                 clients"
+            );
         }
         Ok(())
     }

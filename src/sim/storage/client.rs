@@ -26,12 +26,14 @@ pub fn key_bytes(key: u16) -> Vec<u8> {
 }
 
 impl Script<'_> {
-    /// Proposes a command, and waits until the leader has applied it. Repeats it if that node restarts.
+    /// Proposes a command, and waits until the leader has applied it. Repeats it if that node
+    /// restarts.
     pub fn submit(&mut self, realm: RealmId, kind: u8, payload: &[u8]) -> Result<()> {
         let session = if realm == RealmId::Tree { SESSION } else { 0 };
         loop {
             let node = self.leader()?;
-            let process = self.world.machines[node].process.as_mut().expect("the leader is running");
+            let process =
+                self.world.machines[node].process.as_mut().expect("the leader is running");
             let origin = process.in_flight[0].origin;
             let sequence = process.in_flight[0].next_sequence;
             let mut commands = Vec::new();
@@ -45,9 +47,12 @@ impl Script<'_> {
                 commands,
             }));
             self.world.wake(node, Nanos(0));
-            let is_applied =
-                |process: &Process| process.core.apply.machine().core().applied_sequence(origin) >= sequence;
-            self.wait("44: a write is applied", |world| world.machines[node].process.as_ref().is_none_or(is_applied))?;
+            let is_applied = |process: &Process| {
+                process.core.apply.machine().core().applied_sequence(origin) >= sequence
+            };
+            self.wait("44: a write is applied", |world| {
+                world.machines[node].process.as_ref().is_none_or(is_applied)
+            })?;
             if self.world.machines[node].process.is_some() {
                 return Ok(());
             }
@@ -65,20 +70,34 @@ impl Script<'_> {
 
     pub fn put_value(&mut self, key: u16, byte: u8) -> Result<()> {
         self.values.insert(key, byte);
-        self.write(Op::Put(Put { key: key_bytes(key), value: vec![byte; self.value_bytes as usize], ..Put::default() }))
+        self.write(Op::Put(Put {
+            key: key_bytes(key),
+            value: vec![byte; self.value_bytes as usize],
+            ..Put::default()
+        }))
     }
 
     pub fn delete(&mut self, keys: std::ops::Range<u16>) -> Result<()> {
         self.values.retain(|key, _| !keys.contains(key));
-        self.write(Op::Delete(Delete { key: key_bytes(keys.start), end: key_bytes(keys.end), ..Delete::default() }))
+        self.write(Op::Delete(Delete {
+            key: key_bytes(keys.start),
+            end: key_bytes(keys.end),
+            ..Delete::default()
+        }))
     }
 
     pub fn fill_and_delete_consul_keys(&mut self) -> Result<()> {
-        for (verb, value) in [(Verb::Set, vec![1; self.value_bytes as usize]), (Verb::Delete, Vec::new())] {
+        for (verb, value) in
+            [(Verb::Set, vec![1; self.value_bytes as usize]), (Verb::Delete, Vec::new())]
+        {
             for key in 0..self.key_count {
                 let mut payload = vec![0, 0]; // No flags, and no caller.
-                catalog::ops::Op::Key(verb, &key_bytes(key), Entry { value: &value, ..Entry::default() })
-                    .write(&mut payload);
+                catalog::ops::Op::Key(
+                    verb,
+                    &key_bytes(key),
+                    Entry { value: &value, ..Entry::default() },
+                )
+                .write(&mut payload);
                 self.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)?;
             }
         }
@@ -90,7 +109,11 @@ impl Script<'_> {
         const LIMIT_BYTES: usize = 256 << 10;
         const KEY_BYTES: usize = 4_000;
         let node = self.leader()?;
-        let edges = &mut self.world.machines[node].process.as_mut().expect("the leader is running").real_edges;
+        let edges = &mut self.world.machines[node]
+            .process
+            .as_mut()
+            .expect("the leader is running")
+            .real_edges;
         let account = Arc::new(MemoryAccount::new(LIMIT_BYTES, edges.len()));
         edges.iter_mut().enumerate().for_each(|(id, edge)| edge.set_account(account.clone(), id));
         // The network does not know these connections, and drops their responses.
@@ -103,34 +126,54 @@ impl Script<'_> {
                 &Hello { session: 0, ttl_ms: 0, last_seen_revision: 0 }.encode(),
             );
             for id in 1..=4 {
-                let query = HistoryQuery { key: vec![self.rng.next_u64() as u8; KEY_BYTES], ..HistoryQuery::default() };
+                let query = HistoryQuery {
+                    key: vec![self.rng.next_u64() as u8; KEY_BYTES],
+                    ..HistoryQuery::default()
+                };
                 put_frame(&mut bytes, RequestKind::Watch as u8, id, &query.encode());
             }
-            for event in
-                [OwnedNetEvent::Accepted { conn, from: address(caller_id(0)) }, OwnedNetEvent::Bytes { conn, bytes }]
-            {
+            for event in [
+                OwnedNetEvent::Accepted { conn, from: address(caller_id(0)) },
+                OwnedNetEvent::Bytes { conn, bytes },
+            ] {
                 self.world.deliver(node, IoEvent::Net(event));
             }
             self.sleep(2)?;
         }
         self.sleep(200)?;
-        let count: u64 = self.process(node).real_edges.iter().map(|edge| edge.counters().native_watches.read()).sum();
-        ensure!((1..=LIMIT_BYTES / KEY_BYTES).contains(&(count as usize)), "46: node {node} has {count} large watches");
+        let count: u64 = self
+            .process(node)
+            .real_edges
+            .iter()
+            .map(|edge| edge.counters().native_watches.read())
+            .sum();
+        ensure!(
+            (1..=LIMIT_BYTES / KEY_BYTES).contains(&(count as usize)),
+            "46: node {node} has {count} large watches"
+        );
         Ok(())
     }
 
-    /// Reads a key with blocking calls, as a long range does. Returns the status and the body of the reply.
+    /// Reads a key with blocking calls, as a long range does. Returns the status and the body of
+    /// the reply.
     pub fn read(&mut self, node: NodeId, key: u16, revision: u64) -> Result<(Status, Vec<u8>)> {
-        let query = Query::Range(Range { key: key_bytes(key), revision, ..Range::default() }).encode();
+        let query =
+            Query::Range(Range { key: key_bytes(key), revision, ..Range::default() }).encode();
         let mut reply = Vec::new();
         for _ in 0..1_000 {
             let Some(process) = &self.world.machines[node].process else {
                 bail!("44: a read of key {key} stopped node {node}")
             };
             let mut budget = QueryBudget { visits: usize::MAX, resume: None };
-            if process.core.apply.machine().try_read_step(RealmId::Kv as u8, &query, &mut budget, &mut reply).is_some()
+            if process
+                .core
+                .apply
+                .machine()
+                .try_read_step(RealmId::Kv as u8, &query, &mut budget, &mut reply)
+                .is_some()
             {
-                let Reply { status, body, .. } = Reply::decode(&mut &reply[..]).expect("the reply is complete");
+                let Reply { status, body, .. } =
+                    Reply::decode(&mut &reply[..]).expect("the reply is complete");
                 return Ok((status, body.into()));
             }
             self.sleep(10)?;
@@ -139,12 +182,17 @@ impl Script<'_> {
     }
 
     pub fn await_applied(&mut self) -> Result<()> {
-        self.submit(RealmId::Kv, ops::SET_BUDGET, &quorate_realms::kv::BUDGET_DEFAULT.to_le_bytes())?; // This changes nothing.
+        self.submit(
+            RealmId::Kv,
+            ops::SET_BUDGET,
+            &quorate_realms::kv::BUDGET_DEFAULT.to_le_bytes(),
+        )?; // This changes nothing.
         let index = self.world.oracles.commit_index();
         self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
     }
 
-    /// Invariants 44 and 45: each member returns the value of each key, and an error for `lost_key`.
+    /// Invariants 44 and 45: each member returns the value of each key, and an error for
+    /// `lost_key`.
     pub fn check_keys(&mut self, lost_key: Option<u16>) -> Result<()> {
         self.await_applied()?;
         for node in self.world.machines.members() {
@@ -155,7 +203,10 @@ impl Script<'_> {
                     true => status == Status::Lost,
                     false => body.windows(record.len()).any(|bytes| bytes == record),
                 };
-                ensure!(is_correct, "45: node {node} has a wrong reply for key {key}, with the status {status:?}");
+                ensure!(
+                    is_correct,
+                    "45: node {node} has a wrong reply for key {key}, with the status {status:?}"
+                );
             }
             let count = self.process(node).core.apply.machine().kv().counts().0;
             ensure!(

@@ -17,10 +17,16 @@ use crate::machine::{CLUSTER, Process};
 
 const KEYS_TABLE: [u8; 2] = [RealmId::Kv as u8, 0];
 
-/// Damages the first copy of a checkpoint's index, and the leaves and history blocks for which `is_hit` returns true.
-pub fn damage_checkpoint(disk: &mut VirtualDisk, root_file: File, mut is_hit: impl FnMut(&IndexedLeaf) -> bool) {
+/// Damages the first copy of a checkpoint's index, and the leaves and history blocks for which
+/// `is_hit` returns true.
+pub fn damage_checkpoint(
+    disk: &mut VirtualDisk,
+    root_file: File,
+    mut is_hit: impl FnMut(&IndexedLeaf) -> bool,
+) {
     let bytes = &disk.contents()[&root_file];
-    let Some((_, root)) = bytes.chunks((bytes.len() / 2).max(1)).find_map(|half| Root::decode_half(CLUSTER, half))
+    let Some((_, root)) =
+        bytes.chunks((bytes.len() / 2).max(1)).find_map(|half| Root::decode_half(CLUSTER, half))
     else {
         return;
     };
@@ -28,15 +34,18 @@ pub fn damage_checkpoint(disk: &mut VirtualDisk, root_file: File, mut is_hit: im
     let mut offsets = Vec::new();
     while scan.step(|leaf, _| offsets.extend(is_hit(leaf).then(|| leaf.offset()))) == Ok(false) {
         while let Some(read) = scan.next_read() {
-            let read_intact = |file, offset, buf: &mut [u8]| disk.extent_store.read_intact(file, offset, buf);
+            let read_intact =
+                |file, offset, buf: &mut [u8]| disk.extent_store.read_intact(file, offset, buf);
             let bytes = quorate_storage::read_blocking(&root, read.offset, read.len, read_intact);
             scan.on_read(&read, &bytes).expect("the extents are intact");
             offsets.push(read.offset);
         }
     }
     for offset in offsets {
-        let (file, start) =
-            locate(root.extent(offset / root.extent_bytes).expect("it is in use").slot, root.extent_bytes);
+        let (file, start) = locate(
+            root.extent(offset / root.extent_bytes).expect("it is in use").slot,
+            root.extent_bytes,
+        );
         let position = start + offset % root.extent_bytes;
         if disk.extent_store.damaged_bytes().insert((file, position)) {
             disk.flip_bit(file, position, 0);
@@ -55,23 +64,24 @@ impl Script<'_> {
         let index = self.world.oracles.commit_index();
         let is_recycled = |process: &Process| process.replica().durable_base() >= index;
         for _ in 0..50 {
-            let nodes = self
-                .world
-                .machines
-                .ids_where(|machine| machine.process.as_ref().is_some_and(|process| !is_recycled(process)));
+            let nodes = self.world.machines.ids_where(|machine| {
+                machine.process.as_ref().is_some_and(|process| !is_recycled(process))
+            });
             if nodes.is_empty() {
                 break;
             }
             nodes.into_iter().for_each(|node| self.world.defragment(node));
             if self.world.machines.members().len() < self.world.swarm.voter_count.into() {
-                (0..40).try_for_each(|_| self.await_applied())?; // The others retain some log for an absent member.
+                // The others retain some log for an absent member.
+                (0..40).try_for_each(|_| self.await_applied())?;
             }
             self.sleep(500)?;
         }
         self.await_all("47: the logs are recycled", is_recycled)
     }
 
-    /// Damages all checkpoints of all members. If `stops` is set, they are down meanwhile, and their root files are damaged too.
+    /// Damages all checkpoints of all members. If `stops` is set, they are down meanwhile, and
+    /// their root files are damaged too.
     fn damage(&mut self, stops: bool, mut is_hit: impl FnMut(NodeId, &IndexedLeaf) -> bool) {
         for node in self.world.machines.members() {
             if stops {
@@ -88,7 +98,8 @@ impl Script<'_> {
         }
     }
 
-    /// Damages random leaves, but spares each record on one member. The small tables have a copy in the index, and are not spared.
+    /// Damages random leaves, but spares each record on one member. The small tables have a copy in
+    /// the index, and are not spared.
     fn damage_randomly(&mut self, stops: bool) {
         let members = self.world.machines.members();
         let has_leaf_per_key = self.has_leaf_per_key();
@@ -96,14 +107,16 @@ impl Script<'_> {
         let voter_count = self.world.swarm.voter_count;
         let key_chance = if has_leaf_per_key { 8.0 / f64::from(self.key_count) } else { 0.5 };
         self.damage(stops, |node, leaf| {
-            // Damage may stay unnoticed until a later episode, so each record is always spared on the same member.
+            // Damage may stay unnoticed until a later episode, so each record is always spared on
+            // the same member.
             let may_damage = |key| {
                 let spared_node = NodeId((hash64(key) % u64::from(voter_count)) as u8 + 1);
                 spared_node != node && members.contains(&spared_node)
             };
             match leaf.leaf_request().id {
                 KEYS_TABLE => {
-                    may_damage(if has_leaf_per_key { leaf.first_key() } else { &[] }) && rng.chance(key_chance)
+                    may_damage(if has_leaf_per_key { leaf.first_key() } else { &[] })
+                        && rng.chance(key_chance)
                 }
                 _ if leaf.first_history_entry().is_some() => stops && may_damage(leaf.first_key()),
                 [realm, _] => realm <= RealmId::Kv as u8 && rng.chance(0.5),
@@ -127,7 +140,8 @@ impl Script<'_> {
             .sum()
     }
 
-    /// Invariant 44: the members repair each other without a restart, and without fetching a checkpoint.
+    /// Invariant 44: the members repair each other without a restart, and without fetching a
+    /// checkpoint.
     pub(super) fn damage_all_members(&mut self, stops: bool) -> Result<()> {
         self.recycle_logs()?;
         self.damage_randomly(stops);
@@ -136,7 +150,10 @@ impl Script<'_> {
         let received_bytes = self.received_bytes();
         self.check_keys(None)?;
         ensure!(self.world.stats.halts == halts, "44: damage has restarted a node");
-        ensure!(stops || self.received_bytes() == received_bytes, "44: damage has made a node fetch a checkpoint");
+        ensure!(
+            stops || self.received_bytes() == received_bytes,
+            "44: damage has made a node fetch a checkpoint"
+        );
         self.await_repairs()
     }
 
@@ -159,8 +176,8 @@ impl Script<'_> {
         self.await_repairs()
     }
 
-    /// Invariant 47: a member fetches the whole state if it has no room for the garbage that a delta leaves. It takes the
-    /// delta after all if the whole state does not fit.
+    /// Invariant 47: a member fetches the whole state if it has no room for the garbage that a
+    /// delta leaves. It takes the delta after all if the whole state does not fit.
     pub(super) fn transfer_to_tight_disk(&mut self, is_large: bool) -> Result<()> {
         self.fill()?;
         self.recycle_logs()?;
@@ -178,7 +195,10 @@ impl Script<'_> {
         self.world.machines[node].page_limit = None;
         // A small delta is complete before its first extents are durable.
         let is_whole = self.received_bytes() >= self.value_bytes * u64::from(self.key_count);
-        ensure!(is_whole || !is_large || !fits_whole, "47: node {node} has added a delta to a checkpoint at its limit");
+        ensure!(
+            is_whole || !is_large || !fits_whole,
+            "47: node {node} has added a delta to a checkpoint at its limit"
+        );
         self.check_keys(None)
     }
 
@@ -187,7 +207,9 @@ impl Script<'_> {
         let key = self.random_key();
         self.put(key)?;
         self.recycle_logs()?;
-        self.damage(true, |_, leaf| leaf.leaf_request().id == KEYS_TABLE && leaf.first_key() == key_bytes(key));
+        self.damage(true, |_, leaf| {
+            leaf.leaf_request().id == KEYS_TABLE && leaf.first_key() == key_bytes(key)
+        });
         self.check_keys(Some(key))?;
         self.await_all("45: the loss is reported", |process| lost_count(process) == 1)?;
         self.put(key)?; // The leader must reject this.
@@ -202,14 +224,18 @@ impl Script<'_> {
         self.recycle_logs()?;
         let leader = self.leader()?;
         let kv = self.process(leader).core.apply.machine().kv();
-        let old_revision = Some(kv.revision() - 1).filter(|revision| *revision >= kv.compact_revision());
+        let old_revision =
+            Some(kv.revision() - 1).filter(|revision| *revision >= kv.compact_revision());
         self.damage(true, |_, leaf| leaf.first_history_entry().is_some());
         self.await_all("45: the loss is reported", |process| lost_count(process) == 1)?;
         self.put(0)?;
         self.delete(1..3)?;
         self.check_keys(None)?;
         if let Some(revision) = old_revision {
-            ensure!(self.read(leader, 0, revision)?.0 == Status::Lost, "45: a lost version is readable");
+            ensure!(
+                self.read(leader, 0, revision)?.0 == Status::Lost,
+                "45: a lost version is readable"
+            );
         }
         self.drop_losses()
     }
@@ -217,7 +243,8 @@ impl Script<'_> {
     fn drop_losses(&mut self) -> Result<()> {
         let leader = self.leader()?;
         let process = self.world.machines[leader].process.as_mut().expect("the leader is running");
-        let LossReport { losses, blocked_command } = process.core.order.status(Nanos(0)).loss_report;
+        let LossReport { losses, blocked_command } =
+            process.core.order.status(Nanos(0)).loss_report;
         let ranges = losses.into_iter().map(|loss| loss.range).collect();
         process.admin.requests.send((u64::MAX, AdminRequest::Drop(ranges, blocked_command)));
         self.world.wake(leader, Nanos(0));

@@ -1,5 +1,6 @@
-//! Worlds that check the work of each command (`--long-commands`). The script fills one realm with far more records than
-//! `--max-atomic-records`, and then sends the commands that affect all of them.
+//! Worlds that check the work of each command (`--long-commands`). The script fills one realm with
+//! far more records than `--max-atomic-records`, and then sends the commands that affect all of
+//! them.
 
 use anyhow::{Result, ensure};
 use quorate_base::{NodeId, Rng, work};
@@ -32,17 +33,27 @@ fn group_keys(group: u32) -> impl Iterator<Item = Vec<u8>> {
 impl World {
     pub fn with_work_limit(seed: u64) -> World {
         let mut swarm = World::with_storage_limits(seed).swarm;
-        swarm.work_limits = Some(WorkLimits { atomic_records_max: ATOMIC_RECORDS_MAX, ..WorkLimits::default() });
-        swarm.checkpoints = CheckpointLimits::default(); // With evicted leaves, a turn may end before it has done its work.
+        swarm.work_limits =
+            Some(WorkLimits { atomic_records_max: ATOMIC_RECORDS_MAX, ..WorkLimits::default() });
+        // With evicted leaves, a turn may end before it has done its work.
+        swarm.checkpoints = CheckpointLimits::default();
         World::from_swarm(seed, swarm, Rng::new(seed))
     }
 
     /// Invariant 48: under a limit, the work of a command does not depend on the size of the state.
     pub(crate) fn check_command_work(&mut self, node: NodeId) {
-        let (Some(limits), Some(process)) = (self.swarm.work_limits, &self.machines[node].process) else { return };
-        self.stats.tombstones = self.stats.tombstones.max(process.core.apply.machine().kv().tombstone_count() as u64);
-        if limits.atomic_records_max > 0 && process.core.apply.longest_command_work() > COMMAND_WORK_MAX {
-            self.fail(format!("48: a command on node {node} takes more than {COMMAND_WORK_MAX} units of work"));
+        let (Some(limits), Some(process)) = (self.swarm.work_limits, &self.machines[node].process)
+        else {
+            return;
+        };
+        self.stats.tombstones =
+            self.stats.tombstones.max(process.core.apply.machine().kv().tombstone_count() as u64);
+        if limits.atomic_records_max > 0
+            && process.core.apply.longest_command_work() > COMMAND_WORK_MAX
+        {
+            self.fail(format!(
+                "48: a command on node {node} takes more than {COMMAND_WORK_MAX} units of work"
+            ));
         }
     }
 }
@@ -63,20 +74,35 @@ impl Script<'_> {
     fn check_state_size(&mut self, record_count: u32) -> Result<()> {
         let leader = self.leader()?;
         let bytes = self.process(leader).core.apply.machine().resident_bytes();
-        ensure!(bytes > 30 * u64::from(record_count), "48: the script has written only {bytes} bytes");
+        ensure!(
+            bytes > 30 * u64::from(record_count),
+            "48: the script has written only {bytes} bytes"
+        );
         Ok(())
     }
 
     fn send_kv_commands(&mut self) -> Result<()> {
         self.write(Op::Grant(Grant { lease: 1, ttl_s: 1_000 }))?;
-        for (group, lease) in [0, 1].into_iter().flat_map(|lease| (0..GROUP_COUNT).map(move |group| (group, lease))) {
-            let ops = group_keys(group).map(|key| Op::Put(Put { key, lease, ..Put::default() })).collect();
+        for (group, lease) in
+            [0, 1].into_iter().flat_map(|lease| (0..GROUP_COUNT).map(move |group| (group, lease)))
+        {
+            let ops = group_keys(group)
+                .map(|key| Op::Put(Put { key, lease, ..Put::default() }))
+                .collect();
             self.submit(RealmId::Kv, ops::WRITE, &Write { ops }.encode())?;
         }
         self.check_state_size(GROUP_COUNT * GROUP_RECORDS)?;
-        let txn = |compares, then| Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] });
-        let read = Range { key: vec![0], end: vec![0], limit: 1, sort: Sort::Mod, ..Range::default() };
-        let compare = Compare { key: vec![0], end: vec![0], op: CompareOp::Greater, target: Target::Version(0) };
+        let txn = |compares, then| {
+            Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise: Vec::new() }] })
+        };
+        let read =
+            Range { key: vec![0], end: vec![0], limit: 1, sort: Sort::Mod, ..Range::default() };
+        let compare = Compare {
+            key: vec![0],
+            end: vec![0],
+            op: CompareOp::Greater,
+            target: Target::Version(0),
+        };
         self.write(txn(Vec::new(), vec![Step::Range(read)]))?;
         self.write(txn(vec![compare; 100], Vec::new()))?;
         self.write(Op::Revoke { lease: 1 })?;
@@ -85,7 +111,8 @@ impl Script<'_> {
             let width = *self.rng.pick(&[1, 3, 100]);
             let deletions = (0..count).map(|_| {
                 let first = self.rng.below(GROUP_COUNT.into());
-                let [key, end] = [first, first + width].map(|group| format!("/d/{group:03}").into());
+                let [key, end] =
+                    [first, first + width].map(|group| format!("/d/{group:03}").into());
                 Step::Delete(Delete { key, end, flags: 0 })
             });
             let deletions = deletions.collect();
@@ -93,15 +120,23 @@ impl Script<'_> {
         }
         self.put(0)?;
         let leader = self.leader()?;
-        self.write(Op::Compact { revision: self.process(leader).core.apply.machine().kv().revision() })?;
+        self.write(Op::Compact {
+            revision: self.process(leader).core.apply.machine().kv().revision(),
+        })?;
         self.await_all("48: the tombstones are removed", |process| {
             process.core.apply.machine().kv().tombstone_count() == 0
         })
     }
 
-    fn send_multi(&mut self, opcode: i32, records: impl IntoIterator<Item = Vec<u8>>) -> Result<()> {
+    fn send_multi(
+        &mut self,
+        opcode: i32,
+        records: impl IntoIterator<Item = Vec<u8>>,
+    ) -> Result<()> {
         let mut payload = vec![0, 0]; // No identities.
-        records.into_iter().for_each(|record| payload.extend([&opcode.to_be_bytes()[..], &[0; 5], &record].concat()));
+        records.into_iter().for_each(|record| {
+            payload.extend([&opcode.to_be_bytes()[..], &[0; 5], &record].concat())
+        });
         payload.extend([255, 255, 255, 255, 1, 255, 255, 255, 255]);
         self.submit(RealmId::Tree, op::MULTI as u8, &payload)
     }
@@ -113,7 +148,8 @@ impl Script<'_> {
             let ephemeral_flag = group as i32 % 2;
             self.send_multi(
                 op::CREATE,
-                group_keys(group).map(|path| create_record(&path, b"", tree::acl::OPEN, ephemeral_flag)),
+                group_keys(group)
+                    .map(|path| create_record(&path, b"", tree::acl::OPEN, ephemeral_flag)),
             )?;
         }
         self.check_state_size(GROUP_COUNT * GROUP_RECORDS / 2)?;
@@ -127,23 +163,35 @@ impl Script<'_> {
     fn send_catalog_commands(&mut self) -> Result<()> {
         let send = |script: &mut Self, verb, keys: Vec<Vec<u8>>| {
             let mut payload = vec![catalog::ops::FLAG_TXN, 0]; // No caller.
-            keys.iter().for_each(|key| catalog::ops::Op::Key(verb, key, Entry::default()).write(&mut payload));
+            keys.iter().for_each(|key| {
+                catalog::ops::Op::Key(verb, key, Entry::default()).write(&mut payload)
+            });
             script.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)
         };
-        (0..GROUP_COUNT).try_for_each(|group| send(self, Verb::Set, group_keys(group).collect()))?;
+        (0..GROUP_COUNT)
+            .try_for_each(|group| send(self, Verb::Set, group_keys(group).collect()))?;
         self.check_state_size(GROUP_COUNT * GROUP_RECORDS)?;
-        send(self, Verb::DeleteTree, (0..100).map(|group| format!("/d/{group:03}").into()).collect())?;
-        [Verb::GetTree, Verb::DeleteTree].into_iter().try_for_each(|verb| send(self, verb, vec![b"/d/".into()]))
+        send(
+            self,
+            Verb::DeleteTree,
+            (0..100).map(|group| format!("/d/{group:03}").into()).collect(),
+        )?;
+        [Verb::GetTree, Verb::DeleteTree]
+            .into_iter()
+            .try_for_each(|verb| send(self, verb, vec![b"/d/".into()]))
     }
 
     fn send_v2_commands(&mut self) -> Result<()> {
         use v2::ops::{Action, Change, flag};
         let mut send = |action, flags, ttl_s, path: &[u8]| {
             let mut payload = Vec::new();
-            Change { action, flags, ttl_s, path, value: b"", prev_index: 0, prev_value: b"" }.encode(&mut payload);
+            Change { action, flags, ttl_s, path, value: b"", prev_index: 0, prev_value: b"" }
+                .encode(&mut payload);
             self.submit(RealmId::V2, v2::ops::kind::CHANGE, &payload)
         };
-        (0..GROUP_COUNT / 5).flat_map(group_keys).try_for_each(|path| send(Action::Set, 0, None, &path))?;
+        (0..GROUP_COUNT / 5)
+            .flat_map(group_keys)
+            .try_for_each(|path| send(Action::Set, 0, None, &path))?;
         send(Action::Delete, flag::RECURSIVE, None, b"/d")?;
         send(Action::Update, flag::DIR, Some(1), b"/d")?;
         self.check_state_size(GROUP_COUNT * GROUP_RECORDS / 5)?;

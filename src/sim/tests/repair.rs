@@ -13,31 +13,44 @@ use crate::storage::damage::damage_checkpoint;
 fn common_checkpoint(world: &World) -> Option<Index> {
     let newest_index = |node| {
         let machine = &world.machines[NodeId(node)];
-        let index = machine.replica().filter(|replica| replica.log().base().index.0 > 0)?.snapshot_index();
+        let index =
+            machine.replica().filter(|replica| replica.log().base().index.0 > 0)?.snapshot_index();
         (machine.disk.snapshot_files().last() == Some(&File::Snapshot(index))).then_some(index)
     };
     newest_index(1).filter(|_| (2..=3).all(|node| newest_index(node) == newest_index(1)))
 }
 
 /// Stops all members, and damages their checkpoints at `index`.
-fn damage_all(world: &mut World, index: Index, mut is_lost: impl FnMut(NodeId, &IndexedLeaf) -> bool) {
+fn damage_all(
+    world: &mut World,
+    index: Index,
+    mut is_lost: impl FnMut(NodeId, &IndexedLeaf) -> bool,
+) {
     for node in [1, 2, 3].map(NodeId) {
         world.kill(node, true);
         let disk = &mut world.machines[node].disk;
         damage_checkpoint(disk, File::Snapshot(index), |leaf| is_lost(node, leaf));
         // No older checkpoint may stand in.
-        let older_roots = disk.snapshot_files().into_iter().filter(|file| *file != File::Snapshot(index));
+        let older_roots =
+            disk.snapshot_files().into_iter().filter(|file| *file != File::Snapshot(index));
         older_roots.for_each(|file| disk.damage_root(file, 0, 0));
     }
 }
 
-/// Submits a write of the `kv` realm to node 1, as the first command of an edge that does not exist.
+/// Submits a write of the `kv` realm to node 1, as the first command of an edge that does not
+/// exist.
 fn submit(world: &mut World, edge_id: u8, op: Op) {
     let process = world.machines[NodeId(1)].process.as_mut().unwrap();
     let origin = quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot());
     let mut commands = Vec::new();
-    Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, origin, sequence: 1, ..Envelope::default() }
-        .write(&op.encode(), &mut commands);
+    Envelope {
+        realm: RealmId::Kv as u8,
+        kind: ops::WRITE,
+        origin,
+        sequence: 1,
+        ..Envelope::default()
+    }
+    .write(&op.encode(), &mut commands);
     process.edges[0].to_order.send_or_queue(EdgeIn::Proposals(Proposals {
         origin,
         first_sequence: 1,
@@ -58,7 +71,8 @@ fn loss_report(process: &Process) -> LossReport {
 /// A put of the lost key races with the discovery of the loss, and crashes race with the drop.
 #[test]
 fn members_drop_a_lost_leaf_at_the_same_position() {
-    let put = |key: u8| Op::Put(Put { key: vec![b'k', key], value: vec![key; 2500], ..Put::default() });
+    let put =
+        |key: u8| Op::Put(Put { key: vec![b'k', key], value: vec![key; 2500], ..Put::default() });
     let key_count = |process: &Process| process.core.apply.machine().kv().counts().0;
     let mut outcomes = [0, 0];
     // Most worlds do not qualify, and any change of timing alters which ones do.
@@ -72,11 +86,18 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
             continue;
         }
         (0..4).for_each(|key| submit(&mut world, 20 + key, put(key)));
-        run_until(&mut world, "the keys exist", |world| on_all(world, |process| key_count(process) == 4));
+        run_until(&mut world, "the keys exist", |world| {
+            on_all(world, |process| key_count(process) == 4)
+        });
         let last_index = world.oracles.commit_index();
         world.defragment(NodeId(1));
-        while common_checkpoint(&world) < Some(last_index) && world.clients.acked_count < 1_000 && world.step() {}
-        let Some(index) = common_checkpoint(&world).filter(|index| *index >= last_index) else { continue };
+        while common_checkpoint(&world) < Some(last_index)
+            && world.clients.acked_count < 1_000
+            && world.step()
+        {}
+        let Some(index) = common_checkpoint(&world).filter(|index| *index >= last_index) else {
+            continue;
+        };
         if !on_all(&world, |process| durable_base(process).0 > 0) {
             continue; // A member would rebuild the leaf from its log.
         }
@@ -86,7 +107,8 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
         submit(&mut world, 20, put(2));
         let is_decided = |process: &Process| {
             let is_blocked = loss_report(process).blocked_command.is_some();
-            loss_report(process).losses.len() == 1 && (is_blocked || process.core.apply.applied().0 > index.0 + 100)
+            loss_report(process).losses.len() == 1
+                && (is_blocked || process.core.apply.applied().0 > index.0 + 100)
         };
         run_until(&mut world, &format!("world {seed} finds the loss"), |world| {
             on_all(world, is_decided) && world.leader().is_some()
@@ -95,7 +117,10 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
         let leader = world.leader().unwrap();
         let process = world.machines[leader].process.as_mut().unwrap();
         let LossReport { losses, blocked_command } = loss_report(process);
-        process.admin.requests.send((u64::MAX, AdminRequest::Drop(vec![losses[0].range.clone()], blocked_command)));
+        process
+            .admin
+            .requests
+            .send((u64::MAX, AdminRequest::Drop(vec![losses[0].range.clone()], blocked_command)));
         world.wake(leader, Nanos(0));
         run_until(&mut world, &format!("world {seed} drops it"), |world| {
             loss_report(process_of(world, leader)).losses.is_empty()
@@ -109,7 +134,11 @@ fn members_drop_a_lost_leaf_at_the_same_position() {
         run_until(&mut world, &format!("world {seed} serves again"), |world| {
             on_all(world, |process| process.core.apply.applied() > target_index)
         });
-        assert!(on_all(&world, |process| key_count(process) == 3 + u64::from(blocked_command.is_some())), "{seed}");
+        assert!(
+            on_all(&world, |process| key_count(process)
+                == 3 + u64::from(blocked_command.is_some())),
+            "{seed}"
+        );
         outcomes[usize::from(blocked_command.is_some())] += 1;
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");

@@ -8,8 +8,9 @@ use super::*;
 
 const NODE_1: NodeId = NodeId(1);
 
-/// Creates a world with `voter_count` voters, and kills node 1 while it has a verified snapshot that is newer than its base.
-/// Returns the world, the index of the base, and the index of the newer snapshot.
+/// Creates a world with `voter_count` voters, and kills node 1 while it has a verified snapshot
+/// that is newer than its base. Returns the world, the index of the base, and the index of the
+/// newer snapshot.
 fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
     let snapshot_indexes = |world: &World| {
         let process = world.machines[NODE_1].process.as_ref()?;
@@ -43,7 +44,8 @@ fn restart_and_await_progress(world: &mut World) {
     });
 }
 
-/// Checks that a node whose base snapshot is corrupt starts from its newer snapshot, without fetching one from a peer.
+/// Checks that a node whose base snapshot is corrupt starts from its newer snapshot, without
+/// fetching one from a peer.
 #[test]
 fn a_sealed_snapshot_replaces_a_corrupt_one() {
     for voter_count in [1, 3] {
@@ -70,8 +72,12 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
     for damages_newest in [false, true] {
         let (mut world, base, newest_index) = world_with_two_snapshots(1);
         let disk = &mut world.machines[NODE_1].disk;
-        let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1)).expect("the log is intact").log;
-        for index in [Some(base.next()), damages_newest.then_some(newest_index)].into_iter().flatten() {
+        let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
+            .expect("the log is intact")
+            .log;
+        for index in
+            [Some(base.next()), damages_newest.then_some(newest_index)].into_iter().flatten()
+        {
             let location = log.location(index).expect("the batch is in the log");
             disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
         }
@@ -79,23 +85,29 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
     }
 }
 
-/// Checks that a node whose newest checkpoint is damaged starts from the older one. Its next checkpoints must build on the older
-/// checkpoint, whose extents the damaged one may no longer list.
+/// Checks that a node whose newest checkpoint is damaged starts from the older one. Its next
+/// checkpoints must build on the older checkpoint, whose extents the damaged one may no longer
+/// list.
 #[test]
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     let (mut world, base, newest_index) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
     let [old_root, new_root] = [base, newest_index].map(|index| {
-        let snapshot_info = quorate_storage::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
+        let snapshot_info =
+            quorate_storage::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
         snapshot_info.expect("it is sealed").1.expect("it is a checkpoint")
     });
-    for extent in new_root.extents.iter().filter(|extent| old_root.extent(extent.number).is_none()) {
+    for extent in new_root.extents.iter().filter(|extent| old_root.extent(extent.number).is_none())
+    {
         let (file, offset) = locate(extent.slot, new_root.extent_bytes);
         disk.flip_bit(file, offset, 0);
     }
     restart_and_await_progress(&mut world);
     run_until(&mut world, "a later checkpoint is the base", |world| {
-        world.machines[NODE_1].process.as_ref().is_some_and(|process| durable_base(process) > newest_index)
+        world.machines[NODE_1]
+            .process
+            .as_ref()
+            .is_some_and(|process| durable_base(process) > newest_index)
     });
     world.kill(NODE_1, false);
     restart_and_await_progress(&mut world);
@@ -128,24 +140,34 @@ impl<D: BlockingDisk> BlockingDisk for FlakyDisk<'_, D> {
     }
 }
 
-/// Checks that one failed read at startup does not make the node prefer the damaged file of a snapshot to the intact one. The
-/// node would then overwrite the intact file.
+/// Checks that one failed read at startup does not make the node prefer the damaged file of a
+/// snapshot to the intact one. The node would then overwrite the intact file.
 #[test]
 fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let (mut world, base, _) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
-    let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1)).expect("the log is intact").log;
+    let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
+        .expect("the log is intact")
+        .log;
     let intact_file = File::Snapshot(base);
     let damaged_file = File::AltSnapshot(base);
     let copy = disk.contents()[&intact_file].clone();
     disk.contents_mut().insert(damaged_file, copy);
     disk.damage_root(damaged_file, 100, 3);
-    let scan_result = quorate_storage::snapshot_files::scan(&mut FlakyDisk(disk, Some(intact_file)), CLUSTER, &log);
+    let scan_result = quorate_storage::snapshot_files::scan(
+        &mut FlakyDisk(disk, Some(intact_file)),
+        CLUSTER,
+        &log,
+    );
     let files = scan_result.expect("the disk is readable").pages.root_files;
-    assert_eq!(files.into_iter().rfind(|file| file.snapshot_index() == Some(base)), Some(intact_file));
+    assert_eq!(
+        files.into_iter().rfind(|file| file.snapshot_index() == Some(base)),
+        Some(intact_file)
+    );
 }
 
-/// Sets the format version in the header at the start of a snapshot file, and updates the header's checksum.
+/// Sets the format version in the header at the start of a snapshot file, and updates the header's
+/// checksum.
 fn change_format(world: &mut World, file: File, version: u16) {
     let disk = &mut world.machines[NODE_1].disk;
     let old = disk.contents()[&file][..40].to_vec();
@@ -154,12 +176,14 @@ fn change_format(world: &mut World, file: File, version: u16) {
     let crc = checksum::crc32c(&new[..36]);
     new[36..40].copy_from_slice(&crc.to_le_bytes());
     for (offset, (old, new)) in old.iter().zip(&new).enumerate() {
-        (0..8).filter(|bit| (old ^ new) >> bit & 1 == 1).for_each(|bit| disk.flip_bit(file, offset as u64, bit));
+        (0..8)
+            .filter(|bit| (old ^ new) >> bit & 1 == 1)
+            .for_each(|bit| disk.flip_bit(file, offset as u64, bit));
     }
 }
 
-/// Checks that a node keeps a snapshot in a format that it cannot read, and names the format in its error. If it deleted the
-/// snapshot, a rollback to the other build could not help.
+/// Checks that a node keeps a snapshot in a format that it cannot read, and names the format in its
+/// error. If it deleted the snapshot, a rollback to the other build could not help.
 #[test]
 fn snapshot_of_another_build_is_kept_and_reported() {
     let (mut world, _, _) = world_with_two_snapshots(1);
@@ -167,9 +191,12 @@ fn snapshot_of_another_build_is_kept_and_reported() {
     let files = world.machines[NODE_1].disk.snapshot_files();
     files.iter().for_each(|&file| change_format(&mut world, file, VERSION + 1));
     let contents_before = world.machines[NODE_1].disk.contents().clone();
-    let error = world.machines[NODE_1].open(world.now, &world.swarm, 1, false).unwrap_err().to_string();
+    let error =
+        world.machines[NODE_1].open(world.now, &world.swarm, 1, false).unwrap_err().to_string();
     let build_text = format!("written by quorate {}", env!("CARGO_PKG_VERSION"));
-    for expected in [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build_text] {
+    for expected in
+        [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build_text]
+    {
         assert!(error.contains(expected), "{error}");
     }
     let contents_after = world.machines[NODE_1].disk.contents();
@@ -178,7 +205,11 @@ fn snapshot_of_another_build_is_kept_and_reported() {
         "the files must be unchanged"
     );
     for file in files {
-        change_format(&mut world, file, u16::from_le_bytes([original_contents[&file][4], original_contents[&file][5]]));
+        change_format(
+            &mut world,
+            file,
+            u16::from_le_bytes([original_contents[&file][4], original_contents[&file][5]]),
+        );
     }
     restart_and_await_progress(&mut world);
 }

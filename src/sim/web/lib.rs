@@ -11,7 +11,8 @@ thread_local! {
     static VIEW: RefCell<CString> = RefCell::default();
 }
 
-/// Runs the command that a letter names, and returns the cluster as JSON. The text is valid until the next call.
+/// Runs the command that a letter names, and returns the cluster as JSON. The text is valid until
+/// the next call.
 // SAFETY: no other symbol has this name.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_command(letter: u8, a: u32, b: u32) -> *const c_char {

@@ -30,7 +30,8 @@ fn model(bounds: &'static str, mistake: Option<Rule>) -> State {
     let voter_count = usize::from(number("voters").max(3));
     voters[..voter_count].fill(1);
     voters[..number("unknown_incarnations").into()].fill(ANY_INCARNATION);
-    let cluster = Cluster { mistake, ..Cluster::new(voter_count + usize::from(number("learners")), voters) };
+    let cluster =
+        Cluster { mistake, ..Cluster::new(voter_count + usize::from(number("learners")), voters) };
     assert!(words.is_empty(), "unknown bounds: {words:?}");
     State { cluster, budget }
 }
@@ -39,15 +40,20 @@ fn model(bounds: &'static str, mistake: Option<Rule>) -> State {
 fn find_violation(bounds: &'static str, mistake: Option<Rule>) -> Option<(&'static str, String)> {
     let started_at = Instant::now();
     let threads = std::thread::available_parallelism().unwrap().get();
-    let checker = model(bounds, mistake).checker().threads(threads).finish_when(HasDiscoveries::AnyFailures);
+    let checker =
+        model(bounds, mistake).checker().threads(threads).finish_when(HasDiscoveries::AnyFailures);
     let checker = checker.spawn_bfs().join();
     let states = checker.unique_state_count();
     let seconds = started_at.elapsed().as_secs_f64();
-    let Some((property, path)) = checker.discoveries().into_iter().min_by_key(|(name, _)| *name) else {
+    let Some((property, path)) = checker.discoveries().into_iter().min_by_key(|(name, _)| *name)
+    else {
         println!("safe: {states:>9} states, {seconds:5.1} s: {bounds}");
         return None;
     };
-    let steps = path.into_actions().into_iter().map(|Action(id, steps, _)| format!("    node {id}: {steps:?}\n"));
+    let steps = path
+        .into_actions()
+        .into_iter()
+        .map(|Action(id, steps, _)| format!("    node {id}: {steps:?}\n"));
     Some((property, steps.collect()))
 }
 
@@ -59,7 +65,8 @@ fn assert_safe(all_bounds: &[&'static str]) {
     }
 }
 
-/// Each rule with bounds in which the protocol fails without it. `docs/protocol.md` names the sources.
+/// Each rule with bounds in which the protocol fails without it. `docs/protocol.md` names the
+/// sources.
 const MISTAKES: [(Rule, &str); 11] = [
     (Rule::OneVote, "campaigns=01"),
     (Rule::SaveFirst, "campaigns=01 restarts=1"),
@@ -77,14 +84,22 @@ const MISTAKES: [(Rule, &str); 11] = [
 #[test]
 fn each_known_mistake_violates_a_property() {
     for (rule, bounds) in MISTAKES {
-        let (property, steps) = find_violation(bounds, Some(rule)).unwrap_or_else(|| panic!("{rule:?} is not needed"));
-        print!("found: without {rule:?}, {} steps violate \"{property}\"\n{steps}", steps.lines().count());
+        let (property, steps) =
+            find_violation(bounds, Some(rule)).unwrap_or_else(|| panic!("{rule:?} is not needed"));
+        print!(
+            "found: without {rule:?}, {} steps violate \"{property}\"\n{steps}",
+            steps.lines().count()
+        );
     }
 }
 
 #[test]
 fn small_clusters_are_safe() {
-    assert_safe(&["campaigns=0* lost_disks=1 changes=1", "campaigns=0* reads=1", "campaigns=011 damaged_entries=1"]);
+    assert_safe(&[
+        "campaigns=0* lost_disks=1 changes=1",
+        "campaigns=0* reads=1",
+        "campaigns=011 damaged_entries=1",
+    ]);
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Transfers a checkpoint between nodes by sending only the changes after a given log index.
 //!
-//! Leaf boundaries and locations differ between nodes, so a *delta* describes key ranges. An index entry covers the range from
-//! its key to the next entry's key, and records the checkpoint in which that range last changed. [`DeltaSender`] sends the leaves
-//! of the changed ranges. [`DeltaReceiver`] merges them with the local checkpoint into a new checkpoint. A node without a
+//! Leaf boundaries and locations differ between nodes, so a *delta* describes key ranges. An index
+//! entry covers the range from its key to the next entry's key, and records the checkpoint in which
+//! that range last changed. [`DeltaSender`] sends the leaves of the changed ranges.
+//! [`DeltaReceiver`] merges them with the local checkpoint into a new checkpoint. A node without a
 //! checkpoint requests the changes after index 0.
 //!
 //! A delta is sent in *parts*, each a list of whole items. Numbers and lengths are `varint`s.
@@ -58,12 +59,18 @@ impl<'a> Item<'a> {
     }
 
     fn decode(input: &mut &'a [u8]) -> Option<Item<'a>> {
-        let take_field = |input: &mut &'a [u8]| varint::decode(input).and_then(|len| varint::take_bytes(input, len));
+        let take_field = |input: &mut &'a [u8]| {
+            varint::decode(input).and_then(|len| varint::take_bytes(input, len))
+        };
         let key = |input: &mut &'a [u8]| take_field(input).filter(|key| key.len() >= 2);
         Some(match varint::take_array(input)? {
             [1] => Item::Header(take_field(input)?),
             [2] => Item::Keep(key(input)?),
-            [3] => Item::Leaf { key: key(input)?, entry: take_field(input)?, bytes: take_field(input)? },
+            [3] => Item::Leaf {
+                key: key(input)?,
+                entry: take_field(input)?,
+                bytes: take_field(input)?,
+            },
             [4] => Item::Block(HistoryBlock::decode(input)?, take_field(input)?),
             [5] => Item::End,
             _ => return None,

@@ -1,7 +1,9 @@
-//! The index of a checkpoint has one entry per leaf, keyed by the table id and the leaf's first key.
+//! The index of a checkpoint has one entry per leaf, keyed by the table id and the leaf's first
+//! key.
 //!
-//! On disk the index is a list of sorted *runs*. The first run holds all entries, and each later run holds the changes of one
-//! checkpoint. A run is stored in chunks that can be decoded independently.
+//! On disk the index is a list of sorted *runs*. The first run holds all entries, and each later
+//! run holds the changes of one checkpoint. A run is stored in chunks that can be decoded
+//! independently.
 //!
 //! ```text
 //! record  bytes shared with the previous key | length of the rest | value length | rest of the key | value
@@ -60,7 +62,8 @@ impl<'a> Entry<'a> {
 pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
     let words = left.as_chunks::<8>().0.iter().zip(right.as_chunks::<8>().0);
     let equal_len = 8 * words.take_while(|(a, b)| a == b).count();
-    equal_len + left[equal_len..].iter().zip(&right[equal_len..]).take_while(|(a, b)| a == b).count()
+    equal_len
+        + left[equal_len..].iter().zip(&right[equal_len..]).take_while(|(a, b)| a == b).count()
 }
 
 /// Encodes records in key order, with prefix compression of the keys.
@@ -76,9 +79,15 @@ impl RecordEncoder {
         self.last_key.clear();
     }
 
-    /// Replaces the encoder's contents with the record summaries (see `SummaryFn`) of the leaf `image`. Also sets `key` to the
-    /// leaf's key in the index.
-    pub fn summarize_leaf(&mut self, id: PartId, image: &LeafImage, summary_fn: Option<SummaryFn>, key: &mut Vec<u8>) {
+    /// Replaces the encoder's contents with the record summaries (see `SummaryFn`) of the leaf
+    /// `image`. Also sets `key` to the leaf's key in the index.
+    pub fn summarize_leaf(
+        &mut self,
+        id: PartId,
+        image: &LeafImage,
+        summary_fn: Option<SummaryFn>,
+        key: &mut Vec<u8>,
+    ) {
         self.clear();
         if let Some(summary_fn) = summary_fn {
             for (record_key, value) in image.records() {
@@ -105,7 +114,8 @@ impl RecordEncoder {
     }
 }
 
-/// Decodes the next record and returns its value. `key` must hold the previous key and is updated in place.
+/// Decodes the next record and returns its value. `key` must hold the previous key and is updated
+/// in place.
 #[inline(always)]
 pub fn decode_record<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a [u8]> {
     let shared_len = varint::decode(input)?;

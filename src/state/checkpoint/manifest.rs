@@ -18,7 +18,8 @@ pub struct Manifest {
     pub parts: Vec<Part>,
     /// Sorted by history id and first entry.
     pub blocks: Vec<HistoryBlock>,
-    /// The sorted runs of the index, oldest first. Each run is a list of the locations of its chunks.
+    /// The sorted runs of the index, oldest first. Each run is a list of the locations of its
+    /// chunks.
     pub runs: Vec<Vec<Location>>,
 }
 
@@ -33,7 +34,8 @@ pub struct Part {
     pub digest: u128,
 }
 
-/// A block of history entries. It is stored as the end offsets of the entries, followed by their bytes.
+/// A block of history entries. It is stored as the end offsets of the entries, followed by their
+/// bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryBlock {
     pub id: PartId,
@@ -45,8 +47,19 @@ pub struct HistoryBlock {
 }
 
 impl HistoryBlock {
-    pub fn new(id: PartId, block: &history::Block, modified_index: u64, location: Location) -> HistoryBlock {
-        HistoryBlock { id, first_entry: block.first, entries: block.ends.len() as u64, modified_index, location }
+    pub fn new(
+        id: PartId,
+        block: &history::Block,
+        modified_index: u64,
+        location: Location,
+    ) -> HistoryBlock {
+        HistoryBlock {
+            id,
+            first_entry: block.first,
+            entries: block.ends.len() as u64,
+            modified_index,
+            location,
+        }
     }
 
     /// Reads and repairs treat a block like a leaf whose key is the number of its first entry.
@@ -57,7 +70,9 @@ impl HistoryBlock {
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id);
-        [self.first_entry, self.entries, self.modified_index].into_iter().for_each(|n| varint::encode(n, out));
+        [self.first_entry, self.entries, self.modified_index]
+            .into_iter()
+            .for_each(|n| varint::encode(n, out));
         self.location.encode(out);
     }
 
@@ -66,7 +81,13 @@ impl HistoryBlock {
         let first_entry = varint::decode(input)?;
         let entries = varint::decode(input)?;
         let modified_index = varint::decode(input)?;
-        Some(HistoryBlock { id, first_entry, entries, modified_index, location: Location::decode(input)? })
+        Some(HistoryBlock {
+            id,
+            first_entry,
+            entries,
+            modified_index,
+            location: Location::decode(input)?,
+        })
     }
 }
 
@@ -76,11 +97,15 @@ impl Manifest {
         varint::encode(self.next_extent, &mut out);
         encode_list(&self.parts, &mut out, |part, out| {
             out.extend_from_slice(&part.id);
-            [part.has_summaries.into(), part.count, part.bytes].into_iter().for_each(|n| varint::encode(n, out));
+            [part.has_summaries.into(), part.count, part.bytes]
+                .into_iter()
+                .for_each(|n| varint::encode(n, out));
             out.extend_from_slice(&part.digest.to_le_bytes());
         });
         encode_list(&self.blocks, &mut out, HistoryBlock::encode);
-        encode_list(&self.runs, &mut out, |run, out| encode_list(run, out, |location, out| location.encode(out)));
+        encode_list(&self.runs, &mut out, |run, out| {
+            encode_list(run, out, |location, out| location.encode(out))
+        });
         out
     }
 
@@ -96,7 +121,13 @@ impl Manifest {
             let has_summaries = varint::decode(input)? == 1;
             let count = varint::decode(input)?;
             let bytes = varint::decode(input)?;
-            Some(Part { id, has_summaries, count, bytes, digest: u128::from_le_bytes(varint::take_array(input)?) })
+            Some(Part {
+                id,
+                has_summaries,
+                count,
+                bytes,
+                digest: u128::from_le_bytes(varint::take_array(input)?),
+            })
         })?;
         let blocks = decode_list(input, HistoryBlock::decode)?;
         let runs = decode_list(input, |input| decode_list(input, Location::decode))?;

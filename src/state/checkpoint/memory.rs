@@ -7,7 +7,9 @@ use std::sync::Arc;
 use super::index::Entry;
 use super::{CheckpointIndex, CorruptionError, PartId, StateParts, split_key};
 use crate::history::SavedBlocks;
-use crate::table::{KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet};
+use crate::table::{
+    KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet,
+};
 
 /// The number of index entries that one call of `Preloader::scan_index` visits.
 const ENTRIES_PER_STEP: usize = 4096;
@@ -24,9 +26,16 @@ pub struct LeafLoader {
 pub struct LoadedLeaves(Vec<(LeafRequest, LeafImage)>);
 
 impl LeafLoader {
-    /// Decodes `leaf` from `bytes`, which were read from `offset` in the checkpoint stream, and must cover the leaf.
-    pub fn load(&mut self, leaf: LeafRequest, offset: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let image = self.decoder.decode(leaf.leaf_ref, leaf.leaf_ref.location.slice(offset, bytes))?;
+    /// Decodes `leaf` from `bytes`, which were read from `offset` in the checkpoint stream, and
+    /// must cover the leaf.
+    pub fn load(
+        &mut self,
+        leaf: LeafRequest,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), CorruptionError> {
+        let image =
+            self.decoder.decode(leaf.leaf_ref, leaf.leaf_ref.location.slice(offset, bytes))?;
         self.loaded.0.push((leaf, image));
         Ok(())
     }
@@ -57,7 +66,8 @@ impl LoadedLeaves {
     }
 }
 
-/// Candidates for eviction. `SavedTables` finds them, `CheckpointIndex` locates them, and `SavedTables` then evicts them.
+/// Candidates for eviction. `SavedTables` finds them, `CheckpointIndex` locates them, and
+/// `SavedTables` then evicts them.
 #[derive(Default)]
 pub struct ColdLeaves {
     /// The index key of each leaf.
@@ -75,7 +85,8 @@ impl ColdLeaves {
     }
 }
 
-/// Groups all leaves by extent after startup, so that they can be loaded with large sequential reads.
+/// Groups all leaves by extent after startup, so that they can be loaded with large sequential
+/// reads.
 #[derive(Default)]
 pub struct Preloader {
     /// The last index key scanned, or `None` when the scan is complete.
@@ -91,7 +102,11 @@ impl CheckpointIndex {
 
     /// Locates the history's blocks. `reader` must read the newest checkpoint.
     pub fn saved_blocks(&self, reader: Arc<dyn LeafReader>) -> SavedBlocks {
-        let blocks = self.manifest.blocks.iter().map(|block| (block.first_entry, block.as_leaf().leaf_request()));
+        let blocks = self
+            .manifest
+            .blocks
+            .iter()
+            .map(|block| (block.first_entry, block.as_leaf().leaf_request()));
         SavedBlocks { reader, blocks: blocks.collect() }
     }
 
@@ -100,10 +115,14 @@ impl CheckpointIndex {
         self.pending_load.is_none()
     }
 
-    /// Looks up the place of each leaf on disk. The result is valid until the next checkpoint is committed.
+    /// Looks up the place of each leaf on disk. The result is valid until the next checkpoint is
+    /// committed.
     pub fn locate(&self, cold: &mut ColdLeaves) {
-        cold.leaf_refs =
-            cold.keys.iter().map(|key| Some(Entry::decode_trusted(self.index.get(key)?).leaf_ref)).collect();
+        cold.leaf_refs = cold
+            .keys
+            .iter()
+            .map(|key| Some(Entry::decode_trusted(self.index.get(key)?).leaf_ref))
+            .collect();
     }
 }
 
@@ -112,16 +131,20 @@ impl Preloader {
         Preloader { last_key: Some(Vec::new()), leaves_by_extent: BTreeMap::new() }
     }
 
-    /// Scans the next entries of the index. Returns true if more remain. The scan must finish before `next_group` yields
-    /// anything.
+    /// Scans the next entries of the index. Returns true if more remain. The scan must finish
+    /// before `next_group` yields anything.
     pub fn scan_index(&mut self, checkpoint: &CheckpointIndex) -> bool {
         let Some(last_key) = self.last_key.take() else { return false };
         let paged_tables: Vec<PartId> = checkpoint.paged_tables().collect();
-        for (index, (key, value)) in checkpoint.index.ascend(Bound::Excluded(&last_key)).enumerate() {
+        for (index, (key, value)) in checkpoint.index.ascend(Bound::Excluded(&last_key)).enumerate()
+        {
             let id = split_key(&key.to_vec()).0;
             if paged_tables.contains(&id) {
                 let leaf = LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref };
-                self.leaves_by_extent.entry(leaf.offset() / checkpoint.usage.extent_bytes).or_default().push(leaf);
+                self.leaves_by_extent
+                    .entry(leaf.offset() / checkpoint.usage.extent_bytes)
+                    .or_default()
+                    .push(leaf);
             }
             if index == ENTRIES_PER_STEP {
                 self.last_key = Some(key.to_vec());
@@ -131,7 +154,8 @@ impl Preloader {
         self.last_key.is_some()
     }
 
-    /// Returns the leaves that start in the next extent, newest extent first. Some of the leaves may already be in memory.
+    /// Returns the leaves that start in the next extent, newest extent first. Some of the leaves
+    /// may already be in memory.
     pub fn next_group(&mut self) -> Option<PrefetchSet> {
         Some(self.last_key.is_none().then(|| self.leaves_by_extent.pop_last())??.1)
     }

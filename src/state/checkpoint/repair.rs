@@ -1,7 +1,9 @@
-//! Repairs damaged extents. Each affected leaf is loaded from the disk or from a peer, and then rewritten.
+//! Repairs damaged extents. Each affected leaf is loaded from the disk or from a peer, and then
+//! rewritten.
 //!
-//! Leaf boundaries differ between nodes. A node therefore asks a peer for a given number of records starting at a given key, and
-//! verifies them against the checksum in its own index. For a history block, the key is the number of its first entry.
+//! Leaf boundaries differ between nodes. A node therefore asks a peer for a given number of records
+//! starting at a given key, and verifies them against the checksum in its own index. For a history
+//! block, the key is the number of its first entry.
 //!
 //! ```text
 //! request  record count | checksum u64 | table id | first key
@@ -14,7 +16,8 @@ use quorate_base::checksum::hash64;
 
 use super::index::{Entry, decode_record};
 use super::{
-    CheckpointIndex, CorruptionError, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask, StateParts, split_key,
+    CheckpointIndex, CorruptionError, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask,
+    StateParts, split_key,
 };
 use crate::snapshot::HISTORY_TABLE;
 use crate::table::{LeafDecoder, LeafRequest, PAGE_MAX, SavedLeaf};
@@ -37,10 +40,15 @@ pub(super) struct DamageSearch {
 impl IndexedLeaf {
     /// If this is a history block, returns the number of its first entry.
     pub fn first_history_entry(&self) -> Option<u64> {
-        self.first_key().try_into().ok().filter(|_| self.key[1] == HISTORY_TABLE).map(u64::from_be_bytes)
+        self.first_key()
+            .try_into()
+            .ok()
+            .filter(|_| self.key[1] == HISTORY_TABLE)
+            .map(u64::from_be_bytes)
     }
 
-    /// Returns the stored form of this leaf, if the `summaries` in its index entry are a full copy of its records.
+    /// Returns the stored form of this leaf, if the `summaries` in its index entry are a full copy
+    /// of its records.
     pub fn rebuild(&self, mut summaries: &[u8]) -> Option<Vec<u8>> {
         let mut key = Vec::new();
         let mut records = Vec::new();
@@ -78,7 +86,8 @@ impl CheckpointIndex {
         !self.search.extents.is_empty() || !self.search.next_extents.is_empty()
     }
 
-    /// Runs one step of the search for leaves in damaged extents, and appends the leaves that it finds to `suspects`.
+    /// Runs one step of the search for leaves in damaged extents, and appends the leaves that it
+    /// finds to `suspects`.
     pub fn search(&mut self, suspects: &mut Vec<IndexedLeaf>) {
         let search = &mut self.search;
         let extent_size = self.usage.extent_bytes;
@@ -86,9 +95,12 @@ impl CheckpointIndex {
             search.extents = std::mem::take(&mut search.next_extents);
             search.last_key.clear();
         }
-        for (index, (key, value)) in self.index.ascend(Bound::Excluded(&search.last_key)).enumerate() {
+        for (index, (key, value)) in
+            self.index.ascend(Bound::Excluded(&search.last_key)).enumerate()
+        {
             let leaf_ref = Entry::decode_trusted(value).leaf_ref;
-            if leaf_ref.location.extents(extent_size).any(|extent| search.extents.contains(&extent)) {
+            if leaf_ref.location.extents(extent_size).any(|extent| search.extents.contains(&extent))
+            {
                 suspects.push(IndexedLeaf { key: key.to_vec(), leaf_ref });
             }
             if index == VISITS_PER_STEP {
@@ -120,7 +132,8 @@ impl RepairRequest {
     pub fn decode(mut bytes: &[u8]) -> Option<RepairRequest> {
         let records = u32::try_from(varint::decode(&mut bytes)?).ok()? as usize;
         let checksum = u64::from_le_bytes(varint::take_array(&mut bytes)?);
-        let request = (bytes.len() >= 2).then(|| RepairRequest { records, checksum, key: bytes.to_vec() });
+        let request =
+            (bytes.len() >= 2).then(|| RepairRequest { records, checksum, key: bytes.to_vec() });
         request.filter(|request| records <= RECORDS_MAX || request.is_for_history())
     }
 
@@ -134,18 +147,22 @@ impl RepairRequest {
         let mut source = RepairSource::default();
         if parts.tables().iter().any(|table| table.0 == id) {
             source.leaves = parts.table(id).find_leaves(from, self.records);
-        } else if let Some((_, history)) = parts.histories().into_iter().find(|history| history.0 == id)
+        } else if let Some((_, history)) =
+            parts.histories().into_iter().find(|history| history.0 == id)
             && let Ok(first) = from.try_into().map(u64::from_be_bytes)
         {
             match history.resident_block(first) {
-                Some(block) => block.store(&mut source.block.insert((block.ends.len(), Vec::new())).1),
+                Some(block) => {
+                    block.store(&mut source.block.insert((block.ends.len(), Vec::new())).1)
+                }
                 None => source.leaves.extend(history.locate_evicted(first).map(SavedLeaf::Evicted)),
             }
         }
         source
     }
 
-    /// Adds `leaf` to `source` if it may hold requested records. Call this for each entry of an `IndexScan`.
+    /// Adds `leaf` to `source` if it may hold requested records. Call this for each entry of an
+    /// `IndexScan`.
     pub fn find_in_scan(&self, leaf: &IndexedLeaf, source: &mut RepairSource) {
         if leaf.key[..2] != self.key[..2] || self.is_for_history() && leaf.key != self.key {
             return;
@@ -153,31 +170,39 @@ impl RepairRequest {
         if leaf.key <= self.key {
             source.leaves.clear();
         }
-        let record_count =
-            |leaf: &SavedLeaf| if let SavedLeaf::Evicted(leaf) = leaf { leaf.leaf_ref.records } else { 0 };
+        let record_count = |leaf: &SavedLeaf| {
+            if let SavedLeaf::Evicted(leaf) = leaf { leaf.leaf_ref.records } else { 0 }
+        };
         if (source.leaves.iter().skip(1).map(record_count).sum::<u32>() as usize) < self.records {
             source.leaves.push(SavedLeaf::Evicted(leaf.leaf_request()));
         }
     }
 
-    /// Finds the requested records in the newest checkpoint. That helps if the peer is blocked on a command that has already
-    /// changed them on this node.
+    /// Finds the requested records in the newest checkpoint. That helps if the peer is blocked on a
+    /// command that has already changed them on this node.
     pub fn find_in_checkpoint(&self, checkpoint: &CheckpointIndex) -> RepairSource {
         let id = split_key(&self.key).0;
         let mut record_count = 0;
         let mut source = RepairSource::default();
         if self.is_for_history() {
-            checkpoint.manifest.blocks.iter().for_each(|block| self.find_in_scan(&block.as_leaf(), &mut source));
+            checkpoint
+                .manifest
+                .blocks
+                .iter()
+                .for_each(|block| self.find_in_scan(&block.as_leaf(), &mut source));
             return source;
         }
         let first_entry = checkpoint.index.descend(Bound::Included(&self.key)).next();
-        let later_entries = checkpoint.index.ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
-            let is_needed = record_count < self.records;
-            record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
-            is_needed
-        });
-        let entries = first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
-        let leaves = entries.map(|(_, value)| LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref });
+        let later_entries =
+            checkpoint.index.ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
+                let is_needed = record_count < self.records;
+                record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
+                is_needed
+            });
+        let entries =
+            first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
+        let leaves = entries
+            .map(|(_, value)| LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref });
         source.leaves.extend(leaves.map(SavedLeaf::Evicted));
         source
     }
@@ -198,10 +223,13 @@ pub struct RepairResponder {
 
 impl RepairResponder {
     pub fn new(request: &RepairRequest, mut source: RepairSource) -> RepairResponder {
-        // A large record has a leaf of its own, so it cannot be among several requested records. This bounds the reads.
+        // A large record has a leaf of its own, so it cannot be among several requested records.
+        // This bounds the reads.
         let is_large = |leaf: &LeafRequest| leaf.leaf_ref.location.len as usize > 2 * PAGE_MAX;
         let may_be_large = request.records == 1 || request.is_for_history();
-        source.leaves.retain(|leaf| may_be_large || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf)));
+        source.leaves.retain(|leaf| {
+            may_be_large || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf))
+        });
         RepairResponder {
             source,
             read_position: 0,
@@ -212,7 +240,8 @@ impl RepairResponder {
         }
     }
 
-    /// Whether the source had any records to read. A node that is still loading has none in its state.
+    /// Whether the source had any records to read. A node that is still loading has none in its
+    /// state.
     pub fn has_source(&self) -> bool {
         !self.source.leaves.is_empty() || self.source.block.is_some()
     }
@@ -228,16 +257,17 @@ impl RepairResponder {
             // This node's block may have later entries too.
             let (ends, entries) = stored.split_at_checked(4 * entry_count)?;
             let ends = ends.as_chunks::<4>().0.get(..request.records)?;
-            let bytes = [ends.as_flattened(), entries.get(..u32::from_le_bytes(*ends.last()?) as usize)?].concat();
+            let bytes =
+                [ends.as_flattened(), entries.get(..u32::from_le_bytes(*ends.last()?) as usize)?]
+                    .concat();
             return (hash64(&bytes) == request.checksum).then_some(bytes);
         }
-        let images = self
-            .source
-            .leaves
-            .iter()
-            .filter_map(|leaf| if let SavedLeaf::Resident(image) = leaf { Some(image) } else { None });
+        let images = self.source.leaves.iter().filter_map(|leaf| {
+            if let SavedLeaf::Resident(image) = leaf { Some(image) } else { None }
+        });
         let from = split_key(&request.key).1;
-        let records = images.flat_map(|image| image.records()).filter(|(key, _)| key.compare(from).is_ge());
+        let records =
+            images.flat_map(|image| image.records()).filter(|(key, _)| key.compare(from).is_ge());
         let image = self.decoder.pack(&records.take(request.records).collect())?;
         let mut bytes = Vec::new();
         (image.encode(&mut bytes) == request.checksum).then_some(bytes)
@@ -246,11 +276,13 @@ impl RepairResponder {
 
 impl ReadTask for RepairResponder {
     fn next_read(&mut self) -> Option<ReadRequest> {
-        self.source.leaves.iter().enumerate().skip(self.read_position).find_map(|(position, leaf)| {
-            let SavedLeaf::Evicted(leaf) = leaf else { return None };
-            self.read_position = position + 1;
-            Some(ReadRequest::new(leaf.leaf_ref.location, ReadTag::Leaves(0, position)))
-        })
+        self.source.leaves.iter().enumerate().skip(self.read_position).find_map(
+            |(position, leaf)| {
+                let SavedLeaf::Evicted(leaf) = leaf else { return None };
+                self.read_position = position + 1;
+                Some(ReadRequest::new(leaf.leaf_ref.location, ReadTag::Leaves(0, position)))
+            },
+        )
     }
 
     /// Skips a damaged leaf, because the other leaves may hold all requested records.

@@ -1,7 +1,8 @@
-//! Writes the sorted runs of a checkpoint's index, and merges them while their chunks are still being read.
+//! Writes the sorted runs of a checkpoint's index, and merges them while their chunks are still
+//! being read.
 //!
-//! No peer can repair the index, so each run is stored twice. The manifest lists the copy as the next run, which older releases
-//! can also read.
+//! No peer can repair the index, so each run is stored twice. The manifest lists the copy as the
+//! next run, which older releases can also read.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -18,7 +19,9 @@ pub const READ_AHEAD: usize = 4;
 
 /// Groups each run with its copy, if it has one.
 pub fn distinct_runs(runs: &[Vec<Location>]) -> impl Iterator<Item = &[Vec<Location>]> {
-    runs.chunk_by(|run, next| run.iter().map(|chunk| chunk.checksum).eq(next.iter().map(|chunk| chunk.checksum)))
+    runs.chunk_by(|run, next| {
+        run.iter().map(|chunk| chunk.checksum).eq(next.iter().map(|chunk| chunk.checksum))
+    })
 }
 
 /// Appends the chunks of a run and of its copy. A chunk never shares an extent with its copy.
@@ -74,7 +77,8 @@ struct Cursor {
     /// The current chunk and the later chunks that were requested. `None` marks a read in flight.
     chunks: VecDeque<Option<std::sync::Arc<[u8]>>>,
     key: Vec<u8>,
-    /// The byte range of the current record's value in the first of `chunks`. The next record starts at its end.
+    /// The byte range of the current record's value in the first of `chunks`. The next record
+    /// starts at its end.
     value: Range<usize>,
 }
 
@@ -87,7 +91,11 @@ impl Cursor {
             self.value = 0..0;
         }
         let Some(Some(chunk)) = self.chunks.front() else {
-            return Ok(if self.decoded_chunk_count == self.locations.len() { MergeStep::End } else { MergeStep::Wait });
+            return Ok(if self.decoded_chunk_count == self.locations.len() {
+                MergeStep::End
+            } else {
+                MergeStep::Wait
+            });
         };
         let mut rest = &chunk[self.value.end..];
         let value = decode_record(&mut rest, &mut self.key).ok_or(MALFORMED)?;
@@ -104,7 +112,8 @@ pub struct RunMerger {
     cursors: Vec<Cursor>,
     /// The cursors that point at a record, sorted so that the next record to return is last.
     sorted_runs: Vec<usize>,
-    /// The cursors that must advance before the next comparison. After `MergeStep::Entry`, this holds only that entry's cursor.
+    /// The cursors that must advance before the next comparison. After `MergeStep::Entry`, this
+    /// holds only that entry's cursor.
     consumed_runs: Vec<usize>,
     last_key: Vec<u8>,
 }
@@ -118,18 +127,28 @@ impl RunMerger {
         RunMerger { consumed_runs: (0..cursors.len()).collect(), cursors, ..RunMerger::default() }
     }
 
-    /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in flight.
+    /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in
+    /// flight.
     pub fn next_read(&mut self, read_ahead: usize) -> Option<ReadRequest> {
         self.cursors.iter_mut().enumerate().find_map(|(run, cursor)| {
             let index = cursor.decoded_chunk_count + cursor.chunks.len();
-            let location = *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
+            let location =
+                *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
             cursor.chunks.push_back(None);
             let copy_offset = cursor.copies.get(index).map(|copy| copy.offset);
-            Some(ReadRequest { copy_offset, ..ReadRequest::new(location, ReadTag::IndexChunk(run, index)) })
+            Some(ReadRequest {
+                copy_offset,
+                ..ReadRequest::new(location, ReadTag::IndexChunk(run, index))
+            })
         })
     }
 
-    pub fn on_read(&mut self, run: usize, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
+    pub fn on_read(
+        &mut self,
+        run: usize,
+        index: usize,
+        bytes: &[u8],
+    ) -> Result<(), CorruptionError> {
         let cursor = &mut self.cursors[run];
         cursor.locations[index].verify_checksum(hash64(bytes))?;
         cursor.chunks[index - cursor.decoded_chunk_count] = Some(bytes.into());
@@ -172,7 +191,8 @@ impl RunMerger {
     #[inline]
     fn insert(&mut self, run: usize) {
         let key = &self.cursors[run].key;
-        let is_later = |&other: &usize| self.cursors[other].key.cmp(key).then(run.cmp(&other)).is_gt();
+        let is_later =
+            |&other: &usize| self.cursors[other].key.cmp(key).then(run.cmp(&other)).is_gt();
         // Most records are in the first run, so the same cursor is usually next again.
         match self.sorted_runs.last().is_none_or(is_later) {
             true => self.sorted_runs.push(run),

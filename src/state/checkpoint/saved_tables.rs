@@ -1,32 +1,38 @@
 //! The operations that checkpoints, eviction and repair need on the tables themselves.
 //!
-//! One thread owns the tables, and another may own the [`CheckpointIndex`](super::CheckpointIndex). Commands can change a leaf
-//! between a lookup in the index and the operation that uses the result. Each operation therefore checks the leaf again.
+//! One thread owns the tables, and another may own the [`CheckpointIndex`](super::CheckpointIndex).
+//! Commands can change a leaf between a lookup in the index and the operation that uses the result.
+//! Each operation therefore checks the leaf again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::manifest::Part;
 use super::{
-    COPIED_TABLE_BYTES_MAX, ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn, WHOLE_RECORD, split_key,
+    COPIED_TABLE_BYTES_MAX, ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn,
+    WHOLE_RECORD, split_key,
 };
 use crate::history;
 use crate::table::{FIRST_GENERATION, KeyList, LeafImage, SavedLeaf};
 
-/// The number of inner nodes that one call of `collect` visits. That takes about a quarter of a millisecond when the table is far
-/// larger than the CPU's caches.
+/// The number of inner nodes that one call of `collect` visits. That takes about a quarter of a
+/// millisecond when the table is far larger than the CPU's caches.
 const NODES_PER_STEP: usize = 64;
 
-/// Tracks which generation of each table is on disk. The thread that owns the tables owns this value.
+/// Tracks which generation of each table is on disk. The thread that owns the tables owns this
+/// value.
 pub struct SavedTables {
-    /// The current generation of all tables. If a table's generation differs, a command has replaced that table, and the index no
-    /// longer describes it.
+    /// The current generation of all tables. If a table's generation differs, a command has
+    /// replaced that table, and the index no longer describes it.
     generation: u32,
-    /// The newest generation on disk for each table. A table that is not listed must be written in full.
+    /// The newest generation on disk for each table. A table that is not listed must be written in
+    /// full.
     saved_generations: BTreeMap<PartId, u32>,
-    /// The tables that may have changed leaves which the checkpoint in progress has not collected yet.
+    /// The tables that may have changed leaves which the checkpoint in progress has not collected
+    /// yet.
     uncollected_tables: VecDeque<PartId>,
-    /// The hand of the CLOCK eviction algorithm: a position in `saved_generations`, and a key of that table.
+    /// The hand of the CLOCK eviction algorithm: a position in `saved_generations`, and a key of
+    /// that table.
     clock_hand: (usize, Vec<u8>),
 }
 
@@ -47,7 +53,8 @@ pub struct ChangedLeaves {
     pub(super) is_last: bool,
 }
 
-/// A command has replaced a table before its leaves were collected. The checkpoint must be abandoned.
+/// A command has replaced a table before its leaves were collected. The checkpoint must be
+/// abandoned.
 #[derive(Debug)]
 pub struct TableReplaced;
 
@@ -58,7 +65,12 @@ impl Default for SavedTables {
     /// Describes a state that has no checkpoint yet.
     fn default() -> SavedTables {
         let (saved_generations, uncollected_tables, clock_hand) = Default::default();
-        SavedTables { generation: FIRST_GENERATION, saved_generations, uncollected_tables, clock_hand }
+        SavedTables {
+            generation: FIRST_GENERATION,
+            saved_generations,
+            uncollected_tables,
+            clock_hand,
+        }
     }
 }
 
@@ -66,15 +78,24 @@ impl SavedTables {
     /// Describes tables that were just opened from a checkpoint.
     pub(super) fn opened(tables: Vec<PartId>) -> SavedTables {
         let saved_generations = tables.into_iter().map(|id| (id, FIRST_GENERATION)).collect();
-        SavedTables { generation: FIRST_GENERATION + 1, saved_generations, ..SavedTables::default() }
+        SavedTables {
+            generation: FIRST_GENERATION + 1,
+            saved_generations,
+            ..SavedTables::default()
+        }
     }
 
-    /// The newest generation of this table that is on disk; `None` if the index does not describe the table.
+    /// The newest generation of this table that is on disk; `None` if the index does not describe
+    /// the table.
     fn saved_generation(&self, id: PartId, parts: &mut impl StateParts) -> Option<u32> {
-        self.saved_generations.get(&id).copied().filter(|_| parts.table(id).generation() == self.generation)
+        self.saved_generations
+            .get(&id)
+            .copied()
+            .filter(|_| parts.table(id).generation() == self.generation)
     }
 
-    /// Ends the current generation. The result must reach `CheckpointWriter::begin`, even if the checkpoint is then abandoned.
+    /// Ends the current generation. The result must reach `CheckpointWriter::begin`, even if the
+    /// checkpoint is then abandoned.
     pub fn begin_checkpoint(&mut self, parts: &mut impl StateParts) -> CheckpointStart {
         assert!(!parts.is_busy(), "a checkpoint begins during a command");
         let mut start = CheckpointStart { tables: parts.tables(), ..CheckpointStart::default() };
@@ -85,11 +106,19 @@ impl SavedTables {
                 0
             });
             let table = parts.table(id);
-            start.stale_keys.push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
+            start
+                .stale_keys
+                .push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
             let count = table.len();
             let bytes = table.size_bytes();
             let digest = table.digest();
-            start.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
+            start.parts.push(Part {
+                id,
+                has_summaries: summary_fn.is_some(),
+                count,
+                bytes,
+                digest,
+            });
             *summary_fn = summary_fn.or((bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD));
         }
         for (id, history) in parts.histories() {
@@ -105,7 +134,8 @@ impl SavedTables {
         start
     }
 
-    /// Whether `collect` has work now. It waits for a command in progress, because that command may still be rolled back.
+    /// Whether `collect` has work now. It waits for a command in progress, because that command may
+    /// still be rolled back.
     pub fn can_collect(&self, parts: &impl StateParts) -> bool {
         !self.uncollected_tables.is_empty() && !parts.is_busy()
     }
@@ -127,7 +157,8 @@ impl SavedTables {
         Ok(ChangedLeaves { leaves, is_last: self.uncollected_tables.is_empty() })
     }
 
-    /// Finds the leaves that the cleaner wants to move. Those that are in memory stay there until the checkpoint is complete.
+    /// Finds the leaves that the cleaner wants to move. Those that are in memory stay there until
+    /// the checkpoint is complete.
     pub fn pin(&self, parts: &mut impl StateParts, leaves: &[IndexedLeaf]) -> FoundLeaves {
         let pin_leaf = |leaf: &IndexedLeaf| {
             let found = self.find(parts, leaf);
@@ -143,55 +174,75 @@ impl SavedTables {
         let Some(saved_generation) = self.saved_generation(leaf.table_id(), parts) else {
             return SavedLeaf::Superseded;
         };
-        parts.table(leaf.table_id()).find_saved(leaf.first_key(), leaf.leaf_ref.location, saved_generation)
+        parts.table(leaf.table_id()).find_saved(
+            leaf.first_key(),
+            leaf.leaf_ref.location,
+            saved_generation,
+        )
     }
 
-    /// Records that the checkpoint in progress is durable. Without a `reader` for that checkpoint, no leaf can be evicted.
+    /// Records that the checkpoint in progress is durable. Without a `reader` for that checkpoint,
+    /// no leaf can be evicted.
     pub fn commit(&mut self, parts: &mut impl StateParts, reader: Option<Arc<dyn LeafReader>>) {
         for (id, summary_fn) in parts.tables() {
             self.saved_generations.insert(id, self.generation - 1);
-            if let Some(reader) = reader.clone().filter(|_| summary_fn.is_some() || parts.table(id).is_attached()) {
+            if let Some(reader) =
+                reader.clone().filter(|_| summary_fn.is_some() || parts.table(id).is_attached())
+            {
                 parts.table(id).attach(id, reader);
             }
         }
     }
 
-    /// Makes the next checkpoint rewrite this leaf. Returns false if the leaf is evicted or a command in progress must finish
-    /// first.
+    /// Makes the next checkpoint rewrite this leaf. Returns false if the leaf is evicted or a
+    /// command in progress must finish first.
     pub fn mark_for_rewrite(&self, parts: &mut impl StateParts, leaf: &IndexedLeaf) -> bool {
         // Wait for the command in progress, because a rollback of that command would undo the mark.
         if parts.is_busy() && !parts.table(leaf.table_id()).is_attached() {
             return false;
         }
         match self.find(parts, leaf) {
-            SavedLeaf::Resident(_) => parts.table(leaf.table_id()).mark_for_rewrite(leaf.first_key()),
+            SavedLeaf::Resident(_) => {
+                parts.table(leaf.table_id()).mark_for_rewrite(leaf.first_key())
+            }
             SavedLeaf::Evicted(_) => return false,
             SavedLeaf::Superseded => {}
         }
         true
     }
 
-    /// Adds the unchanged leaves below the next inner node that were not used recently to `cold`. Returns true at the end of a
-    /// sweep over all leaves. Changes no node of a table.
+    /// Adds the unchanged leaves below the next inner node that were not used recently to `cold`.
+    /// Returns true at the end of a sweep over all leaves. Changes no node of a table.
     pub fn find_cold(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
         let (position, key) = std::mem::take(&mut self.clock_hand);
         let mut ids = self.saved_generations.keys().copied().enumerate().skip(position);
-        let Some((position, id)) = ids.find(|(_, id)| parts.table(*id).is_attached()) else { return true };
+        let Some((position, id)) = ids.find(|(_, id)| parts.table(*id).is_attached()) else {
+            return true;
+        };
         let next_key = self.saved_generation(id, parts).and_then(|saved_generation| {
-            parts.table(id).find_cold(&key, saved_generation, cold.skips_shared, |first_key, bytes| {
-                cold.keys.push(&id, first_key);
-                cold.bytes += bytes as u64;
-            })
+            parts.table(id).find_cold(
+                &key,
+                saved_generation,
+                cold.skips_shared,
+                |first_key, bytes| {
+                    cold.keys.push(&id, first_key);
+                    cold.bytes += bytes as u64;
+                },
+            )
         });
-        self.clock_hand = (position + usize::from(next_key.is_none()), next_key.unwrap_or_default());
+        self.clock_hand =
+            (position + usize::from(next_key.is_none()), next_key.unwrap_or_default());
         false
     }
 
-    /// Evicts the leaves that `CheckpointIndex::locate` has located, unless they were changed or used in the meantime.
+    /// Evicts the leaves that `CheckpointIndex::locate` has located, unless they were changed or
+    /// used in the meantime.
     pub fn evict(&self, parts: &mut impl StateParts, cold: &ColdLeaves) {
         for (index_key, leaf_ref) in cold.keys.iter().zip(&cold.leaf_refs) {
             let (id, key) = split_key(index_key);
-            if let Some((leaf_ref, saved_generation)) = leaf_ref.zip(self.saved_generation(id, parts)) {
+            if let Some((leaf_ref, saved_generation)) =
+                leaf_ref.zip(self.saved_generation(id, parts))
+            {
                 parts.table(id).evict(key, leaf_ref, saved_generation);
             }
         }

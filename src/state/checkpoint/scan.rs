@@ -23,8 +23,12 @@ impl IndexScan {
         !self.is_waiting_for_read
     }
 
-    /// Visits the next entries, each with its summaries. The leaves come in key order. Returns true at the end.
-    pub fn step(&mut self, mut visit: impl FnMut(&IndexedLeaf, &[u8])) -> Result<bool, CorruptionError> {
+    /// Visits the next entries, each with its summaries. The leaves come in key order. Returns true
+    /// at the end.
+    pub fn step(
+        &mut self,
+        mut visit: impl FnMut(&IndexedLeaf, &[u8]),
+    ) -> Result<bool, CorruptionError> {
         let mut key = Vec::new();
         for _ in 0..ENTRIES_PER_STEP {
             if let Some(block) = self.blocks.pop() {
@@ -39,7 +43,8 @@ impl IndexScan {
                 }
                 MergeStep::Entry => self.runs.entry().0.clone_into(&mut key),
             }
-            let entry = Entry::decode(self.runs.entry().1).filter(|_| key.len() >= 2).ok_or(MALFORMED)?;
+            let entry =
+                Entry::decode(self.runs.entry().1).filter(|_| key.len() >= 2).ok_or(MALFORMED)?;
             let leaf = IndexedLeaf { key, leaf_ref: entry.leaf_ref };
             visit(&leaf, entry.summaries);
             key = leaf.key;
@@ -54,7 +59,9 @@ impl ReadTask for IndexScan {
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let ReadTag::IndexChunk(run, index) = read.tag else { unreachable!("the scan reads only the index") };
+        let ReadTag::IndexChunk(run, index) = read.tag else {
+            unreachable!("the scan reads only the index")
+        };
         self.runs.on_read(run, index, bytes).map(|()| self.is_waiting_for_read = false)
     }
 }

@@ -26,7 +26,8 @@ impl Appender {
 
     pub fn append(&mut self, bytes: &[u8], checksum: u64) -> Location {
         let extent_size = self.usage.extent_bytes as usize;
-        let offset = self.next_extent * extent_size as u64 + self.extent.as_ref().map_or(0, BlockMut::len) as u64;
+        let offset = self.next_extent * extent_size as u64
+            + self.extent.as_ref().map_or(0, BlockMut::len) as u64;
         let mut rest = bytes;
         while !rest.is_empty() {
             let extent = self.extent.get_or_insert_with(|| {
@@ -60,8 +61,12 @@ impl Appender {
 
     /// Drops the extents that have no live bytes, and returns the numbers of the rest.
     pub fn used_extents(&mut self) -> Vec<u64> {
-        assert!(self.extent.is_none() && self.full_extents.is_empty(), "a checkpoint ends with unwritten extents");
-        let overfull_extent = self.usage.extents.iter().find(|(_, used)| *used > self.usage.extent_bytes);
+        assert!(
+            self.extent.is_none() && self.full_extents.is_empty(),
+            "a checkpoint ends with unwritten extents"
+        );
+        let overfull_extent =
+            self.usage.extents.iter().find(|(_, used)| *used > self.usage.extent_bytes);
         assert_eq!(overfull_extent, None, "an extent has more live bytes than it can hold");
         self.usage.extents.retain(|(_, used)| *used > 0);
         self.usage.extents.iter().map(|extent| extent.0).collect()

@@ -35,7 +35,11 @@ fn checkpoint_is_isolated_from_later_changes() {
             let failure_rate = *node.rng.pick(&[0.0, 0.0, 0.003, 0.02, 0.1]);
             let evict_rate = *node.rng.pick(&[0.0, 0.3]);
             let is_saved = node.save_with(|node| {
-                let cold = if node.rng.chance(evict_rate) { node.find_cold() } else { ColdLeaves::default() };
+                let cold = if node.rng.chance(evict_rate) {
+                    node.find_cold()
+                } else {
+                    ColdLeaves::default()
+                };
                 node.mutate_randomly(5, key_space, remove_rate);
                 node.saved_tables.evict(&mut node.state, &cold);
                 !node.rng.chance(failure_rate)
@@ -44,11 +48,18 @@ fn checkpoint_is_isolated_from_later_changes() {
                 continue;
             }
             let mut state = node.saved_state();
-            assert!(state.tables.iter().map(records).eq(models.iter().cloned()), "seed {seed} round {round}");
+            assert!(
+                state.tables.iter().map(records).eq(models.iter().cloned()),
+                "seed {seed} round {round}"
+            );
             assert_eq!(state.history.digest(), history_digest);
-            let summarized_records = models[0].iter().filter(|(_, value)| value.first() == Some(&0));
+            let summarized_records =
+                models[0].iter().filter(|(_, value)| value.first() == Some(&0));
             let summaries = records(&state.tables[0].take_summaries().unwrap());
-            assert_eq!(summaries, summarized_records.map(|(key, _)| (key.clone(), vec![0])).collect());
+            assert_eq!(
+                summaries,
+                summarized_records.map(|(key, _)| (key.clone(), vec![0])).collect()
+            );
             if node.rng.chance(0.3) {
                 // Restart the node and continue with its leaves on disk.
                 node.restart();
@@ -76,14 +87,19 @@ fn eviction_skips_used_and_dirty_leaves_and_preserves_views() {
     node.state.tables[0].prefetcher(&mut Vec::new()).add_key(&key(7));
     node.evict(1);
     let table = &node.state.tables[0];
-    assert!(table.evicted_count() == 998 && !table.is_evicted(&key(5)) && !table.is_evicted(&key(7)));
+    assert!(
+        table.evicted_count() == 998 && !table.is_evicted(&key(5)) && !table.is_evicted(&key(7))
+    );
     let later_view = table.view();
     let mut frozen = table.freeze();
     let new_model = node.models[0].clone();
     (0..1_000).for_each(|n| node.put(0, key(n), vec![3; 1_000]));
     node.save();
     assert!(records(&view) == old_model && records(&later_view) == new_model);
-    assert!(std::iter::from_fn(|| frozen.next().map(|(key, value)| (key.to_vec(), value.to_vec()))).eq(new_model));
+    assert!(
+        std::iter::from_fn(|| frozen.next().map(|(key, value)| (key.to_vec(), value.to_vec())))
+            .eq(new_model)
+    );
 }
 
 #[test]
@@ -93,7 +109,10 @@ fn cleaner_moves_evicted_leaves_without_blocking() {
     for _ in 0..12 {
         assert!(node.save_with(|node| (node.evict(1), true).1));
     }
-    assert!(node.checkpoint.size_bytes() < 2_000_000 && node.disk.blocking_reads.load(Ordering::Relaxed) == 0);
+    assert!(
+        node.checkpoint.size_bytes() < 2_000_000
+            && node.disk.blocking_reads.load(Ordering::Relaxed) == 0
+    );
     assert_eq!(records(&node.state.tables[0]).len(), 1_000);
 }
 
@@ -113,7 +132,8 @@ fn corrupt_leaf_is_repaired_from_peer_with_different_layout_and_newer_data() {
     let mut loader = LeafLoader::default();
     assert!(suspects.len() >= 3);
     peer.put(0, suspects[0].first_key().to_vec(), vec![2; 100]);
-    let responses: Vec<_> = suspects.iter().map(|suspect| peer.serve_repair(suspect).unwrap()).collect();
+    let responses: Vec<_> =
+        suspects.iter().map(|suspect| peer.serve_repair(suspect).unwrap()).collect();
     assert!(!loader.repair(suspects[0].leaf_request(), &responses[1]));
     for (suspect, response) in suspects.iter().zip(responses) {
         assert!(loader.repair(suspect.leaf_request(), &response));
@@ -155,14 +175,19 @@ fn write_and_space_amplification_are_bounded() {
     let mut max_bytes = 0;
     for round in 0..200 {
         if round == 100 {
-            node.written_bytes = 0; // Start measuring once the cleaner has reached its steady state.
+            // Start measuring once the cleaner has reached its steady state.
+            node.written_bytes = 0;
         }
         overwrite_randomly(&mut node, 200, 10_000);
         node.save();
         max_bytes = max_bytes.max(node.checkpoint.size_bytes());
     }
     let changed_bytes = 100 * 200 * 1_000;
-    assert!(node.written_bytes < changed_bytes / 2 * 3, "{} bytes were written", node.written_bytes);
+    assert!(
+        node.written_bytes < changed_bytes / 2 * 3,
+        "{} bytes were written",
+        node.written_bytes
+    );
     assert!(max_bytes < 20_000_000, "the checkpoint has taken {max_bytes} bytes");
 }
 
@@ -179,8 +204,8 @@ fn cleaner_frees_sparse_extents() {
     assert_eq!(node.saved_state().tables[0].digest(), node.state.tables[0].digest());
 }
 
-/// Checks that a checkpoint stays close to its disk limit however many leaves have changed. Otherwise a node could lack the space
-/// to receive a peer's checkpoint.
+/// Checks that a checkpoint stays close to its disk limit however many leaves have changed.
+/// Otherwise a node could lack the space to receive a peer's checkpoint.
 #[test]
 fn checkpoint_stays_near_its_disk_limit() {
     for count in [50, 400, 1_000, 3_000, 10_000] {
@@ -190,7 +215,10 @@ fn checkpoint_stays_near_its_disk_limit() {
             overwrite_randomly(&mut node, count, 4_000);
             node.save();
             let bytes = node.checkpoint.size_bytes();
-            assert!(bytes < node.disk_limit / 9 * 10, "{count} writes, round {round}: {bytes} bytes");
+            assert!(
+                bytes < node.disk_limit / 9 * 10,
+                "{count} writes, round {round}: {bytes} bytes"
+            );
         }
     }
 }
@@ -231,7 +259,9 @@ fn prefetched_leaves_and_counts_need_no_blocking_reads() {
     [10, 4_000].into_iter().for_each(|n| table.prefetcher(&mut prefetch).add_key(&key(n)));
     let range = ScanRange { from: &key(1_000), end: Some(&key(1_300)), reverse: false };
     table.prefetcher(&mut prefetch).add_range(range, usize::MAX);
-    table.prefetcher(&mut prefetch).add_range(ScanRange { from: &key(2_000), end: None, reverse: false }, 50);
+    table
+        .prefetcher(&mut prefetch)
+        .add_range(ScanRange { from: &key(2_000), end: None, reverse: false }, 50);
     node.load_leaves(prefetch);
     let table = &node.state.tables[0];
     assert_eq!(table.rank(&key(4_000)) - table.rank(&key(10)), 3_990);
@@ -250,8 +280,14 @@ fn damaged_extent_is_detected_and_repaired_from_memory() {
         let Some(&number) = node.extents.get(index) else { return assert!(index > 10) };
         node.disk.extents.insert(number, corrupt_extent());
         // The last extent holds only the copy of the index.
-        for mode in [LeafMode::Load, LeafMode::Verify].into_iter().filter(|_| index + 1 < node.extents.len()) {
-            assert!(matches!(node.open(mode), Err(CorruptionError::Checksum { .. })), "extent {number}");
+        for mode in [LeafMode::Load, LeafMode::Verify]
+            .into_iter()
+            .filter(|_| index + 1 < node.extents.len())
+        {
+            assert!(
+                matches!(node.open(mode), Err(CorruptionError::Checksum { .. })),
+                "extent {number}"
+            );
         }
         node.checkpoint.on_damaged_extent(number);
         assert!(node.repair().is_empty() && node.checkpoint.damaged_count() == 1);
@@ -272,9 +308,9 @@ fn replacing_uncollected_table_aborts_checkpoint() {
     assert!(node.saved_state().tables[0].is_empty());
 }
 
-/// Removes a leaf while the cleaner is moving leaves, and abandons the checkpoint after each possible number of steps. If the
-/// cleaner mistook the removed leaf's neighbour for that leaf, it would write the neighbour twice in one step, and the rollback
-/// would restore a wrong index entry.
+/// Removes a leaf while the cleaner is moving leaves, and abandons the checkpoint after each
+/// possible number of steps. If the cleaner mistook the removed leaf's neighbour for that leaf, it
+/// would write the neighbour twice in one step, and the rollback would restore a wrong index entry.
 #[test]
 fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
     for steps in 0.. {

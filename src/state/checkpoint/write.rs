@@ -1,12 +1,13 @@
 //! Writes a checkpoint in small steps while commands continue to run.
 //!
-//! The planning phases collect the dirty leaves and drop the index entries of removed leaves. The writing phases then append the
-//! dirty leaves, the leaves that the cleaner moves out of sparse extents, the new history blocks, and a sorted run of index
-//! entries. The caller throttles the writer only by the bytes written, so planning runs unthrottled. The writer therefore defers
+//! The planning phases collect the dirty leaves and drop the index entries of removed leaves. The
+//! writing phases then append the dirty leaves, the leaves that the cleaner moves out of sparse
+//! extents, the new history blocks, and a sorted run of index entries. The caller throttles the
+//! writer only by the bytes written, so planning runs unthrottled. The writer therefore defers
 //! nearly all work to the writing phases.
 //!
-//! A checkpoint can be abandoned at any point. The writer updates the [`CheckpointIndex`] in place and keeps an undo log for that
-//! case.
+//! A checkpoint can be abandoned at any point. The writer updates the [`CheckpointIndex`] in place
+//! and keeps an undo log for that case.
 
 mod plan;
 
@@ -22,7 +23,10 @@ use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
 use super::manifest::{HistoryBlock, Manifest};
 use super::runs::RunWriter;
 use super::stream::Appender;
-use super::{CheckpointStart, CorruptionError, IndexedLeaf, PartId, ReadRequest, ReadTag, ReadTask, SummaryFn};
+use super::{
+    CheckpointStart, CorruptionError, IndexedLeaf, PartId, ReadRequest, ReadTag, ReadTask,
+    SummaryFn,
+};
 use crate::table::{LeafDecoder, LeafImage, LeafRef, PREFETCH_KEYS_MAX};
 use crate::{Table, history};
 
@@ -36,11 +40,13 @@ pub enum WriteStep {
     More,
     /// Planning has finished. The value estimates the number of bytes to write.
     Planned(u64),
-    /// The cleaner wants to move these leaves. Pass them to `SavedTables::pin`, and the result to `on_pinned`.
+    /// The cleaner wants to move these leaves. Pass them to `SavedTables::pin`, and the result to
+    /// `on_pinned`.
     Pin(Vec<IndexedLeaf>),
     /// The next extent to write, with its number.
     Extent(u64, Block),
-    /// All extents were returned. The checkpoint consists of `manifest` and `extents`, which lists both old and new extents.
+    /// All extents were returned. The checkpoint consists of `manifest` and `extents`, which lists
+    /// both old and new extents.
     Done {
         manifest: Vec<u8>,
         extents: Vec<u64>,
@@ -51,8 +57,8 @@ pub enum WriteStep {
 enum Phase {
     /// Waiting for the changed leaves.
     Collect,
-    /// Removing stale index entries. The fields are the position of a key list in `CheckpointIndex::stale_keys`, and the position
-    /// of the next key in that list.
+    /// Removing stale index entries. The fields are the position of a key list in
+    /// `CheckpointIndex::stale_keys`, and the position of the next key in that list.
     Retire(usize, usize),
     /// Removing the index entries of tables that are rewritten in full.
     Replace,
@@ -82,16 +88,20 @@ pub struct CheckpointWriter {
     visit_quota: usize,
     /// How many more bytes the cleaner may move.
     move_quota_bytes: usize,
-    /// The leaves to write, each with its `modified_index`. A leaf that is only moved keeps its old `modified_index`.
+    /// The leaves to write, each with its `modified_index`. A leaf that is only moved keeps its old
+    /// `modified_index`.
     leaves: VecDeque<(PartId, LeafImage, u64)>,
-    /// The leaves that the cleaner will move once they are in memory, each with its `modified_index`.
+    /// The leaves that the cleaner will move once they are in memory, each with its
+    /// `modified_index`.
     pending_moves: Vec<(IndexedLeaf, u64)>,
-    /// Whether all of `pending_moves` were evicted at the last look, and no leaf has been loaded since.
+    /// Whether all of `pending_moves` were evicted at the last look, and no leaf has been loaded
+    /// since.
     awaits_leaves: bool,
     disk_limit: u64,
     /// Whether this checkpoint exceeds its disk limit unless the cleaner frees extents.
     is_space_tight: bool,
-    /// The leaves that the cleaner copies from the previous checkpoint, by offset, each with its `modified_index`.
+    /// The leaves that the cleaner copies from the previous checkpoint, by offset, each with its
+    /// `modified_index`.
     leaf_copies: BTreeMap<u64, (IndexedLeaf, u64)>,
     /// The reads for `leaf_copies` that have not started.
     leaf_reads: Vec<ReadRequest>,
@@ -103,9 +113,11 @@ pub struct CheckpointWriter {
     /// The evicted history blocks that must move, as positions in `manifest.blocks`.
     block_moves: Vec<usize>,
     is_reading: bool,
-    /// The changed index entries, which form the new sorted run of the index unless `is_full_run` is set.
+    /// The changed index entries, which form the new sorted run of the index unless `is_full_run`
+    /// is set.
     changes: Table,
-    /// The undo log of the index, with one chunk of former entries per step. `step_undo` collects the current step's chunk.
+    /// The undo log of the index, with one chunk of former entries per step. `step_undo` collects
+    /// the current step's chunk.
     undo: Vec<Vec<u8>>,
     step_undo: RecordEncoder,
     /// Whether the new run holds the whole index and replaces all earlier runs.
@@ -118,7 +130,8 @@ pub struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Begins a checkpoint of the state at log index `index`. The cleaner tries to keep the used extents within `disk_limit` bytes.
+    /// Begins a checkpoint of the state at log index `index`. The cleaner tries to keep the used
+    /// extents within `disk_limit` bytes.
     pub fn begin(
         checkpoint: &mut CheckpointIndex,
         start: CheckpointStart,
@@ -129,7 +142,8 @@ impl CheckpointWriter {
         let CheckpointStart { tables, unsaved_tables, parts, stale_keys, blocks } = start;
         checkpoint.stale_keys.extend(stale_keys);
         let manifest = Manifest { parts, ..checkpoint.manifest.clone() };
-        let usage = ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
+        let usage =
+            ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
         CheckpointWriter {
             phase: Phase::Collect,
             tables,
@@ -168,17 +182,27 @@ impl CheckpointWriter {
                     assert!(self.leaves.is_empty(), "a checkpoint ends with unwritten leaves");
                     assert!(self.blocks.is_empty(), "a checkpoint ends with unwritten history");
                     self.manifest.next_extent = self.stream.next_extent;
-                    return WriteStep::Done { manifest: self.manifest.encode(), extents: self.stream.used_extents() };
+                    return WriteStep::Done {
+                        manifest: self.manifest.encode(),
+                        extents: self.stream.used_extents(),
+                    };
                 }
             }
         }
-        self.stream.full_extents.pop_front().map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
+        self.stream
+            .full_extents
+            .pop_front()
+            .map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
     }
 
-    /// Makes this checkpoint the basis of the next checkpoint. Call this method only after the checkpoint is durable.
+    /// Makes this checkpoint the basis of the next checkpoint. Call this method only after the
+    /// checkpoint is durable.
     pub fn commit(self, checkpoint: &mut CheckpointIndex) {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
-        assert!(self.manifest.next_extent >= checkpoint.manifest.next_extent, "extent numbers would be reused");
+        assert!(
+            self.manifest.next_extent >= checkpoint.manifest.next_extent,
+            "extent numbers would be reused"
+        );
         checkpoint.stale_keys.clear();
         checkpoint.damaged_extents.retain(|number| self.stream.usage.contains(*number));
         checkpoint.manifest = self.manifest;
@@ -186,14 +210,16 @@ impl CheckpointWriter {
         checkpoint.cleaner_pass = self.cleaner_pass;
     }
 
-    /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for the next checkpoint.
+    /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for
+    /// the next checkpoint.
     pub fn abandon(self, checkpoint: &mut CheckpointIndex) {
         assert!(checkpoint.undo.is_empty(), "two checkpoints are rolled back at once");
         checkpoint.undo = self.undo;
     }
 
-    /// Sets an index entry, or removes it if `value` is empty. A step must set each key at most once, because an undo chunk is
-    /// replayed in forward order. The step must then call `end_step`.
+    /// Sets an index entry, or removes it if `value` is empty. A step must set each key at most
+    /// once, because an undo chunk is replayed in forward order. The step must then call
+    /// `end_step`.
     fn set_entry(&mut self, index: &mut Table, key: &[u8], value: &mut Vec<u8>) {
         let mut record_undo = |old: Option<&[u8]>| {
             self.step_undo.push(key, old.unwrap_or_default());
@@ -219,20 +245,28 @@ impl CheckpointWriter {
         self.step_undo.clear();
     }
 
-    /// Writes the next leaves. They are handled in groups, so that the CPU can wait for the cache misses of a whole group at
-    /// once.
+    /// Writes the next leaves. They are handled in groups, so that the CPU can wait for the cache
+    /// misses of a whole group at once.
     fn write_leaves(&mut self, checkpoint: &mut CheckpointIndex) {
-        let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) = Default::default();
+        let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) =
+            Default::default();
         let mut leaf_count = 0;
         let mut bytes = 0;
-        while leaf_count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty() {
+        while leaf_count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty()
+        {
             let mut group_len = 0;
             while group_len < PREFETCH_KEYS_MAX
                 && bytes < LEAF_BYTES_PER_STEP
                 && let Some((id, image, modified_index)) = self.leaves.pop_front()
             {
                 self.leaves.get(1).inspect(|(_, next_image, _)| next_image.prefetch());
-                self.write_leaf(id, modified_index, &image, &mut keys[group_len], &mut values[group_len]);
+                self.write_leaf(
+                    id,
+                    modified_index,
+                    &image,
+                    &mut keys[group_len],
+                    &mut values[group_len],
+                );
                 group_len += 1;
                 bytes += image.size();
             }
@@ -256,7 +290,10 @@ impl CheckpointWriter {
     ) {
         self.scratch.clear();
         let checksum = image.encode(&mut self.scratch);
-        let leaf_ref = LeafRef { location: self.stream.append(&self.scratch, checksum), records: image.count() as u32 };
+        let leaf_ref = LeafRef {
+            location: self.stream.append(&self.scratch, checksum),
+            records: image.count() as u32,
+        };
         let summary_fn = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1);
         self.encoder.summarize_leaf(id, image, summary_fn, key);
         value.clear();
@@ -278,7 +315,8 @@ impl CheckpointWriter {
         self.manifest.blocks.push(HistoryBlock::new(id, &block, modified_index, location));
     }
 
-    /// Writes the next chunk of the index's new run. That run holds either the changed entries or the whole index.
+    /// Writes the next chunk of the index's new run. That run holds either the changed entries or
+    /// the whole index.
     fn write_index_chunk(&mut self, checkpoint: &CheckpointIndex) {
         let entries = if self.is_full_run { &checkpoint.index } else { &self.changes };
         self.encoder.clear();
@@ -299,30 +337,36 @@ impl CheckpointWriter {
     }
 
     fn awaits_block(&self) -> bool {
-        self.phase == Phase::Blocks && !self.block_moves.is_empty() && self.stream.full_extents.is_empty()
+        self.phase == Phase::Blocks
+            && !self.block_moves.is_empty()
+            && self.stream.full_extents.is_empty()
     }
 
-    /// Ends the current read of a history block. If the read has failed, the block stays where it is.
+    /// Ends the current read of a history block. If the read has failed, the block stays where it
+    /// is.
     pub fn end_read(&mut self) {
         self.block_moves.pop();
         self.is_reading = false;
     }
 }
 
-/// Reads the superseded leaves and the evicted history blocks that must move from the previous checkpoint.
+/// Reads the superseded leaves and the evicted history blocks that must move from the previous
+/// checkpoint.
 impl ReadTask for CheckpointWriter {
     fn next_read(&mut self) -> Option<ReadRequest> {
         if let Some(read) = self.leaf_reads.pop() {
             return Some(read);
         }
-        let position = *self.block_moves.last().filter(|_| self.awaits_block() && !self.is_reading)?;
+        let position =
+            *self.block_moves.last().filter(|_| self.awaits_block() && !self.is_reading)?;
         self.is_reading = true;
         Some(ReadRequest::new(self.manifest.blocks[position].location, ReadTag::Block(position)))
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         let ReadTag::Block(position) = read.tag else {
-            let (leaf, modified_index) = self.leaf_copies.remove(&read.offset).expect("the leaf was requested");
+            let (leaf, modified_index) =
+                self.leaf_copies.remove(&read.offset).expect("the leaf was requested");
             // A damaged leaf stays where it is, because the next checkpoint replaces it.
             if let Ok(image) = self.leaf_decoder.decode(leaf.leaf_ref, bytes) {
                 self.leaves.push_back((leaf.table_id(), image, modified_index));

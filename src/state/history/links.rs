@@ -1,9 +1,10 @@
 //! The links and skip pointers that chain the entries of a history.
 //!
-//! Each entry stores the distances to its predecessor, its successor, and an earlier jump target in the same chain. The jumps
-//! form a skew-binary list with lengths 1, 1, 3, 1, 1, 3, 7, and so on. Any entry of a chain of length n is therefore reached in
-//! about 2 log2 n steps, and a new jump is computed from two earlier jumps. Linking touches entries scattered across memory, so
-//! it is deferred and done in batches whose cache misses overlap.
+//! Each entry stores the distances to its predecessor, its successor, and an earlier jump target in
+//! the same chain. The jumps form a skew-binary list with lengths 1, 1, 3, 1, 1, 3, 7, and so on.
+//! Any entry of a chain of length n is therefore reached in about 2 log2 n steps, and a new jump is
+//! computed from two earlier jumps. Linking touches entries scattered across memory, so it is
+//! deferred and done in batches whose cache misses overlap.
 
 use crate::table::prefetch_line;
 
@@ -11,7 +12,8 @@ use crate::table::prefetch_line;
 const CHUNK_LEN: usize = 4096;
 /// The maximum number of entries that wait to be linked.
 pub(super) const UNLINKED_MAX: u64 = 256;
-/// The number of bits that hold a jump's distance, which is enough for 134 million entries. Longer jumps are not stored.
+/// The number of bits that hold a jump's distance, which is enough for 134 million entries. Longer
+/// jumps are not stored.
 const DISTANCE_BITS: u32 = 27;
 
 #[derive(Default)]
@@ -30,12 +32,12 @@ pub(super) struct Links {
 /// The links of one entry, as distances in entry numbers. Zero means no link.
 #[derive(Clone, Copy, Default)]
 struct Link {
-    /// The distance to the predecessor. It saturates at `u32::MAX`, because a predecessor that far back has certainly been
-    /// dropped.
+    /// The distance to the predecessor. It saturates at `u32::MAX`, because a predecessor that far
+    /// back has certainly been dropped.
     prev: u32,
     next: u32,
-    /// The upper bits hold the jump's rank, and the lower bits hold its distance. A jump of rank r skips 2^r - 1 entries of the
-    /// chain.
+    /// The upper bits hold the jump's rank, and the lower bits hold its distance. A jump of rank r
+    /// skips 2^r - 1 entries of the chain.
     jump: u32,
 }
 
@@ -65,7 +67,10 @@ fn encode_jump(rank: u32, distance: u64) -> u32 {
 
 impl Links {
     fn position(&self, number: u64) -> (usize, usize) {
-        ((number / CHUNK_LEN as u64 - self.first_chunk) as usize, (number % CHUNK_LEN as u64) as usize)
+        (
+            (number / CHUNK_LEN as u64 - self.first_chunk) as usize,
+            (number % CHUNK_LEN as u64) as usize,
+        )
     }
 
     fn get(&self, number: u64) -> Link {
@@ -78,8 +83,8 @@ impl Links {
         &mut self.chunks[chunk][index]
     }
 
-    /// Adds entry `number`, whose predecessor is `distance` entries back (0 for none). Numbers must be consecutive, but may start
-    /// anywhere.
+    /// Adds entry `number`, whose predecessor is `distance` entries back (0 for none). Numbers must
+    /// be consecutive, but may start anywhere.
     pub fn push(&mut self, number: u64, distance: u64) {
         if self.chunks.is_empty() {
             self.first_chunk = number / CHUNK_LEN as u64;
@@ -89,7 +94,8 @@ impl Links {
         if self.position(number).0 == self.chunks.len() {
             self.chunks.push(Box::new([Link::default(); CHUNK_LEN]));
         }
-        *self.get_mut(number) = Link { prev: u32::try_from(distance).unwrap_or(u32::MAX), ..Link::default() };
+        *self.get_mut(number) =
+            Link { prev: u32::try_from(distance).unwrap_or(u32::MAX), ..Link::default() };
         self.end = number + 1;
         self.prefetch(number - distance);
         if self.end - self.linked_end >= UNLINKED_MAX {
@@ -104,16 +110,25 @@ impl Links {
             self.prefetch(prev - self.get(prev).jump_distance());
         }
         for number in unlinked_numbers {
-            let Some(prev) = self.get(number).prev_number(number).filter(|prev| *prev >= self.first) else { continue };
+            let Some(prev) =
+                self.get(number).prev_number(number).filter(|prev| *prev >= self.first)
+            else {
+                continue;
+            };
             let prev_link = self.get_mut(prev);
-            // The distance fits, because both entries are in memory and 2^32 entries would take a hundred gigabytes.
+            // The distance fits, because both entries are in memory and 2^32 entries would take a
+            // hundred gigabytes.
             prev_link.next = (number - prev) as u32;
             let rank = prev_link.rank();
             let middle = prev - prev_link.jump_distance();
             let middle_link = self.get(middle.max(self.first));
-            // If the predecessor's jump and the jump after it have equal rank, combine them into one jump of the next rank.
+            // If the predecessor's jump and the jump after it have equal rank, combine them into
+            // one jump of the next rank.
             let long_jump = encode_jump(rank + 1, number - middle + middle_link.jump_distance());
-            let combines = (rank > 0) & (middle >= self.first) & (middle_link.rank() == rank) & (long_jump > 0);
+            let combines = (rank > 0)
+                & (middle >= self.first)
+                & (middle_link.rank() == rank)
+                & (long_jump > 0);
             self.get_mut(number).jump =
                 std::hint::select_unpredictable(combines, long_jump, encode_jump(1, number - prev));
         }
@@ -155,7 +170,9 @@ impl Links {
         let within_limit = |target: Option<u64>| target.filter(|target| *target >= limit);
         loop {
             let link = self.get(number);
-            match within_limit(link.jump_target(number)).or_else(|| within_limit(link.prev_number(number))) {
+            match within_limit(link.jump_target(number))
+                .or_else(|| within_limit(link.prev_number(number)))
+            {
                 Some(target) => number = target,
                 None => return number,
             }

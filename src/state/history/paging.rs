@@ -1,11 +1,13 @@
 //! Evicts the oldest blocks of a history, and reads them back with blocking calls.
 //!
-//! An evicted block never becomes resident again. Readers keep it in a small cache, and pause when that cache is full.
+//! An evicted block never becomes resident again. Readers keep it in a small cache, and pause when
+//! that cache is full.
 //!
-//! No checkpoint can begin within a command. A large deletion therefore *spills* blocks to a temporary file, from which the next
-//! checkpoint copies them.
+//! No checkpoint can begin within a command. A large deletion therefore *spills* blocks to a
+//! temporary file, from which the next checkpoint copies them.
 //!
-//! A *lost* block is an evicted block of which no member has an intact copy. Only its size and its number of entries are known.
+//! A *lost* block is an evicted block of which no member has an intact copy. Only its size and its
+//! number of entries are known.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -33,7 +35,8 @@ pub struct SavedBlocks {
     pub(crate) blocks: Arc<[(u64, LeafRequest)]>,
 }
 
-/// What searches need to know about an evicted block, so that they read only the block in which they end.
+/// What searches need to know about an evicted block, so that they read only the block in which
+/// they end.
 #[derive(Clone)]
 pub(super) struct Summary {
     /// The first eight bytes of the first and of the last entry's body.
@@ -59,7 +62,8 @@ impl SpilledBytes {
         file.read(offset, self.len).filter(|bytes| hash64(bytes) == self.checksum)
     }
 
-    /// Directs readers to the copy at `offset` in `file`, and frees the previous place. Does nothing if that copy is damaged.
+    /// Directs readers to the copy at `offset` in `file`, and frees the previous place. Does
+    /// nothing if that copy is damaged.
     pub fn relocate(&self, file: Arc<dyn TempFile>, offset: u64) {
         if self.read_from(&*file, offset).is_some() {
             let mut place = self.place.lock().expect("no holder of this lock can panic");
@@ -83,9 +87,11 @@ pub(super) struct Paging {
     /// Blocks that were read back, keyed by their first entry.
     read_cache: OnceLock<Box<FrozenMap<u64, Arc<Block>>>>,
     read_cache_bytes: AtomicUsize,
-    /// The blocks that the history or its views have read last, newest first. Set at the first eviction.
+    /// The blocks that the history or its views have read last, newest first. Set at the first
+    /// eviction.
     recent_blocks: Option<Arc<Mutex<Vec<Arc<Block>>>>>,
-    /// The file for further spilled blocks. Each checkpoint starts another one, so that no file grows forever.
+    /// The file for further spilled blocks. Each checkpoint starts another one, so that no file
+    /// grows forever.
     spill_file: Option<Weak<dyn TempFile>>,
 }
 
@@ -103,8 +109,15 @@ impl Block {
     pub(super) fn substitute(&self, error: Unreadable) -> Block {
         const ENTRY_BYTES: usize = 48;
         loss::raise(error);
-        let ends = Vec::from_iter((1..=self.ends.len()).map(|count| ((count * ENTRY_BYTES) as u32).to_le_bytes()));
-        Block { first: self.first, bytes: vec![0; ends.len() * ENTRY_BYTES], ends, ..Block::default() }
+        let ends = Vec::from_iter(
+            (1..=self.ends.len()).map(|count| ((count * ENTRY_BYTES) as u32).to_le_bytes()),
+        );
+        Block {
+            first: self.first,
+            bytes: vec![0; ends.len() * ENTRY_BYTES],
+            ends,
+            ..Block::default()
+        }
     }
 
     pub(crate) fn spilled(&self) -> Option<&Arc<SpilledBytes>> {
@@ -114,11 +127,16 @@ impl Block {
     /// Returns the entries of a spilled block, and `None` for any other block.
     pub(super) fn read_spilled(&self) -> Option<Vec<u8>> {
         let spilled = self.spilled()?;
-        let bytes = spilled.place.lock().ok().and_then(|place| spilled.read_from(&*place.0, place.1));
-        Some(bytes.expect("a temporary file is damaged; check the disk, and start the node again to replay its log"))
+        let bytes =
+            spilled.place.lock().ok().and_then(|place| spilled.read_from(&*place.0, place.1));
+        Some(bytes.expect(
+            "a temporary file is damaged; check the disk, and start the node again \
+            to replay its log",
+        ))
     }
 
-    /// The bodies of the first and the last entry. An evicted block knows only their first eight bytes.
+    /// The bodies of the first and the last entry. An evicted block knows only their first eight
+    /// bytes.
     pub(super) fn first_and_last(&self) -> [&[u8]; 2] {
         match &self.summary {
             Some(summary) => summary.prefixes.each_ref().map(Vec::as_slice),
@@ -151,7 +169,8 @@ impl Paging {
     /// Returns `None` unless the checkpoint has all entries of the block.
     fn locate(&self, block: &Block) -> Option<(&dyn LeafReader, LeafRequest)> {
         let SavedBlocks { reader, blocks, .. } = self.saved.as_ref()?;
-        let (_, request) = blocks[blocks.binary_search_by_key(&block.first, |(first, _)| *first).ok()?];
+        let (_, request) =
+            blocks[blocks.binary_search_by_key(&block.first, |(first, _)| *first).ok()?];
         (request.leaf_ref.records as usize == block.ends.len()).then_some((&**reader, request))
     }
 
@@ -160,10 +179,13 @@ impl Paging {
         let bytes = match block.read_spilled() {
             Some(bytes) => bytes,
             None => {
-                let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
+                let (reader, request) =
+                    self.locate(block).expect("an evicted block is in the checkpoint");
                 if block.is_lost() {
                     if on_damage == OnDamage::Wait && loss::scope().is_none() {
-                        reader.on_fatal_damage(&CorruptionError::Checksum { offset: request.offset() });
+                        reader.on_fatal_damage(&CorruptionError::Checksum {
+                            offset: request.offset(),
+                        });
                         panic!("a command needs the lost history block at {}", block.first);
                     }
                     return Err(Unreadable::Lost(None));
@@ -185,7 +207,9 @@ impl Paging {
         self.cache(block, OnDamage::Wait).unwrap_or_else(|error| {
             // The substitute makes the reader pause, and no later reader finds it.
             self.read_cache_bytes.fetch_add(READ_CACHE_BYTES_MAX, Ordering::Relaxed);
-            self.read_cache.get_or_init(Box::default).insert(!block.first, block.substitute(error).into())
+            self.read_cache
+                .get_or_init(Box::default)
+                .insert(!block.first, block.substitute(error).into())
         })
     }
 
@@ -224,10 +248,16 @@ impl History {
     pub fn attach(&mut self, saved: SavedBlocks) {
         self.paging.saved = Some(saved);
         self.paging.spill_file = None;
-        for block in
-            self.blocks.iter_mut().filter(|block| block.spilled().is_some() && self.paging.locate(block).is_some())
+        for block in self
+            .blocks
+            .iter_mut()
+            .filter(|block| block.spilled().is_some() && self.paging.locate(block).is_some())
         {
-            triomphe::Arc::make_mut(block).summary.as_mut().expect("the block is evicted").spilled = None;
+            triomphe::Arc::make_mut(block)
+                .summary
+                .as_mut()
+                .expect("the block is evicted")
+                .spilled = None;
         }
     }
 
@@ -239,19 +269,27 @@ impl History {
         self.bytes - self.paging.evicted_bytes
     }
 
-    /// Evicts the oldest resident block. Returns false if it is the last block, or if the checkpoint does not have it.
+    /// Evicts the oldest resident block. Returns false if it is the last block, or if the
+    /// checkpoint does not have it.
     pub fn evict(&mut self) -> bool {
-        self.blocks.get(self.paging.evicted_count).is_some_and(|block| self.paging.locate(block).is_some())
+        self.blocks
+            .get(self.paging.evicted_count)
+            .is_some_and(|block| self.paging.locate(block).is_some())
             && self.evict_oldest()
     }
 
     /// Like `evict`, but first writes the block to a temporary file if no checkpoint has it.
-    pub fn spill(&mut self, create_file: impl FnOnce() -> Option<Arc<dyn TempFile>>) -> Result<bool, SpillBlocked> {
+    pub fn spill(
+        &mut self,
+        create_file: impl FnOnce() -> Option<Arc<dyn TempFile>>,
+    ) -> Result<bool, SpillBlocked> {
         let position = self.paging.evicted_count;
         if position + 1 >= self.blocks.len() || self.evict() {
             return Ok(self.paging.evicted_count > position);
         }
-        let Some(file) = self.paging.spill_file.as_ref().and_then(Weak::upgrade).or_else(create_file) else {
+        let Some(file) =
+            self.paging.spill_file.as_ref().and_then(Weak::upgrade).or_else(create_file)
+        else {
             return Ok(false);
         };
         self.paging.spill_file = Some(Arc::downgrade(&file));
@@ -260,15 +298,21 @@ impl History {
         let len = bytes.len();
         let checksum = hash64(bytes);
         self.evict_oldest();
-        let summary =
-            triomphe::Arc::make_mut(&mut self.blocks[position]).summary.as_mut().expect("the block is evicted");
-        summary.spilled = Some(Arc::new(SpilledBytes { place: Mutex::new((file, offset)), len, checksum }));
+        let summary = triomphe::Arc::make_mut(&mut self.blocks[position])
+            .summary
+            .as_mut()
+            .expect("the block is evicted");
+        summary.spilled =
+            Some(Arc::new(SpilledBytes { place: Mutex::new((file, offset)), len, checksum }));
         Ok(true)
     }
 
     /// Whether a block is in a temporary file.
     pub fn has_spilled(&self) -> bool {
-        self.paging.evicted_count.checked_sub(1).is_some_and(|position| self.blocks[position].spilled().is_some())
+        self.paging
+            .evicted_count
+            .checked_sub(1)
+            .is_some_and(|position| self.blocks[position].spilled().is_some())
     }
 
     /// Like `evict`, for a caller that knows that the block is on disk.
@@ -284,14 +328,18 @@ impl History {
             self.superseded_bytes += block.bytes.capacity() as u64;
         }
         let prefixes = block.first_and_last().map(|body| body[..body.len().min(8)].to_vec());
-        let distances = (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
-        let summary = Some(Box::new(Summary { prefixes, distances, spilled: None, is_lost: false }));
+        let distances =
+            (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
+        let summary =
+            Some(Box::new(Summary { prefixes, distances, spilled: None, is_lost: false }));
         let ends = block.ends.clone();
-        *block = Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
+        *block =
+            Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
         true
     }
 
-    /// Like `load`, for a lost block. Evicts all earlier blocks, which must be on disk. The history has no valid digest afterwards.
+    /// Like `load`, for a lost block. Evicts all earlier blocks, which must be on disk. The history
+    /// has no valid digest afterwards.
     pub(crate) fn load_lost(&mut self, first: u64, entry_count: usize, entry_bytes: u32) {
         if self.is_empty() {
             self.start_at(first);
@@ -301,8 +349,11 @@ impl History {
         ends[entry_count - 1] = entry_bytes.to_le_bytes();
         let lower_bound = self.blocks.back().map_or(&[][..], |block| block.first_and_last()[1]);
         let prefixes = [(); 2].map(|()| lower_bound[..lower_bound.len().min(8)].to_vec());
-        let summary = Summary { prefixes, distances: vec![0; entry_count], spilled: None, is_lost: true };
-        self.blocks.push_back(Block { first, ends, summary: Some(Box::new(summary)), ..Block::default() }.into());
+        let summary =
+            Summary { prefixes, distances: vec![0; entry_count], spilled: None, is_lost: true };
+        self.blocks.push_back(
+            Block { first, ends, summary: Some(Box::new(summary)), ..Block::default() }.into(),
+        );
         self.end += entry_count as u64;
         self.bytes += u64::from(entry_bytes);
         (first..self.end).for_each(|number| self.links.push(number, 0));
@@ -313,10 +364,15 @@ impl History {
         self.paging.last_lost_block = Some(first);
     }
 
-    /// Sets the highest prefix that an entry of a lost block can have. Call this after a load, before `partition_point`.
+    /// Sets the highest prefix that an entry of a lost block can have. Call this after a load,
+    /// before `partition_point`.
     pub fn bound_lost_blocks(&mut self, prefix: [u8; 8]) {
         for block in self.blocks.iter_mut().filter(|block| block.is_lost()) {
-            triomphe::Arc::make_mut(block).summary.as_mut().expect("the block is evicted").prefixes[1] = prefix.into();
+            triomphe::Arc::make_mut(block)
+                .summary
+                .as_mut()
+                .expect("the block is evicted")
+                .prefixes[1] = prefix.into();
         }
     }
 
@@ -327,7 +383,11 @@ impl History {
 
     /// Removes all entries. The next entry keeps its number.
     pub fn clear(&mut self) {
-        *self = History { end: self.end, superseded_bytes: self.superseded_bytes, ..History::default() };
+        *self = History {
+            end: self.end,
+            superseded_bytes: self.superseded_bytes,
+            ..History::default()
+        };
     }
 
     /// The place on disk of the evicted block that holds entry `number`.
@@ -354,16 +414,21 @@ impl History {
         Some(self.blocks[self.paging.evicted_count.checked_sub(1)?].first_and_last()[1])
     }
 
-    /// If entry `number` is evicted, returns the number of entries from there to the end of its block.
+    /// If entry `number` is evicted, returns the number of entries from there to the end of its
+    /// block.
     pub fn evicted_run_len(&self, number: u64) -> Option<usize> {
-        self.block_of(number).filter(|block| block.is_evicted()).map(|block| (block.end() - number) as usize)
+        self.block_of(number)
+            .filter(|block| block.is_evicted())
+            .map(|block| (block.end() - number) as usize)
     }
 
-    /// Loads entry `number` into the read cache if it is evicted. Returns false while its block is being repaired.
+    /// Loads entry `number` into the read cache if it is evicted. Returns false while its block is
+    /// being repaired.
     #[must_use]
     pub fn cache_entry(&self, number: u64) -> bool {
         self.block_of(number).is_none_or(|block| {
-            !block.is_evicted() || self.paging.cache(block, OnDamage::Retry).err() != Some(Unreadable::Repairing)
+            !block.is_evicted()
+                || self.paging.cache(block, OnDamage::Retry).err() != Some(Unreadable::Repairing)
         })
     }
 

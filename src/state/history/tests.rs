@@ -18,11 +18,19 @@ impl Model {
     }
 
     fn check(&self, history: &History) {
-        assert_eq!((history.end(), history.first() <= self.first), (self.entries.len() as u64, true));
-        let actual = history.iter_from(self.first).map(|entry| (entry.number, (entry.previous, entry.body)));
+        assert_eq!(
+            (history.end(), history.first() <= self.first),
+            (self.entries.len() as u64, true)
+        );
+        let actual =
+            history.iter_from(self.first).map(|entry| (entry.number, (entry.previous, entry.body)));
         assert!(actual.eq((self.first..history.end()).map(|number| (number, self.get(number)))));
-        let bytes = |from: u64| history.iter_from(from).map(|entry| entry.bytes as u64).sum::<u64>();
-        assert_eq!((history.size_bytes(), history.bytes_from(self.first)), (bytes(0), bytes(self.first)));
+        let bytes =
+            |from: u64| history.iter_from(from).map(|entry| entry.bytes as u64).sum::<u64>();
+        assert_eq!(
+            (history.size_bytes(), history.bytes_from(self.first)),
+            (bytes(0), bytes(self.first))
+        );
     }
 
     /// Compares the history's chains with the chains that a brute-force search finds.
@@ -45,16 +53,27 @@ impl Model {
                 length += 1;
             }
             let mut steps = 0;
-            assert_eq!(history.walk_back(from, limit, &mut steps), expected, "from {from} to {limit}");
-            let max_steps = links::UNLINKED_MAX as usize + 3 * (33 - length.leading_zeros() as usize);
+            assert_eq!(
+                history.walk_back(from, limit, &mut steps),
+                expected,
+                "from {from} to {limit}"
+            );
+            let max_steps =
+                links::UNLINKED_MAX as usize + 3 * (33 - length.leading_zeros() as usize);
             assert!(steps <= max_steps, "{steps} steps over {length}");
         }
     }
 }
 
-/// Appends `count` entries to random chains, with about half or more going to the first chain. `chain_heads` holds the number of
-/// each chain's newest entry.
-fn append_random(history: &mut History, model: &mut Model, chain_heads: &mut [Option<u64>], rng: &mut Rng, count: u64) {
+/// Appends `count` entries to random chains, with about half or more going to the first chain.
+/// `chain_heads` holds the number of each chain's newest entry.
+fn append_random(
+    history: &mut History,
+    model: &mut Model,
+    chain_heads: &mut [Option<u64>],
+    rng: &mut Rng,
+    count: u64,
+) {
     for _ in 0..count {
         let chain = if rng.chance(0.5) { 0 } else { rng.below(chain_heads.len() as u64) as usize };
         let size = if rng.chance(0.001) { 300_000 } else { rng.below(200) };
@@ -62,7 +81,12 @@ fn append_random(history: &mut History, model: &mut Model, chain_heads: &mut [Op
         let previous = chain_heads[chain].filter(|_| rng.chance(0.99));
         chain_heads[chain] = Some(history.end());
         let split = body.len() / 3;
-        let kind = *rng.pick(&[ChangeKind::Created, ChangeKind::Updated, ChangeKind::Updated, ChangeKind::Deleted]);
+        let kind = *rng.pick(&[
+            ChangeKind::Created,
+            ChangeKind::Updated,
+            ChangeKind::Updated,
+            ChangeKind::Deleted,
+        ]);
         if kind != ChangeKind::Updated {
             model.lifecycle_entries.push(history.end());
         }
@@ -94,24 +118,38 @@ fn history_behaves_like_list() {
             history.truncate_front(model.first);
             model.check(&history);
             model.check_chains(&history, &mut rng);
-            // A copy has the same block boundaries, so it can replace the original for the rest of the test.
+            // A copy has the same block boundaries, so it can replace the original for the rest of
+            // the test.
             let loaded = copy_via_blocks(&history);
-            assert_eq!((loaded.digest(), loaded.size_bytes()), (history.digest(), history.size_bytes()), "seed {seed}");
+            assert_eq!(
+                (loaded.digest(), loaded.size_bytes()),
+                (history.digest(), history.size_bytes()),
+                "seed {seed}"
+            );
             model.check_chains(&loaded, &mut rng);
             if rng.chance(0.5) {
                 history = loaded;
             }
             for _ in 0..20 {
                 let target = rng.between(history.first(), history.end());
-                let lifecycle_entries: Vec<u64> = history.lifecycle_entries(target).map(|entry| entry.number).collect();
+                let lifecycle_entries: Vec<u64> =
+                    history.lifecycle_entries(target).map(|entry| entry.number).collect();
                 let expected = model.lifecycle_entries.iter().filter(|number| **number >= target);
                 assert!(lifecycle_entries.is_sorted());
-                assert!(expected.clone().all(|number| lifecycle_entries.binary_search(number).is_ok()));
+                assert!(
+                    expected.clone().all(|number| lifecycle_entries.binary_search(number).is_ok())
+                );
                 if !history.blocks.iter().any(|block| block.lifecycle_entries.is_none()) {
-                    assert_eq!(lifecycle_entries.len(), expected.count(), "the list is exact without loaded blocks");
+                    assert_eq!(
+                        lifecycle_entries.len(),
+                        expected.count(),
+                        "the list is exact without loaded blocks"
+                    );
                 }
                 let is_before = |body: &[u8]| {
-                    history.iter_from(0).any(|entry| entry.number < target && std::ptr::eq(entry.body, body))
+                    history
+                        .iter_from(0)
+                        .any(|entry| entry.number < target && std::ptr::eq(entry.body, body))
                 };
                 assert_eq!(history.partition_point(is_before), target);
             }
@@ -169,7 +207,10 @@ fn load_rejects_invalid_blocks() {
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "a gap");
     assert!(history.load(7, &ends(&[1]), &[0]).is_err(), "a repeated block");
     history.load(8, &ends(&[3]), &[1, 5, 5]).unwrap();
-    assert_eq!((history.len(), history.successor(7), history.entry(8).unwrap().previous), (2, Some(8), Some(7)));
+    assert_eq!(
+        (history.len(), history.successor(7), history.entry(8).unwrap().previous),
+        (2, Some(8), Some(7))
+    );
     assert!(history.load(9, &ends(&[1]), &[0]).is_err(), "the previous block is not full");
 }
 
@@ -185,8 +226,16 @@ fn blocks_without_deletes_are_skipped_unread() {
     let delete_block = history.block_index(15_000).unwrap();
     let is_old = |body: &[u8]| u64::from_le_bytes(*body.first_chunk().unwrap()) < 19_000;
     assert_eq!(history.skip_entries(5, 10, is_old), Some((10, 1_010)));
-    assert_eq!(history.skip_entries(first_block_end - 3, 10, is_old), Some((3, 303)), "no further than the block");
-    assert_eq!(history.skip_entries(history.blocks[delete_block].first, 10, is_old), None, "it has a deletion");
+    assert_eq!(
+        history.skip_entries(first_block_end - 3, 10, is_old),
+        Some((3, 303)),
+        "no further than the block"
+    );
+    assert_eq!(
+        history.skip_entries(history.blocks[delete_block].first, 10, is_old),
+        None,
+        "it has a deletion"
+    );
     assert_eq!(history.skip_entries(19_990, 10, is_old), None, "the last entry must be retained");
     assert_eq!(history.skip_entries(20_000, 10, is_old), None);
 }

@@ -3,12 +3,12 @@
 use quorate_base::PAGE;
 
 use super::{
-    BLOCK_HEADER_BYTES, CHUNK_BYTES, CHUNK_RECORDS, HEADER_BYTES, Part, RECORD_HEADER_BYTES, SnapshotEncoder,
-    exceeds_read_budget,
+    BLOCK_HEADER_BYTES, CHUNK_BYTES, CHUNK_RECORDS, HEADER_BYTES, Part, RECORD_HEADER_BYTES,
+    SnapshotEncoder, exceeds_read_budget,
 };
 
-/// Computes the length of a snapshot in steps. It ends chunks by the same rules as `SnapshotEncoder::advance`, but copies no
-/// record.
+/// Computes the length of a snapshot in steps. It ends chunks by the same rules as
+/// `SnapshotEncoder::advance`, but copies no record.
 pub struct SizeCalculator {
     parts: Vec<(u8, u8, Part)>,
     snapshot_bytes: u64,
@@ -22,7 +22,8 @@ fn padded_len(body_bytes: usize) -> u64 {
 }
 
 impl SizeCalculator {
-    /// Creates a calculator for the snapshot that `encoder` would write. `encoder` must not have been advanced.
+    /// Creates a calculator for the snapshot that `encoder` would write. `encoder` must not have
+    /// been advanced.
     pub fn new(encoder: SnapshotEncoder) -> SizeCalculator {
         SizeCalculator {
             snapshot_bytes: padded_len(encoder.footer.len()),
@@ -37,7 +38,11 @@ impl SizeCalculator {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             match self.parts.last_mut() {
-                Some((_, _, Part::Table(table))) if exceeds_read_budget(table, &mut blocking_reads) => break,
+                Some((_, _, Part::Table(table)))
+                    if exceeds_read_budget(table, &mut blocking_reads) =>
+                {
+                    break;
+                }
                 Some((_, _, Part::Table(table))) => match table.next() {
                     Some((key, value)) => {
                         self.body_bytes += RECORD_HEADER_BYTES + key.len() + value.len();
@@ -49,8 +54,10 @@ impl SizeCalculator {
                     None => drop(self.parts.pop()),
                 },
                 Some((_, _, Part::History(history))) => {
-                    let block_lengths =
-                        history.blocks.iter().map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
+                    let block_lengths = history
+                        .blocks
+                        .iter()
+                        .map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
                     self.snapshot_bytes += block_lengths.sum::<u64>();
                     self.parts.pop();
                     self.finish_chunk();

@@ -18,7 +18,8 @@ fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
 }
 
 fn new_encoder(tables: &[Table]) -> SnapshotEncoder {
-    let part = |(index, table): (usize, &Table)| (index as u8 / 2, index as u8 % 2, table.freeze().into());
+    let part =
+        |(index, table): (usize, &Table)| (index as u8 / 2, index as u8 % 2, table.freeze().into());
     SnapshotEncoder::new(Index(7), tables.iter().enumerate().map(part).collect())
 }
 
@@ -62,15 +63,27 @@ fn history_round_trips_with_numbers_and_chains() {
             history.push(previous, ChangeKind::Updated, &[&vec![n as u8; rng.below(60) as usize]]);
         }
         history.truncate_front(start + 20_000);
-        let frozen_parts =
-            || vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))];
+        let frozen_parts = || {
+            vec![
+                (1, 3, Table::new().freeze().into()),
+                (1, HISTORY_TABLE, Part::History(history.freeze())),
+            ]
+        };
         let bytes = encode_all(SnapshotEncoder::new(Index(7), frozen_parts()), 1_000);
         assert_eq!(bytes, encode_all(SnapshotEncoder::new(Index(7), frozen_parts()), 33));
-        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load(&bytes).unwrap().pop() else { panic!() };
-        assert!(loaded.first() > start && loaded.first() == history.first() && loaded.end() == history.end());
+        let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load(&bytes).unwrap().pop()
+        else {
+            panic!()
+        };
+        assert!(
+            loaded.first() > start
+                && loaded.first() == history.first()
+                && loaded.end() == history.end()
+        );
         assert!(loaded.iter_from(0).eq(history.iter_from(0)));
         for n in history.first()..history.end() {
-            let links_of = |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
+            let links_of =
+                |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
             assert_eq!(links_of(&loaded), links_of(&history));
         }
         let mut corrupted = bytes.clone();
@@ -88,8 +101,13 @@ fn snapshots_round_trip_regardless_of_slicing() {
         assert_eq!(bytes, encode_tables(&tables, 1 + seed as usize * 37));
         let loaded = load(&bytes).unwrap();
         assert_eq!(loaded.len(), tables.len());
-        for ((realm, table_number, loaded), (index, table)) in loaded.iter().zip(tables.iter().enumerate()) {
-            assert_eq!((usize::from(realm * 2 + table_number), loaded.size_bytes()), (index, table.size_bytes()));
+        for ((realm, table_number, loaded), (index, table)) in
+            loaded.iter().zip(tables.iter().enumerate())
+        {
+            assert_eq!(
+                (usize::from(realm * 2 + table_number), loaded.size_bytes()),
+                (index, table.size_bytes())
+            );
             assert_eq!(loaded.count_and_digest(), (table.len(), table.digest()));
         }
     }
@@ -133,9 +151,15 @@ fn missing_or_repeated_chunk_is_detected() {
     assert!(chunks.len() > 3);
     assert!(load(&chunks.concat()).is_ok());
     let missing_chunk: Vec<_> = [&chunks[..1], &chunks[2..]].concat();
-    assert!(matches!(load(&missing_chunk.concat()), Err(SnapshotError::Misplaced { chunk_number: 1 })));
+    assert!(matches!(
+        load(&missing_chunk.concat()),
+        Err(SnapshotError::Misplaced { chunk_number: 1 })
+    ));
     let repeated_chunk: Vec<_> = [&chunks[..2], &chunks[1..]].concat();
-    assert!(matches!(load(&repeated_chunk.concat()), Err(SnapshotError::Misplaced { chunk_number: 2 })));
+    assert!(matches!(
+        load(&repeated_chunk.concat()),
+        Err(SnapshotError::Misplaced { chunk_number: 2 })
+    ));
 }
 
 #[test]
@@ -146,8 +170,10 @@ fn the_length_is_known_without_writing() {
     (0..3_000).for_each(|n| _ = history.push(None, ChangeKind::Created, &[&vec![7; n % 900]]));
     for history in [history, History::default()] {
         let encoder = || {
-            let mut parts: Vec<_> =
-                (0..).zip(&tables).map(|(index, table)| (index / 3, index, table.freeze().into())).collect();
+            let mut parts: Vec<_> = (0..)
+                .zip(&tables)
+                .map(|(index, table)| (index / 3, index, table.freeze().into()))
+                .collect();
             parts.insert(3, (0, HISTORY_TABLE, Part::History(history.freeze())));
             SnapshotEncoder::new(Index(7), parts)
         };

@@ -1,8 +1,9 @@
 //! Tracks which leaves have changed, so that a checkpoint writes only those.
 //!
-//! Each checkpoint ends a *generation*, and each leaf records the generation of its last change. A checkpoint does not freeze the
-//! table, because every later write would then copy an inner node. Instead, it collects the dirty leaves in key order while
-//! writes continue. A write to a leaf that is not collected yet first preserves the old page for the checkpoint.
+//! Each checkpoint ends a *generation*, and each leaf records the generation of its last change. A
+//! checkpoint does not freeze the table, because every later write would then copy an inner node.
+//! Instead, it collects the dirty leaves in key order while writes continue. A write to a leaf that
+//! is not collected yet first preserves the old page for the checkpoint.
 
 use super::image::LeafImage;
 use super::inner::{Children, Node};
@@ -15,16 +16,16 @@ pub(crate) const FIRST_GENERATION: u32 = 1;
 
 pub(super) struct ChangeTracker {
     pub generation: u32,
-    /// Keys that were the first key of a leaf when this generation began, but no longer are. The checkpoint's index must drop
-    /// their entries.
+    /// Keys that were the first key of a leaf when this generation began, but no longer are. The
+    /// checkpoint's index must drop their entries.
     stale_keys: KeyList,
     /// The estimated number and size of the leaves that have changed in this generation.
     dirty_stats: DirtyStats,
     collector: Option<Collector>,
     /// Old pages that writes have preserved for the checkpoint in progress.
     preserved_pages: Vec<LeafImage>,
-    /// Set only in a view: the lengths that `stale_keys` and `preserved_pages` had in the original table when the view was taken.
-    /// `Table::roll_back` truncates both lists to these lengths.
+    /// Set only in a view: the lengths that `stale_keys` and `preserved_pages` had in the original
+    /// table when the view was taken. `Table::roll_back` truncates both lists to these lengths.
     savepoint: (usize, usize),
 }
 
@@ -95,10 +96,14 @@ impl ChangeTracker {
         ChangeTracker { savepoint, ..ChangeTracker::default() }
     }
 
-    /// Marks the leaf as changed in this generation and returns its page. Set `changes_first_key` if the write changes the first
-    /// key or removes the leaf.
+    /// Marks the leaf as changed in this generation and returns its page. Set `changes_first_key`
+    /// if the write changes the first key or removes the leaf.
     #[inline]
-    pub fn mark_dirty<'a>(&mut self, leaf: &'a mut ResidentLeaf, changes_first_key: bool) -> &'a mut Page {
+    pub fn mark_dirty<'a>(
+        &mut self,
+        leaf: &'a mut ResidentLeaf,
+        changes_first_key: bool,
+    ) -> &'a mut Page {
         if leaf.generation != self.generation {
             self.on_first_write(leaf);
         }
@@ -141,22 +146,28 @@ impl ChangeTracker {
         let Some(Collector { saved_generation, next_key }) = &self.collector else { return false };
         let is_newer = leaf.generation == self.generation;
         let page = PageView(&leaf.page);
-        leaf.generation > *saved_generation && !is_newer && page.count() > 0 && page.key(0).compare(next_key).is_ge()
+        leaf.generation > *saved_generation
+            && !is_newer
+            && page.count() > 0
+            && page.key(0).compare(next_key).is_ge()
     }
 }
 
 impl Table {
-    /// The estimated number and size of the leaves that have changed since the last checkpoint began. Before the first
-    /// checkpoint, all leaves count as changed.
+    /// The estimated number and size of the leaves that have changed since the last checkpoint
+    /// began. Before the first checkpoint, all leaves count as changed.
     pub fn dirty_stats(&self) -> DirtyStats {
         match self.pool.changes.generation {
-            FIRST_GENERATION => DirtyStats { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes },
+            FIRST_GENERATION => DirtyStats {
+                leaves: self.count.min(self.bytes.div_ceil(2 << 10)),
+                bytes: self.bytes,
+            },
             _ => self.pool.changes.dirty_stats,
         }
     }
 
-    /// Restores the table from a view that the current command took. Unlike an assignment, a rollback preserves the tracking of
-    /// dirty leaves.
+    /// Restores the table from a view that the current command took. Unlike an assignment, a
+    /// rollback preserves the tracking of dirty leaves.
     pub fn roll_back(&mut self, view: &Table) {
         self.root = view.root.clone();
         self.count = view.count;
@@ -172,39 +183,51 @@ impl Table {
         self.pool.changes.generation
     }
 
-    /// Begins generation `next`, and returns the `ChangeTracker::stale_keys` of the previous generation. If `saved_generation` is
-    /// given, also begins to collect the leaves that have changed after that generation.
+    /// Begins generation `next`, and returns the `ChangeTracker::stale_keys` of the previous
+    /// generation. If `saved_generation` is given, also begins to collect the leaves that have
+    /// changed after that generation.
     pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
-        let collector = saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
+        let collector = saved_generation
+            .map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
         std::mem::replace(&mut self.pool.changes, tracker).stale_keys
     }
 
-    /// Passes the changed leaves below the next inner node to `visit`. Returns true once all changed leaves of the table have
-    /// been collected. No command may be in progress.
+    /// Passes the changed leaves below the next inner node to `visit`. Returns true once all
+    /// changed leaves of the table have been collected. No command may be in progress.
     pub(crate) fn collect(&mut self, mut visit: impl FnMut(LeafImage)) -> bool {
         let changes = &self.pool.changes;
         let Some(collector) = &changes.collector else { return true };
-        let (leaves, upper_bound) = self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
-        let dirty_leaves =
-            || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collector.saved_generation);
+        let (leaves, upper_bound) =
+            self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
+        let dirty_leaves = || {
+            leaves
+                .iter()
+                .filter_map(Leaf::resident)
+                .filter(|leaf| leaf.generation > collector.saved_generation)
+        };
         dirty_leaves().for_each(|leaf| prefetch_line(leaf.page[..].as_ptr()));
-        dirty_leaves().filter(|leaf| changes.is_uncollected(leaf)).for_each(|leaf| visit(LeafImage(leaf.page.clone())));
-        let collector = upper_bound
-            .map(|next_key| Collector { saved_generation: collector.saved_generation, next_key: next_key.to_vec() });
+        dirty_leaves()
+            .filter(|leaf| changes.is_uncollected(leaf))
+            .for_each(|leaf| visit(LeafImage(leaf.page.clone())));
+        let collector = upper_bound.map(|next_key| Collector {
+            saved_generation: collector.saved_generation,
+            next_key: next_key.to_vec(),
+        });
         self.pool.changes.preserved_pages.drain(..).for_each(visit);
         self.pool.changes.collector = collector;
         self.pool.changes.collector.is_none()
     }
 
-    /// Returns the leaf for `key` with its right siblings, and the upper bound of their parent's key range.
+    /// Returns the leaf for `key` with its right siblings, and the upper bound of their parent's
+    /// key range.
     #[inline]
     pub(super) fn leaves_from(&self, key: &[u8]) -> (&[Leaf], Option<&[u8]>) {
         self.dirty_leaves_from(key, 0)
     }
 
-    /// Like `leaves_from`, but if `key` lies in a subtree that has not changed after `saved_generation`, returns no leaves and
-    /// the upper bound of that subtree.
+    /// Like `leaves_from`, but if `key` lies in a subtree that has not changed after
+    /// `saved_generation`, returns no leaves and the upper bound of that subtree.
     #[inline]
     fn dirty_leaves_from(&self, key: &[u8], saved_generation: u32) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {

@@ -42,8 +42,13 @@ enum Seek<'k> {
 
 impl<'a> Cursor<'a> {
     fn new(table: &'a Table, seek: Seek<'_>) -> Cursor<'a> {
-        let mut cursor =
-            Cursor { path: [None; DEPTH_MAX], depth: 0, page: PageView(&[]), paging: &table.pool.paging, limit: None };
+        let mut cursor = Cursor {
+            path: [None; DEPTH_MAX],
+            depth: 0,
+            page: PageView(&[]),
+            paging: &table.pool.paging,
+            limit: None,
+        };
         match &table.root {
             Node::Leaf(leaf) => cursor.page = PageView(cursor.paging.page(leaf)),
             Node::Inner(inner) => cursor.descend(inner, seek),
@@ -51,7 +56,8 @@ impl<'a> Cursor<'a> {
         cursor
     }
 
-    /// Extends the path to the child at `index`. Returns that child if it is an inner node, and otherwise loads its page.
+    /// Extends the path to the child at `index`. Returns that child if it is an inner node, and
+    /// otherwise loads its page.
     #[inline]
     fn enter_child(&mut self, node: &'a Inner, index: usize) -> Option<&'a Inner> {
         self.path[self.depth] = Some((node, index));
@@ -87,7 +93,8 @@ impl<'a> Cursor<'a> {
             if index == if is_forward { last_index } else { 0 } {
                 continue;
             }
-            if let Some((limit, separator)) = self.limit.zip(node.upper_bound(index - usize::from(!is_forward)))
+            if let Some((limit, separator)) =
+                self.limit.zip(node.upper_bound(index - usize::from(!is_forward)))
                 && if is_forward { separator >= limit } else { separator <= limit }
             {
                 return false;
@@ -111,13 +118,16 @@ impl<'a> Ascend<'a> {
         let cursor = Cursor::new(table, seek);
         let index = match from {
             Bound::Included(key) => cursor.page.find(key).unwrap_or_else(|index| index),
-            Bound::Excluded(key) => cursor.page.find(key).map_or_else(|index| index, |index| index + 1),
+            Bound::Excluded(key) => {
+                cursor.page.find(key).map_or_else(|index| index, |index| index + 1)
+            }
             Bound::Unbounded => 0,
         };
         Ascend { cursor, index }
     }
 
-    /// Avoids reading leaves that hold only keys from `limit` on. The iterator may still yield some such keys.
+    /// Avoids reading leaves that hold only keys from `limit` on. The iterator may still yield some
+    /// such keys.
     pub fn within(mut self, limit: Option<&'a [u8]>) -> Self {
         self.cursor.limit = limit;
         self
@@ -148,14 +158,17 @@ impl<'a> Descend<'a> {
         };
         let cursor = Cursor::new(table, seek);
         let index = match from {
-            Bound::Included(key) => cursor.page.find(key).map_or_else(|index| index, |index| index + 1),
+            Bound::Included(key) => {
+                cursor.page.find(key).map_or_else(|index| index, |index| index + 1)
+            }
             Bound::Excluded(key) => cursor.page.find(key).unwrap_or_else(|index| index),
             Bound::Unbounded => cursor.page.count(),
         };
         Descend { cursor, index }
     }
 
-    /// Avoids reading leaves that hold only keys below `limit`. The iterator may still yield some such keys.
+    /// Avoids reading leaves that hold only keys below `limit`. The iterator may still yield some
+    /// such keys.
     pub fn within(mut self, limit: Option<&'a [u8]>) -> Self {
         self.cursor.limit = limit;
         self

@@ -10,11 +10,13 @@ use super::leaf::Leaf;
 use super::page::{Key, Page, PageView};
 use super::paging::Paging;
 
-/// Evicted leaves that are adjacent on disk are fetched with a single read of up to about this many bytes.
+/// Evicted leaves that are adjacent on disk are fetched with a single read of up to about this many
+/// bytes.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
 
-/// Yields records in key order and releases each page after reading it. If the live table has replaced that page, this frees its
-/// memory. Otherwise it lets the live table change the page without copying it.
+/// Yields records in key order and releases each page after reading it. If the live table has
+/// replaced that page, this frees its memory. Otherwise it lets the live table change the page
+/// without copying it.
 pub struct FrozenTable {
     /// The unvisited nodes at each level of the tree, deepest level last.
     levels: Vec<vec::IntoIter<Node>>,
@@ -33,7 +35,15 @@ impl FrozenTable {
         let Table { count, digest, .. } = *table;
         let levels = vec![vec![table.root.clone()].into_iter()];
         let paging = table.pool.paging.for_view();
-        FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, record_index: 0, count, digest }
+        FrozenTable {
+            levels,
+            paging,
+            read_ahead: Vec::new(),
+            page: None,
+            record_index: 0,
+            count,
+            digest,
+        }
     }
 
     /// Whether all records of the current page have been returned.
@@ -43,12 +53,17 @@ impl FrozenTable {
 
     /// Whether the next record may cost a blocking read.
     pub fn may_block(&self) -> bool {
-        let is_evicted = |level: &vec::IntoIter<Node>| matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..]);
-        self.is_page_done() && self.read_ahead.is_empty() && self.levels.last().is_some_and(is_evicted)
+        let is_evicted = |level: &vec::IntoIter<Node>| {
+            matches!(level.as_slice(), [Node::Leaf(Leaf::Evicted(_)), ..])
+        };
+        self.is_page_done()
+            && self.read_ahead.is_empty()
+            && self.levels.last().is_some_and(is_evicted)
     }
 
     /// The next record.
-    #[allow(clippy::should_implement_trait)] // The records borrow from `self`, which `Iterator` does not allow.
+    // The records borrow from `self`, which `Iterator` does not allow.
+    #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Option<(Key<'_>, &[u8])> {
         while self.is_page_done() {
             self.page = None;
@@ -86,9 +101,10 @@ impl FrozenTable {
                     return self.read_ahead.pop();
                 }
                 Node::Inner(inner) => {
-                    // If the live table has replaced this node, take its children. Otherwise clone the references to them.
-                    let children =
-                        Arc::try_unwrap(inner).map_or_else(|shared| shared.children.clone(), |inner| inner.children);
+                    // If the live table has replaced this node, take its children. Otherwise clone
+                    // the references to them.
+                    let children = Arc::try_unwrap(inner)
+                        .map_or_else(|shared| shared.children.clone(), |inner| inner.children);
                     let children: Vec<Node> = match children {
                         Children::Leaves(leaves) => leaves.into_iter().map(Node::Leaf).collect(),
                         Children::Inners(inners) => inners.into_iter().map(Node::Inner).collect(),

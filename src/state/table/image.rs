@@ -1,12 +1,14 @@
-//! The canonical form of a leaf, in which checkpoints store it. It depends only on the records, not on the page's history.
+//! The canonical form of a leaf, in which checkpoints store it. It depends only on the records, not
+//! on the page's history.
 //!
 //! ```text
 //! records | prefix length | prefix that all keys share | per record: tail length | value length | tail of the key | value
 //! ```
 //! All numbers are `varint`s.
 //!
-//! A leaf's checksum is the low 64 bits of its records' contribution to the table's digest. The checksums in a checkpoint's index
-//! therefore add up to the low half of the digest, and two checkpoints can be compared without reading any leaf.
+//! A leaf's checksum is the low 64 bits of its records' contribution to the table's digest. The
+//! checksums in a checkpoint's index therefore add up to the low half of the digest, and two
+//! checkpoints can be compared without reading any leaf.
 
 use quorate_base::checksum::hash64;
 
@@ -78,17 +80,30 @@ pub(crate) struct LeafDecoder {
 
 impl LeafDecoder {
     /// Verifies `bytes` against `leaf_ref` and builds a page from them.
-    pub fn decode(&mut self, leaf_ref: LeafRef, bytes: &[u8]) -> Result<LeafImage, CorruptionError> {
+    pub fn decode(
+        &mut self,
+        leaf_ref: LeafRef,
+        bytes: &[u8],
+    ) -> Result<LeafImage, CorruptionError> {
         let records = self.verify(leaf_ref, bytes)?;
         Ok(LeafImage(page::pack(&records, &mut self.pool)))
     }
 
     /// Parses the records in `bytes`, and verifies their count and checksum against `leaf_ref`.
-    pub fn verify<'a>(&mut self, leaf_ref: LeafRef, bytes: &'a [u8]) -> Result<Records<'a>, CorruptionError> {
+    pub fn verify<'a>(
+        &mut self,
+        leaf_ref: LeafRef,
+        bytes: &'a [u8],
+    ) -> Result<Records<'a>, CorruptionError> {
         let is_valid = |(records, checksum): &(Records<'_>, u64)| {
-            records.len() == leaf_ref.records as usize && *checksum == { leaf_ref.location.checksum }
+            records.len() == leaf_ref.records as usize
+                && *checksum == { leaf_ref.location.checksum }
         };
-        Ok(self.parse(bytes).filter(is_valid).ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?.0)
+        Ok(self
+            .parse(bytes)
+            .filter(is_valid)
+            .ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?
+            .0)
     }
 
     /// Packs sorted records into a page. Returns `None` if `records` is empty or does not fit.
@@ -111,7 +126,9 @@ impl LeafDecoder {
             let tail = varint::take_bytes(input, tail_len)?;
             let value = varint::take_bytes(input, value_len)?;
             let key = Key::new(prefix, tail);
-            if key.len() > KEY_MAX || previous.replace(tail).is_some_and(|previous| previous >= tail) {
+            if key.len() > KEY_MAX
+                || previous.replace(tail).is_some_and(|previous| previous >= tail)
+            {
                 return None;
             }
             key.copy_to(&mut self.key);

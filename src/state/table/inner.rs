@@ -1,8 +1,10 @@
-//! An inner node of the tree. It holds separator keys, and children that are either all leaves or all inner nodes.
+//! An inner node of the tree. It holds separator keys, and children that are either all leaves or
+//! all inner nodes.
 //!
-//! Inner nodes are rare (one per hundred leaves), so they use plain vectors. All separators of a node share a prefix. A
-//! separator's *head* is its first eight bytes after that prefix. Heads are stored in a separate vector, and a search reads a
-//! full separator only if its head equals the key's.
+//! Inner nodes are rare (one per hundred leaves), so they use plain vectors. All separators of a
+//! node share a prefix. A separator's *head* is its first eight bytes after that prefix. Heads are
+//! stored in a separate vector, and a search reads a full separator only if its head equals the
+//! key's.
 
 use triomphe::Arc;
 
@@ -11,14 +13,15 @@ use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
 use super::page_pool::PagePool;
 use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 
-/// The maximum number of children of a node. It is kept moderate because the first write after a view was taken copies the node,
-/// which increments the reference count of every child.
+/// The maximum number of children of a node. It is kept moderate because the first write after a
+/// view was taken copies the node, which increments the reference count of every child.
 pub(super) const FANOUT: usize = 128;
 /// The maximum number of children of a merged node, so that it does not soon split again.
 const MERGED_MAX: usize = FANOUT * 3 / 4;
 /// A node with fewer children than this is merged with a sibling, if possible.
 const MERGE_THRESHOLD: usize = FANOUT / 4;
-/// The increment by which a node's vector of leaves grows. Doubling would waste memory that cannot be evicted.
+/// The increment by which a node's vector of leaves grows. Doubling would waste memory that cannot
+/// be evicted.
 const GROWTH_STEP: usize = 16;
 /// The number of separator heads per cache line.
 const HEADS_PER_LINE: usize = 8;
@@ -30,7 +33,8 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// Marks the leaf at `path` as changed, and returns its page. The caller must not change the page's keys.
+    /// Marks the leaf at `path` as changed, and returns its page. The caller must not change the
+    /// page's keys.
     #[inline]
     pub fn page_mut(&mut self, mut path: TreePath, pool: &mut PagePool) -> &mut page::Page {
         let mut node = match self {
@@ -67,7 +71,8 @@ pub(super) struct Inner {
     pub children: Children,
     /// The number of records in all leaves below this node.
     pub record_count: u64,
-    /// An upper bound on the generations of the leaves below this node. It lets a checkpoint skip clean subtrees.
+    /// An upper bound on the generations of the leaves below this node. It lets a checkpoint skip
+    /// clean subtrees.
     pub max_generation: u32,
 }
 
@@ -80,8 +85,8 @@ struct Separators {
     prefix_len: usize,
     /// For each separator, the first eight bytes after the shared prefix. See `key_head`.
     heads: Vec<u64>,
-    /// Every eighth element of `heads`. A search scans this sample and then only eight of `heads`, about three cache lines in
-    /// total.
+    /// Every eighth element of `heads`. A search scans this sample and then only eight of `heads`,
+    /// about three cache lines in total.
     sample: Vec<u64>,
 }
 
@@ -90,18 +95,20 @@ struct Separators {
 pub(super) enum PartialSearch {
     /// The shared prefix alone determines the child.
     Child(usize),
-    /// The search continues among the `HEADS_PER_LINE` separator heads that begin at position `start`. `head` is the key's head.
+    /// The search continues among the `HEADS_PER_LINE` separator heads that begin at position
+    /// `start`. `head` is the key's head.
     Line { head: u64, start: usize },
 }
 
-/// The first eight bytes of `tail`, zero-padded. They are read big-endian, so that integer order agrees with key order.
+/// The first eight bytes of `tail`, zero-padded. They are read big-endian, so that integer order
+/// agrees with key order.
 #[inline]
 fn key_head(tail: &[u8]) -> u64 {
     if let Some(bytes) = tail.first_chunk::<8>() {
         return u64::from_be_bytes(*bytes);
     }
-    // Shift the bytes in instead of copying them to a padded buffer. Reading a word that was just written byte by byte stalls the
-    // processor.
+    // Shift the bytes in instead of copying them to a padded buffer. Reading a word that was just
+    // written byte by byte stalls the processor.
     (0..).zip(tail).fold(0, |head, (index, &byte)| head | u64::from(byte) << (56 - 8 * index))
 }
 
@@ -118,7 +125,8 @@ impl Separators {
         &self.bytes[self.start(index)..self.ends[index] as usize]
     }
 
-    /// The number of separators that are not greater than `key`, which is the index of the child to search.
+    /// The number of separators that are not greater than `key`, which is the index of the child to
+    /// search.
     #[inline]
     fn find(&self, key: &[u8]) -> usize {
         self.finish_find(self.begin_find(key), key)
@@ -170,7 +178,9 @@ impl Separators {
         self.bytes.splice(start..start, separator.iter().copied());
         self.ends.insert(index, start as u32);
         self.ends[index..].iter_mut().for_each(|end| *end += separator.len() as u32);
-        if self.len() > 1 && separator.starts_with(&self.get(usize::from(index == 0))[..self.prefix_len]) {
+        if self.len() > 1
+            && separator.starts_with(&self.get(usize::from(index == 0))[..self.prefix_len])
+        {
             self.heads.insert(index, key_head(&separator[self.prefix_len..]));
             self.rebuild_sample();
         } else {
@@ -225,7 +235,8 @@ impl Separators {
         self.prefix_len = 0;
         self.sample.clear();
         let Some(last) = self.len().checked_sub(1) else { return };
-        self.prefix_len = self.get(0).iter().zip(self.get(last)).take_while(|(a, b)| a == b).count();
+        self.prefix_len =
+            self.get(0).iter().zip(self.get(last)).take_while(|(a, b)| a == b).count();
         for index in 0..=last {
             self.heads.push(key_head(&self.get(index)[self.prefix_len..]));
         }
@@ -244,8 +255,12 @@ impl Children {
     /// The number of records below the first `child_count` children.
     pub fn record_count(&self, child_count: usize) -> u64 {
         match self {
-            Children::Leaves(leaves) => leaves[..child_count].iter().map(|leaf| leaf.record_count() as u64).sum(),
-            Children::Inners(inners) => inners[..child_count].iter().map(|inner| inner.record_count).sum(),
+            Children::Leaves(leaves) => {
+                leaves[..child_count].iter().map(|leaf| leaf.record_count() as u64).sum()
+            }
+            Children::Inners(inners) => {
+                inners[..child_count].iter().map(|inner| inner.record_count).sum()
+            }
         }
     }
 
@@ -279,9 +294,11 @@ impl Inner {
         separators.rebuild_heads();
         assert!(leaves.is_empty() || inners.is_empty(), "all leaves have the same depth");
         let generations = leaves.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
-        let max_generation =
-            generations.chain(inners.iter().map(|inner| inner.max_generation)).fold(FIRST_GENERATION, u32::max);
-        let children = if inners.is_empty() { Children::Leaves(leaves) } else { Children::Inners(inners) };
+        let max_generation = generations
+            .chain(inners.iter().map(|inner| inner.max_generation))
+            .fold(FIRST_GENERATION, u32::max);
+        let children =
+            if inners.is_empty() { Children::Leaves(leaves) } else { Children::Inners(inners) };
         let record_count = children.record_count(children.len());
         Inner { separators, children, record_count, max_generation }
     }
@@ -324,7 +341,8 @@ impl Inner {
             Children::Leaves(leaves) => {
                 let leaf = leaves.as_ptr().wrapping_add(index).cast::<u8>();
                 prefetch_line(leaf);
-                prefetch_line(leaf.wrapping_add(size_of::<Leaf>() - 1)); // The entry may span two cache lines.
+                // The entry may span two cache lines.
+                prefetch_line(leaf.wrapping_add(size_of::<Leaf>() - 1));
             }
             Children::Inners(inners) => prefetch_line(inners.as_ptr().wrapping_add(index).cast()),
         }
@@ -334,12 +352,19 @@ impl Inner {
     /// Creates a node without children. Fill it with `push`.
     pub fn with_leaf_capacity(capacity: usize) -> Inner {
         let children = Children::Leaves(Vec::with_capacity(capacity));
-        Inner { separators: Separators::default(), children, record_count: 0, max_generation: FIRST_GENERATION }
+        Inner {
+            separators: Separators::default(),
+            children,
+            record_count: 0,
+            max_generation: FIRST_GENERATION,
+        }
     }
 
     /// Appends a leaf. The first leaf's separator is ignored. Call `seal` after the last leaf.
     pub fn push(&mut self, separator: &[u8], leaf: Leaf) {
-        let Children::Leaves(leaves) = &mut self.children else { unreachable!("the node is made for leaves") };
+        let Children::Leaves(leaves) = &mut self.children else {
+            unreachable!("the node is made for leaves")
+        };
         if !leaves.is_empty() {
             self.separators.push(separator);
         }
@@ -358,11 +383,12 @@ impl Inner {
         (child < self.separators.len()).then(|| self.separators.get(child))
     }
 
-    /// Returns the node for writing, copying it first if a view shares it. Copying touches the reference count of every child,
-    /// each in a different cache line.
+    /// Returns the node for writing, copying it first if a view shares it. Copying touches the
+    /// reference count of every child, each in a different cache line.
     fn make_mut<'a>(node: &'a mut Arc<Inner>, pool: &mut PagePool) -> &'a mut Inner {
         if Arc::strong_count(node) > 1 {
-            // Estimate the node's size as two `Leaf`s per child: one for the child, and one for its separator.
+            // Estimate the node's size as two `Leaf`s per child: one for the child, and one for its
+            // separator.
             pool.superseded_bytes += (node.children.len() * 2 * size_of::<Leaf>()) as u64;
         }
         let inner = Arc::make_mut(node);
@@ -370,8 +396,13 @@ impl Inner {
         inner
     }
 
-    /// Writes a record into the leaf at `path`. If this node splits, returns the new sibling with its separator.
-    pub fn put(node: &mut Arc<Inner>, mut path: TreePath, put: &mut Put<'_>) -> Vec<(Vec<u8>, Arc<Inner>)> {
+    /// Writes a record into the leaf at `path`. If this node splits, returns the new sibling with
+    /// its separator.
+    pub fn put(
+        node: &mut Arc<Inner>,
+        mut path: TreePath,
+        put: &mut Put<'_>,
+    ) -> Vec<(Vec<u8>, Arc<Inner>)> {
         let inner = Inner::make_mut(node, put.pool);
         let index = path.next_child();
         match &mut inner.children {
@@ -405,8 +436,8 @@ impl Inner {
         inner.split_if_full(index)
     }
 
-    /// Splits a node with too many children. `split_child` is the index of the child that has just split. Returns the new right
-    /// sibling, if any, with its separator.
+    /// Splits a node with too many children. `split_child` is the index of the child that has just
+    /// split. Returns the new right sibling, if any, with its separator.
     fn split_if_full(&mut self, split_child: usize) -> Vec<(Vec<u8>, Arc<Inner>)> {
         let len = self.children.len();
         if len <= FANOUT {
@@ -435,7 +466,8 @@ impl Inner {
         let index = inner.find(key);
         match &mut inner.children {
             Children::Leaves(leaves) => {
-                let slot = PageView(pool.paging.page(&leaves[index])).find(key).expect("looked up before");
+                let slot =
+                    PageView(pool.paging.page(&leaves[index])).find(key).expect("looked up before");
                 let page = pool.mark_dirty(&mut leaves[index], slot == 0);
                 page::remove(page, slot, pool);
                 if PageView(page).count() == 0 {
@@ -478,7 +510,9 @@ impl Inner {
                     // A merge does not justify reading an evicted sibling.
                     let Some(left_page) = leaves[left].resident_page() else { continue };
                     let Some(right_page) = leaves[right].resident_page() else { continue };
-                    if PageView(left_page).live_bytes() + PageView(right_page).live_bytes() > PAGE_MAX / 2 {
+                    if PageView(left_page).live_bytes() + PageView(right_page).live_bytes()
+                        > PAGE_MAX / 2
+                    {
                         continue;
                     }
                     let Some(page) = page::merge(left_page, right_page, pool) else { continue };
@@ -492,7 +526,8 @@ impl Inner {
                     }
                     let right_node = inners.remove(right);
                     let separator = self.separators.get(left).to_vec();
-                    Arc::make_mut(&mut inners[left]).append(&separator, Arc::unwrap_or_clone(right_node));
+                    Arc::make_mut(&mut inners[left])
+                        .append(&separator, Arc::unwrap_or_clone(right_node));
                 }
             }
             self.separators.remove(left);
@@ -500,7 +535,8 @@ impl Inner {
         }
     }
 
-    /// Appends all children of the sibling `right`. `separator` is the key that separated the two nodes in their parent.
+    /// Appends all children of the sibling `right`. `separator` is the key that separated the two
+    /// nodes in their parent.
     fn append(&mut self, separator: &[u8], right: Inner) {
         self.separators.push(separator);
         for index in 0..right.separators.len() {
@@ -510,8 +546,12 @@ impl Inner {
         self.record_count += right.record_count;
         self.max_generation = self.max_generation.max(right.max_generation);
         match (&mut self.children, right.children) {
-            (Children::Leaves(leaves), Children::Leaves(right_children)) => leaves.extend(right_children),
-            (Children::Inners(inners), Children::Inners(right_children)) => inners.extend(right_children),
+            (Children::Leaves(leaves), Children::Leaves(right_children)) => {
+                leaves.extend(right_children)
+            }
+            (Children::Inners(inners), Children::Inners(right_children)) => {
+                inners.extend(right_children)
+            }
             _ => unreachable!("all leaves have the same depth"),
         }
     }

@@ -2,7 +2,8 @@
 
 use super::{KEY_MAX, STORED_KEY_MAX};
 
-/// A key that a table can store. Arrays convert to it directly, because the compiler checks their length.
+/// A key that a table can store. Arrays convert to it directly, because the compiler checks their
+/// length.
 #[derive(Clone, Copy, Debug)]
 pub struct TableKey<'a>(pub(super) &'a [u8]);
 
@@ -16,7 +17,8 @@ impl<'a> TableKey<'a> {
         if key.len() > KEY_MAX { Err(KeyTooLong(key.len())) } else { Ok(TableKey(key)) }
     }
 
-    /// Wraps a key of the checkpoint index, which is a two-byte table id followed by a key of that table.
+    /// Wraps a key of the checkpoint index, which is a two-byte table id followed by a key of that
+    /// table.
     pub(crate) fn for_index(key: &'a [u8]) -> TableKey<'a> {
         assert!(key.len() <= STORED_KEY_MAX, "a table holds a key of {} bytes", key.len());
         TableKey(key)

@@ -26,7 +26,8 @@ pub(super) struct ResidentLeaf {
     pub generation: u32,
     /// The generation in which the leaf was created or its first key last changed.
     pub first_key_generation: u32,
-    /// The CLOCK reference bit. Set if a command or query used the leaf since the last eviction pass.
+    /// The CLOCK reference bit. Set if a command or query used the leaf since the last eviction
+    /// pass.
     pub is_used: AtomicBool,
 }
 
@@ -49,14 +50,20 @@ pub type PrefetchSet = Vec<LeafRequest>;
 
 /// Reads leaves synchronously, for callers that cannot suspend. Any thread may use it.
 pub trait LeafReader: Send + Sync {
-    /// Reads a byte range of the checkpoint stream with a blocking call. Returns an empty vector on failure.
+    /// Reads a byte range of the checkpoint stream with a blocking call. Returns an empty vector on
+    /// failure.
     fn read(&self, offset: u64, len: usize) -> Vec<u8>;
-    /// Starts the repair of a damaged leaf or history block, or returns its result. `None` means that the repair has failed, but a
-    /// peer may have other versions of the records.
-    fn repair(&self, _leaf: LeafRequest, _on_damage: OnDamage) -> Option<Result<Vec<u8>, Unreadable>> {
+    /// Starts the repair of a damaged leaf or history block, or returns its result. `None` means
+    /// that the repair has failed, but a peer may have other versions of the records.
+    fn repair(
+        &self,
+        _leaf: LeafRequest,
+        _on_damage: OnDamage,
+    ) -> Option<Result<Vec<u8>, Unreadable>> {
         Some(Err(Unreadable::Lost(None)))
     }
-    /// Reports that a leaf which a reader needs is damaged and could not be repaired. The node must restart.
+    /// Reports that a leaf which a reader needs is damaged and could not be repaired. The node must
+    /// restart.
     fn on_fatal_damage(&self, error: &CorruptionError);
 }
 
@@ -80,9 +87,14 @@ impl LeafRequest {
             }
     }
 
-    /// Reads and verifies the stored form, and has it repaired if necessary. Fails only for `OnDamage::Retry`, or within
-    /// `loss::catch`. Other callers cannot continue without the records, so the process terminates.
-    pub(crate) fn read(self, reader: &dyn LeafReader, on_damage: OnDamage) -> Result<Vec<u8>, Unreadable> {
+    /// Reads and verifies the stored form, and has it repaired if necessary. Fails only for
+    /// `OnDamage::Retry`, or within `loss::catch`. Other callers cannot continue without the
+    /// records, so the process terminates.
+    pub(crate) fn read(
+        self,
+        reader: &dyn LeafReader,
+        on_damage: OnDamage,
+    ) -> Result<Vec<u8>, Unreadable> {
         let bytes = reader.read(self.offset(), self.leaf_ref.location.len as usize);
         if self.is_intact(&bytes) {
             return Ok(bytes);
@@ -98,7 +110,8 @@ impl LeafRequest {
             })
     }
 
-    /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the leaf.
+    /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the
+    /// leaf.
     pub fn offset(&self) -> u64 {
         self.leaf_ref.location.offset
     }
@@ -113,7 +126,12 @@ impl Clone for ResidentLeaf {
 
 impl Leaf {
     pub fn new(page: Page, generation: u32) -> Leaf {
-        Leaf::Resident(ResidentLeaf { page, generation, first_key_generation: generation, is_used: true.into() })
+        Leaf::Resident(ResidentLeaf {
+            page,
+            generation,
+            first_key_generation: generation,
+            is_used: true.into(),
+        })
     }
 
     #[inline]

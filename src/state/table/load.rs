@@ -44,11 +44,13 @@ impl Builder {
         if key.len() > STORED_KEY_MAX || (self.record_count > 0 && key <= self.last_key()) {
             return Err(OutOfOrder { index: self.record_count });
         }
-        // The bytes that a record needs in a page besides its key and value, rounded up. The estimate below ignores the savings
-        // from a shared key prefix.
+        // The bytes that a record needs in a page besides its key and value, rounded up. The
+        // estimate below ignores the savings from a shared key prefix.
         const RECORD_OVERHEAD: usize = 16;
         let used_bytes = self.bytes.len() + RECORD_OVERHEAD * (self.ends.len() + 2);
-        if !self.ends.is_empty() && !page::fits(used_bytes + key.len() + value.len(), self.ends.len() + 1) {
+        if !self.ends.is_empty()
+            && !page::fits(used_bytes + key.len() + value.len(), self.ends.len() + 1)
+        {
             self.seal();
         }
         self.bytes.extend_from_slice(key);
@@ -80,7 +82,8 @@ impl Builder {
             entries.push((Key::from_slice(&self.bytes[start..key_end]), &self.bytes[key_end..end]));
             start = end;
         }
-        let separator = page::shortest_separator(&Key::from_slice(&self.previous_key), &entries[0].0);
+        let separator =
+            page::shortest_separator(&Key::from_slice(&self.previous_key), &entries[0].0);
         let page = page::pack(&entries, &mut self.pool);
         self.leaves.push((separator, Leaf::new(page, FIRST_GENERATION)));
         self.previous_key = self.last_key().to_vec();
@@ -88,16 +91,28 @@ impl Builder {
         self.ends.clear();
     }
 
-    /// Removes and returns the completed leaves. The finished table lacks them, but its count and digest still cover all records.
+    /// Removes and returns the completed leaves. The finished table lacks them, but its count and
+    /// digest still cover all records.
     pub(crate) fn take_leaves(&mut self) -> Vec<LeafImage> {
-        self.leaves.drain(..).filter_map(|(_, leaf)| leaf.resident_page().cloned().map(LeafImage)).collect()
+        self.leaves
+            .drain(..)
+            .filter_map(|(_, leaf)| leaf.resident_page().cloned().map(LeafImage))
+            .collect()
     }
 
     pub fn finish(mut self) -> Table {
         self.seal();
         let Builder { leaves, record_count, total_bytes, digest, pool, .. } = self;
-        let nodes = leaves.into_iter().map(|(separator, leaf)| (separator, Node::Leaf(leaf))).collect();
-        Table { root: build_root(nodes), count: record_count, bytes: total_bytes, digest, pool, ..Table::default() }
+        let nodes =
+            leaves.into_iter().map(|(separator, leaf)| (separator, Node::Leaf(leaf))).collect();
+        Table {
+            root: build_root(nodes),
+            count: record_count,
+            bytes: total_bytes,
+            digest,
+            pool,
+            ..Table::default()
+        }
     }
 }
 
@@ -133,13 +148,15 @@ pub(crate) struct InnerNodeBuilder {
 }
 
 impl InnerNodeBuilder {
-    /// Appends the next leaf. `separator` must be greater than all earlier keys and not greater than the leaf's first key.
+    /// Appends the next leaf. `separator` must be greater than all earlier keys and not greater
+    /// than the leaf's first key.
     pub fn push(&mut self, separator: &[u8], leaf_ref: LeafRef) {
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaf_count += 1;
         self.record_count += leaf.record_count() as u64;
-        let (_, inner) =
-            self.current_node.get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
+        let (_, inner) = self
+            .current_node
+            .get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
         inner.push(separator, leaf);
         if inner.children.len() == BULK_FANOUT {
             self.seal();
@@ -147,16 +164,24 @@ impl InnerNodeBuilder {
     }
 
     fn seal(&mut self) {
-        self.nodes.extend(self.current_node.take().map(|(separator, inner)| (separator, inner.seal())));
+        self.nodes
+            .extend(self.current_node.take().map(|(separator, inner)| (separator, inner.seal())));
     }
 
-    /// Returns the finished table. The builder has read no records, so the caller supplies their `bytes` and `digest` from the
-    /// checkpoint.
-    pub fn finish(mut self, id: PartId, bytes: u64, digest: u128, summaries: Option<Table>) -> Table {
+    /// Returns the finished table. The builder has read no records, so the caller supplies their
+    /// `bytes` and `digest` from the checkpoint.
+    pub fn finish(
+        mut self,
+        id: PartId,
+        bytes: u64,
+        digest: u128,
+        summaries: Option<Table>,
+    ) -> Table {
         self.seal();
         let root = build_root(self.nodes);
         let summaries = summaries.map(Box::new);
-        let mut table = Table { root, count: self.record_count, bytes, digest, summaries, ..Table::default() };
+        let mut table =
+            Table { root, count: self.record_count, bytes, digest, summaries, ..Table::default() };
         table.pool.paging = Paging::new(id, None, self.leaf_count);
         table.collapse_root();
         table

@@ -12,19 +12,30 @@ use crate::checkpoint::IndexedLeaf;
 use crate::loss::{KeyRange, LostRange};
 
 impl Table {
-    /// Returns the keys that lead to this leaf, or `None` if the table no longer needs its copy on disk.
+    /// Returns the keys that lead to this leaf, or `None` if the table no longer needs its copy on
+    /// disk.
     pub fn lost_range(&self, leaf: &IndexedLeaf) -> Option<LostRange> {
         let request = leaf.leaf_request();
         let first_key = leaf.first_key();
         let checksum = request.leaf_ref.location.checksum;
         let record_count = self.evicted_record_count(first_key, checksum)?;
         let keys = self.leaf_range(|node| node.find(first_key));
-        Some(LostRange { table: request.id, keys, first_key: first_key.into(), checksum, record_count })
+        Some(LostRange {
+            table: request.id,
+            keys,
+            first_key: first_key.into(),
+            checksum,
+            record_count,
+        })
     }
 
     /// Extends the range of a leaf by its two neighbours.
     pub fn with_neighbours(&self, keys: &KeyRange) -> KeyRange {
-        let end = if keys.end.is_empty() { Vec::new() } else { self.leaf_range(|node| node.find(&keys.end)).end };
+        let end = if keys.end.is_empty() {
+            Vec::new()
+        } else {
+            self.leaf_range(|node| node.find(&keys.end)).end
+        };
         KeyRange { start: self.leaf_range(|node| node.find_before(&keys.start)).start, end }
     }
 
@@ -34,9 +45,16 @@ impl Table {
         let mut next_node = if let Node::Inner(inner) = &self.root { Some(inner) } else { None };
         while let Some(node) = next_node {
             let index = choose_child(node);
-            start = index.checked_sub(1).and_then(|previous| node.upper_bound(previous)).unwrap_or(start);
+            start = index
+                .checked_sub(1)
+                .and_then(|previous| node.upper_bound(previous))
+                .unwrap_or(start);
             end = node.upper_bound(index).unwrap_or(end);
-            next_node = if let Children::Inners(inners) = &node.children { Some(&inners[index]) } else { None };
+            next_node = if let Children::Inners(inners) = &node.children {
+                Some(&inners[index])
+            } else {
+                None
+            };
         }
         KeyRange { start: start.into(), end: end.into() }
     }
@@ -46,13 +64,15 @@ impl Table {
         (checksum == { leaf_ref.location.checksum }).then_some(leaf_ref.records.into())
     }
 
-    /// Removes all records in these ranges, without reading the lost leaves. Reads all other leaves, because that is the only way to
-    /// learn the table's new size and digest.
+    /// Removes all records in these ranges, without reading the lost leaves. Reads all other
+    /// leaves, because that is the only way to learn the table's new size and digest.
     pub fn drop_ranges(&mut self, ranges: &[LostRange]) {
         ranges.iter().for_each(|range| self.remove_lost_leaf(range));
         for LostRange { keys, .. } in ranges {
             let records = self.ascend(Bound::Included(&keys.start)).map(|(key, _)| key.to_vec());
-            Vec::from_iter(records.take_while(|key| keys.contains(key))).iter().for_each(|key| _ = self.remove(key));
+            Vec::from_iter(records.take_while(|key| keys.contains(key)))
+                .iter()
+                .for_each(|key| _ = self.remove(key));
             self.clear_read_cache();
         }
         let mut bytes = 0;
@@ -75,16 +95,22 @@ impl Table {
         }
     }
 
-    /// Replaces the leaf by one that holds only its first key. An ordinary removal then updates the tree and the next checkpoint.
+    /// Replaces the leaf by one that holds only its first key. An ordinary removal then updates the
+    /// tree and the next checkpoint.
     fn remove_lost_leaf(&mut self, LostRange { first_key, checksum, .. }: &LostRange) {
         let Some(record_count) = self.evicted_record_count(first_key, *checksum) else { return };
         let page = page::pack(&[(Key::from_slice(first_key), &[])], &mut self.pool);
         self.leaves_from_mut(first_key, FIRST_GENERATION)[0] = Leaf::new(page, FIRST_GENERATION);
-        let mut next_node = if let Node::Inner(inner) = &mut self.root { Some(inner) } else { None };
+        let mut next_node =
+            if let Node::Inner(inner) = &mut self.root { Some(inner) } else { None };
         while let Some(node) = next_node.map(Arc::make_mut) {
             let index = node.find(first_key);
             node.record_count -= record_count - 1;
-            next_node = if let Children::Inners(inners) = &mut node.children { Some(&mut inners[index]) } else { None };
+            next_node = if let Children::Inners(inners) = &mut node.children {
+                Some(&mut inners[index])
+            } else {
+                None
+            };
         }
         self.count -= record_count - 1;
         self.pool.paging.evicted_count -= 1;

@@ -7,11 +7,12 @@
 //!    gap
 //!    heap, growing downwards from the end: per record value length u16 | tail of the key | value
 //! ```
-//! A key's *tail* is its remainder after the prefix, and its *hint* is the first four bytes of the tail. Thanks to the hints, a
-//! search usually reads only the slots and one record. The header field `heap` is the size of the heap, and `dead` counts the
-//! heap bytes that belong to no record. Offsets count from the end of the page, so a page can grow by copying two ranges. Only a
-//! page with a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right after its slot. A value
-//! length of 65535 means that the value extends to the end of the page.
+//! A key's *tail* is its remainder after the prefix, and its *hint* is the first four bytes of the
+//! tail. Thanks to the hints, a search usually reads only the slots and one record. The header
+//! field `heap` is the size of the heap, and `dead` counts the heap bytes that belong to no record.
+//! Offsets count from the end of the page, so a page can grow by copying two ranges. Only a page
+//! with a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right
+//! after its slot. A value length of 65535 means that the value extends to the end of the page.
 
 use std::cmp::Ordering;
 
@@ -23,11 +24,13 @@ use super::record_hash;
 /// A copy-on-write page, shared between the live table and its views.
 pub(super) type Page = quorate_base::SharedBytes;
 
-/// The maximum size of a page with several records, which is 4 KiB including `ALLOC_OVERHEAD`. Pages of 8 KiB were no faster to
-/// read, 10 % slower to write, and caused longer stalls when copied.
+/// The maximum size of a page with several records, which is 4 KiB including `ALLOC_OVERHEAD`.
+/// Pages of 8 KiB were no faster to read, 10 % slower to write, and caused longer stalls when
+/// copied.
 pub(crate) const PAGE_MAX: usize = 4096 - ALLOC_OVERHEAD;
-/// A page with several records may exceed `PAGE_MAX / 2` only if their average size is at most this many bytes. A checkpoint
-/// writes whole pages, so changing one 1 KB record would otherwise write three times its size.
+/// A page with several records may exceed `PAGE_MAX / 2` only if their average size is at most this
+/// many bytes. A checkpoint writes whole pages, so changing one 1 KB record would otherwise write
+/// three times its size.
 const LARGE_RECORD_BYTES: usize = 512;
 /// A page with fewer live bytes than this is merged with a neighbour, if possible.
 pub(super) const PAGE_MERGE_THRESHOLD: usize = PAGE_MAX / 4;
@@ -140,7 +143,8 @@ fn u16_at(bytes: &[u8], offset: usize) -> u16 {
 
 #[inline]
 fn u32_at(bytes: &[u8], offset: usize) -> usize {
-    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]) as usize
+    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+        as usize
 }
 
 /// Records that `len` more bytes of the page's heap belong to no record.
@@ -205,7 +209,8 @@ impl<'a> PageView<'a> {
         self.0[start..start + SLOT_BYTES * self.count()].as_chunks::<SLOT_BYTES>().0
     }
 
-    /// The bytes in use, excluding the free space between slots and heap, and the heap bytes that belong to no record.
+    /// The bytes in use, excluding the free space between slots and heap, and the heap bytes that
+    /// belong to no record.
     pub fn live_bytes(&self) -> usize {
         self.slots_offset() + SLOT_BYTES * self.count() + self.heap_bytes() - self.dead_bytes()
     }
@@ -219,7 +224,8 @@ impl<'a> PageView<'a> {
     fn key_tail(&self, slot: &[u8; SLOT_BYTES]) -> (usize, &'a [u8]) {
         let offset = usize::from(u16::from_le_bytes([slot[4], slot[5]]));
         let len = usize::from(u16::from_le_bytes([slot[6], slot[7]]));
-        let start = if offset == 0 { self.slots_offset() + SLOT_BYTES } else { self.0.len() - offset };
+        let start =
+            if offset == 0 { self.slots_offset() + SLOT_BYTES } else { self.0.len() - offset };
         (start, &self.0[start + LEN_BYTES..start + LEN_BYTES + len])
     }
 
@@ -245,16 +251,16 @@ impl<'a> PageView<'a> {
         &self.0[from..to]
     }
 
-    /// Touches the second to fourth cache lines of the page, which usually hold the slots. The CPU then fetches them in parallel
-    /// with the header, instead of after it.
+    /// Touches the second to fourth cache lines of the page, which usually hold the slots. The CPU
+    /// then fetches them in parallel with the header, instead of after it.
     #[inline]
     fn prefetch(&self) {
         let line = |offset: usize| self.0.get(offset).copied().unwrap_or(0);
         std::hint::black_box(line(64) ^ line(128) ^ line(192));
     }
 
-    /// Returns the index and offset of the first record that `find` would compare with `key`. Uses only the four-byte key hints
-    /// in the slots.
+    /// Returns the index and offset of the first record that `find` would compare with `key`. Uses
+    /// only the four-byte key hints in the slots.
     pub fn candidate_slot(&self, key: &[u8]) -> Option<(usize, usize)> {
         let hint = key_hint(key.strip_prefix(self.prefix())?);
         let slots = self.slots();
@@ -272,7 +278,8 @@ impl<'a> PageView<'a> {
         };
         let slots = self.slots();
         let hint = key_hint(tail);
-        // Unlike a binary search, a linear scan fetches all slots in parallel and has no branches to mispredict.
+        // Unlike a binary search, a linear scan fetches all slots in parallel and has no branches
+        // to mispredict.
         let low = slots.iter().map(|slot| usize::from(slot_hint(slot) < hint)).sum::<usize>();
         match &slots[low..] {
             [first, rest @ ..] if slot_hint(first) == hint => {
@@ -283,7 +290,8 @@ impl<'a> PageView<'a> {
                 }
                 // Binary-search the remaining keys with the same hint.
                 let equal_hint_count = rest.partition_point(|slot| slot_hint(slot) == hint);
-                let found = rest[..equal_hint_count].binary_search_by(|slot| self.key_tail(slot).1.cmp(tail));
+                let found = rest[..equal_hint_count]
+                    .binary_search_by(|slot| self.key_tail(slot).1.cmp(tail));
                 found.map(|i| low + 1 + i).map_err(|i| low + 1 + i)
             }
             _ => Err(low),
@@ -312,8 +320,9 @@ pub(super) fn empty() -> Page {
 pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put<'_>) -> Split {
     let view = PageView(page);
     match position {
-        // The key exists. Overwrite its value in place if the new value is not longer. Otherwise move the record into the page's
-        // free space, or repack the page if that space is too small.
+        // The key exists. Overwrite its value in place if the new value is not longer. Otherwise
+        // move the record into the page's free space, or repack the page if that space is too
+        // small.
         Ok(index) => {
             let (from, to) = view.value_range(index);
             let old_len = to - from;
@@ -344,8 +353,8 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
             }
             rebuild(page, index, true, put)
         }
-        // The key is new. Insert the record into the page's free space if the key has the page's prefix, and otherwise repack the
-        // page.
+        // The key is new. Insert the record into the page's free space if the key has the page's
+        // prefix, and otherwise repack the page.
         Err(index) => {
             if put.key.starts_with(view.prefix()) && view.count() > 0 {
                 let tail = &put.key[view.prefix().len()..];
@@ -384,7 +393,8 @@ pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
     trim(page, pool);
 }
 
-/// Merges two adjacent pages. Returns `None` if the result would be too full, which can happen when the common prefix shrinks.
+/// Merges two adjacent pages. Returns `None` if the result would be too full, which can happen when
+/// the common prefix shrinks.
 pub(super) fn merge(left: &Page, right: &Page, pool: &mut PagePool) -> Option<Page> {
     let entries: Vec<_> = entries(PageView(left)).chain(entries(PageView(right))).collect();
     (packed_size(&entries) <= PAGE_MAX * 3 / 4).then(|| pack(&entries, pool))
@@ -400,7 +410,8 @@ fn slot_offset(bytes: &[u8], index: usize) -> usize {
     HEADER_BYTES + usize::from(u16_at(bytes, 2)) + SLOT_BYTES * index
 }
 
-/// Adds a record at the front of the heap, copying the key's tail from the range `tail` of the page. Returns the record's offset.
+/// Adds a record at the front of the heap, copying the key's tail from the range `tail` of the
+/// page. Returns the record's offset.
 fn append(bytes: &mut [u8], tail: std::ops::Range<usize>, value: &[u8]) -> usize {
     let len = tail.len();
     let offset = u32_at(bytes, 4) + LEN_BYTES + len + value.len();
@@ -449,8 +460,8 @@ fn size_class(needed_bytes: usize) -> usize {
     (needed_bytes + ALLOC_OVERHEAD).next_multiple_of(step) - ALLOC_OVERHEAD
 }
 
-/// Moves a page to a larger allocation, with room for another `needed_bytes`. The page must have no dead bytes. The slots stay at
-/// the start and the heap moves to the new end.
+/// Moves a page to a larger allocation, with room for another `needed_bytes`. The page must have no
+/// dead bytes. The slots stay at the start and the heap moves to the new end.
 fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
     let view = PageView(page);
     let front_len = slot_offset(page, view.count());
@@ -502,7 +513,10 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
     while start < entries.len() {
         let rest = &entries[start..];
         let count = fitting_count(rest);
-        pages.push((shortest_separator(&entries[start - 1].0, &rest[0].0), pack(&rest[..count], put.pool)));
+        pages.push((
+            shortest_separator(&entries[start - 1].0, &rest[0].0),
+            pack(&rest[..count], put.pool),
+        ));
         start += count;
     }
     put.pool.recycle(std::mem::replace(page, left));
@@ -515,22 +529,26 @@ fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
     if !fits(packed_size(entries), count) {
         count = split_point(entries);
     }
-    // The first half may still be too large: one dissimilar key shortens the common prefix, so every stored tail gets longer.
+    // The first half may still be too large: one dissimilar key shortens the common prefix, so
+    // every stored tail gets longer.
     while !fits(packed_size(&entries[..count]), count) {
         count /= 2;
     }
     count
 }
 
-/// Returns the index that splits two or more records into halves of about equal size. Neither half is empty.
+/// Returns the index that splits two or more records into halves of about equal size. Neither half
+/// is empty.
 fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
-    let record_size = |(key, value): &(Key<'_>, &[u8])| SLOT_BYTES + LEN_BYTES + key.len() + value.len();
+    let record_size =
+        |(key, value): &(Key<'_>, &[u8])| SLOT_BYTES + LEN_BYTES + key.len() + value.len();
     let total_bytes: usize = entries.iter().map(record_size).sum();
     let mut running_bytes = 0;
     for (index, entry) in entries.iter().enumerate() {
         let next = running_bytes + record_size(entry);
         if next * 2 > total_bytes {
-            // Choose the side for the record that straddles the middle, so that a large record gets its own page.
+            // Choose the side for the record that straddles the middle, so that a large record gets
+            // its own page.
             let split = if total_bytes - next > running_bytes { index + 1 } else { index };
             let split = if next > PAGE_MAX && index > 0 { index } else { split };
             return split.clamp(1, entries.len() - 1);
@@ -543,8 +561,10 @@ fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
 /// The bytes that a page needs for these records.
 pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return HEADER_BYTES };
-    let prefix_len = if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
-    let bytes: usize = entries.iter().map(|(key, value)| key.len() - prefix_len + value.len()).sum();
+    let prefix_len =
+        if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
+    let bytes: usize =
+        entries.iter().map(|(key, value)| key.len() - prefix_len + value.len()).sum();
     HEADER_BYTES + prefix_len + entries.len() * (SLOT_BYTES + LEN_BYTES) + bytes
 }
 
@@ -559,7 +579,8 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
         1 if needed_bytes > LARGE_RECORD_BYTES => needed_bytes.next_multiple_of(16),
         _ => size_class(needed_bytes).min(PAGE_MAX),
     };
-    let prefix_len = if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
+    let prefix_len =
+        if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
     let scratch = &mut pool.scratch;
     scratch.clear();
     scratch.resize(HEADER_BYTES, 0);
@@ -577,7 +598,8 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
         debug_assert_eq!(scratch.len(), size);
         return pool.finish(); // The zeroed slot already encodes offset 0 and an empty tail.
     }
-    // The heap is written in ascending order of addresses, last record first, and ends at the end of the page.
+    // The heap is written in ascending order of addresses, last record first, and ends at the end
+    // of the page.
     let heap_bytes = needed_bytes - front_len - SLOT_BYTES * entries.len();
     scratch.resize(size - heap_bytes, 0);
     set_u32(scratch, 4, heap_bytes);

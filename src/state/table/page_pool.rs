@@ -1,7 +1,8 @@
 //! Page allocation for a table, with a scratch buffer and small free lists.
 //!
-//! A growing page moves to the next size class, and another page soon needs an allocation of the size that it has freed. Keeping
-//! a few free pages per class avoids most allocator calls and reuses memory that is still in the CPU cache.
+//! A growing page moves to the next size class, and another page soon needs an allocation of the
+//! size that it has freed. Keeping a few free pages per class avoids most allocator calls and
+//! reuses memory that is still in the CPU cache.
 
 use triomphe::Arc;
 
@@ -28,11 +29,15 @@ pub(super) struct PagePool {
 
 impl PagePool {
     pub fn for_view(&self) -> PagePool {
-        PagePool { changes: self.changes.for_view(), paging: self.paging.for_view(), ..PagePool::default() }
+        PagePool {
+            changes: self.changes.for_view(),
+            paging: self.paging.for_view(),
+            ..PagePool::default()
+        }
     }
 
-    /// Marks the leaf as dirty and returns its page. Set `changes_first_key` if the write changes the first key or removes the
-    /// leaf.
+    /// Marks the leaf as dirty and returns its page. Set `changes_first_key` if the write changes
+    /// the first key or removes the leaf.
     #[inline]
     pub fn mark_dirty<'a>(&mut self, leaf: &'a mut Leaf, changes_first_key: bool) -> &'a mut Page {
         let leaf = self.paging.make_resident(leaf);
@@ -79,6 +84,7 @@ pub(super) fn make_mut(page: &mut Page) -> &mut [u8] {
 
 fn class_index(size: usize) -> Option<usize> {
     let allocation_size = size + ALLOC_OVERHEAD;
-    (allocation_size.is_multiple_of(SIZE_STEP) && (1..=SIZE_CLASSES).contains(&(allocation_size / SIZE_STEP)))
-        .then(|| allocation_size / SIZE_STEP - 1)
+    (allocation_size.is_multiple_of(SIZE_STEP)
+        && (1..=SIZE_CLASSES).contains(&(allocation_size / SIZE_STEP)))
+    .then(|| allocation_size / SIZE_STEP - 1)
 }

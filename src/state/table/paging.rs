@@ -1,7 +1,8 @@
 //! Moves leaves between memory and the disk.
 //!
-//! The apply stage prefetches a leaf before a command needs it. A reader that still hits an evicted leaf does a blocking read and
-//! keeps the page in a read cache. Results therefore never depend on which leaves are in memory.
+//! The apply stage prefetches a leaf before a command needs it. A reader that still hits an evicted
+//! leaf does a blocking read and keeps the page in a read cache. Results therefore never depend on
+//! which leaves are in memory.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,21 +17,23 @@ use super::{FIRST_GENERATION, Table};
 use crate::location::{CorruptionError, Location, PartId};
 use crate::loss::{self, Unreadable};
 
-/// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least `CACHED_LEAF_BYTES_MIN`.
+/// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least
+/// `CACHED_LEAF_BYTES_MIN`.
 const READ_CACHE_BYTES_MAX: usize = 4 << 20;
 const CACHED_LEAF_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct Paging {
     pub id: PartId,
-    /// The reader for the checkpoint that holds the evicted leaves. That checkpoint's extents are not reused while any table
-    /// holds the reader.
+    /// The reader for the checkpoint that holds the evicted leaves. That checkpoint's extents are
+    /// not reused while any table holds the reader.
     pub reader: Option<Arc<dyn LeafReader>>,
     pub evicted_count: u64,
-    /// Pages from blocking reads, keyed by their offset in the checkpoint stream. Each view has its own cache, which is dropped
-    /// with the view.
+    /// Pages from blocking reads, keyed by their offset in the checkpoint stream. Each view has its
+    /// own cache, which is dropped with the view.
     read_cache: OnceLock<Box<FrozenMap<u64, Page>>>,
-    /// The bytes that on-demand reads have added to `read_cache`. Leaves that `cache_leaves` read in advance do not count.
+    /// The bytes that on-demand reads have added to `read_cache`. Leaves that `cache_leaves` read
+    /// in advance do not count.
     read_cache_bytes: AtomicUsize,
 }
 
@@ -43,8 +46,8 @@ pub(crate) enum SavedLeaf {
 }
 
 impl ResidentLeaf {
-    /// Whether the checkpoint of `saved_generation` has this leaf under `first_key`. The key matters, because the key of a removed
-    /// leaf leads to a neighbour.
+    /// Whether the checkpoint of `saved_generation` has this leaf under `first_key`. The key
+    /// matters, because the key of a removed leaf leads to a neighbour.
     fn is_saved(&self, first_key: &[u8], saved_generation: u32) -> bool {
         let page = PageView(&self.page);
         self.generation <= saved_generation && page.count() > 0 && page.key(0) == *first_key
@@ -58,7 +61,11 @@ impl Paging {
 
     pub fn for_view(&self) -> Paging {
         // A view that needs no checkpoint must not keep one on the disk.
-        Paging::new(self.id, self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned(), self.evicted_count)
+        Paging::new(
+            self.id,
+            self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned(),
+            self.evicted_count,
+        )
     }
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
@@ -76,7 +83,8 @@ impl Paging {
         let offset = leaf_ref.location.offset;
         read_cache.get(&offset).unwrap_or_else(|| {
             let page = self.read_pages(&[leaf_ref]).remove(0);
-            // The substitute for an unreadable page makes the reader pause, and no later reader finds it.
+            // The substitute for an unreadable page makes the reader pause, and no later reader
+            // finds it.
             let (key, bytes) = match PageView(&page).count() {
                 0 => (u64::MAX, READ_CACHE_BYTES_MAX),
                 _ => (offset, CACHED_LEAF_BYTES_MIN.max(page.len())),
@@ -88,19 +96,27 @@ impl Paging {
 
     /// Like `cache_leaves`, but counts towards the limit of a turn.
     pub fn cache_leaf(&self, leaf_ref: LeafRef) -> bool {
-        if self.read_cache.get().is_some_and(|read_cache| read_cache.get(&{ leaf_ref.location.offset }).is_some()) {
+        if self
+            .read_cache
+            .get()
+            .is_some_and(|read_cache| read_cache.get(&{ leaf_ref.location.offset }).is_some())
+        {
             return true;
         }
-        self.read_cache_bytes.fetch_add(CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize), Ordering::Relaxed);
+        self.read_cache_bytes.fetch_add(
+            CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize),
+            Ordering::Relaxed,
+        );
         self.cache_leaves(&[leaf_ref])
     }
 
-    /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of them is being repaired. Skips lost
-    /// leaves, because the reader may not need them.
+    /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of
+    /// them is being repaired. Skips lost leaves, because the reader may not need them.
     pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
         leaves.iter().zip(self.read(leaves, OnDamage::Retry)).all(|(leaf_ref, page)| {
             let read_cache = self.read_cache.get_or_init(Box::default);
-            page.map(|page| _ = read_cache.insert(leaf_ref.location.offset, page)) != Err(Unreadable::Repairing)
+            page.map(|page| _ = read_cache.insert(leaf_ref.location.offset, page))
+                != Err(Unreadable::Repairing)
         })
     }
 
@@ -115,10 +131,13 @@ impl Paging {
         resident
     }
 
-    /// Reads `leaves` with blocking calls. Within `loss::catch`, an unreadable leaf yields an empty page.
+    /// Reads `leaves` with blocking calls. Within `loss::catch`, an unreadable leaf yields an empty
+    /// page.
     pub fn read_pages(&self, leaves: &[LeafRef]) -> Vec<Page> {
         let pages = self.read(leaves, OnDamage::Wait).into_iter();
-        pages.map(|page| page.map_err(loss::raise).unwrap_or_else(|()| super::page::empty())).collect()
+        pages
+            .map(|page| page.map_err(loss::raise).unwrap_or_else(|()| super::page::empty()))
+            .collect()
     }
 
     fn read(&self, leaves: &[LeafRef], on_damage: OnDamage) -> Vec<Result<Page, Unreadable>> {
@@ -128,8 +147,10 @@ impl Paging {
             Ok(LeafDecoder::default().decode(leaf_ref, &bytes).expect("the leaf was verified").0)
         };
         // Try all leaves, so that their repairs run in parallel.
-        self.try_read(leaves)
-            .map_or_else(|_| leaves.iter().map(read_single).collect(), |pages| pages.into_iter().map(Ok).collect())
+        self.try_read(leaves).map_or_else(
+            |_| leaves.iter().map(read_single).collect(),
+            |pages| pages.into_iter().map(Ok).collect(),
+        )
     }
 
     fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
@@ -138,7 +159,10 @@ impl Paging {
         for run in leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location)) {
             let offset = run[0].location.offset;
             let end = run[run.len() - 1].location.end();
-            let bytes = self.reader.as_ref().map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
+            let bytes = self
+                .reader
+                .as_ref()
+                .map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
             for leaf_ref in run {
                 pages.push(decoder.decode(*leaf_ref, leaf_ref.location.slice(offset, &bytes))?.0);
             }
@@ -180,14 +204,16 @@ impl Table {
         *self.pool.paging.read_cache_bytes.get_mut() = 0;
     }
 
-    /// Whether the blocking reads of this turn have reached `READ_CACHE_BYTES_MAX`. The answer differs between members, so it may
-    /// decide where a command or query pauses, but must never affect the result.
+    /// Whether the blocking reads of this turn have reached `READ_CACHE_BYTES_MAX`. The answer
+    /// differs between members, so it may decide where a command or query pauses, but must never
+    /// affect the result.
     #[inline]
     pub fn should_pause(&self) -> bool {
         self.pool.paging.read_cache_bytes.load(Ordering::Relaxed) >= READ_CACHE_BYTES_MAX
     }
 
-    /// Clears the read cache if it is so full that the next reader would pause at once. Returns true if it cleared the cache.
+    /// Clears the read cache if it is so full that the next reader would pause at once. Returns
+    /// true if it cleared the cache.
     #[inline]
     pub fn trim_read_cache(&mut self) -> bool {
         let is_full = self.should_pause();
@@ -206,9 +232,14 @@ impl Table {
         self.pool.paging.reader.is_some()
     }
 
-    /// Replaces an evicted leaf with its loaded page, using `key` as a scratch buffer. Returns false if the table no longer
-    /// refers to `leaf_ref`.
-    pub(crate) fn install_leaf(&mut self, leaf_ref: LeafRef, image: LeafImage, key: &mut Vec<u8>) -> bool {
+    /// Replaces an evicted leaf with its loaded page, using `key` as a scratch buffer. Returns
+    /// false if the table no longer refers to `leaf_ref`.
+    pub(crate) fn install_leaf(
+        &mut self,
+        leaf_ref: LeafRef,
+        image: LeafImage,
+        key: &mut Vec<u8>,
+    ) -> bool {
         image.first_key().copy_to(key);
         let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
         let is_evicted = matches!(leaf, Leaf::Evicted(current) if *current == leaf_ref);
@@ -219,8 +250,14 @@ impl Table {
         is_evicted
     }
 
-    /// Looks up the leaf with this first key and location. It is superseded if it has changed after `saved_generation`.
-    pub(crate) fn find_saved(&self, key: &[u8], location: Location, saved_generation: u32) -> SavedLeaf {
+    /// Looks up the leaf with this first key and location. It is superseded if it has changed after
+    /// `saved_generation`.
+    pub(crate) fn find_saved(
+        &self,
+        key: &[u8],
+        location: Location,
+        saved_generation: u32,
+    ) -> SavedLeaf {
         match &self.leaves_from(key).0[0] {
             Leaf::Evicted(leaf_ref) if leaf_ref.location == location => {
                 SavedLeaf::Evicted(LeafRequest { id: self.pool.paging.id, leaf_ref: *leaf_ref })
@@ -232,8 +269,8 @@ impl Table {
         }
     }
 
-    /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete, because that checkpoint moves the
-    /// leaf.
+    /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete,
+    /// because that checkpoint moves the leaf.
     pub(crate) fn pin(&mut self, key: &[u8], generation: u32) {
         if self.is_attached()
             && let Leaf::Resident(resident) = &mut self.leaves_from_mut(key, generation)[0]
@@ -250,9 +287,10 @@ impl Table {
         self.pool = pool;
     }
 
-    /// Moves the CLOCK hand over the leaves of one inner node, from `key` on. Calls `visit` with the first key and the size of
-    /// each leaf that is unchanged after `saved_generation` and unused since the last pass. Returns the key at which the next node
-    /// starts, or `None` after the last node.
+    /// Moves the CLOCK hand over the leaves of one inner node, from `key` on. Calls `visit` with
+    /// the first key and the size of each leaf that is unchanged after `saved_generation` and
+    /// unused since the last pass. Returns the key at which the next node starts, or `None` after
+    /// the last node.
     pub(crate) fn find_cold(
         &self,
         key: &[u8],
@@ -266,12 +304,17 @@ impl Table {
         for leaf in leaves.iter().filter_map(Leaf::resident) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
-            } else if leaf.generation <= saved_generation && (!skips_shared || leaf.page.is_unique()) {
+            } else if leaf.generation <= saved_generation
+                && (!skips_shared || leaf.page.is_unique())
+            {
                 super::prefetch_line(leaf.page[..].as_ptr());
                 pages.push(PageView(&leaf.page));
             }
         }
-        pages.into_iter().filter(|page| page.count() > 0).for_each(|page| visit(page.key(0), page.0.len()));
+        pages
+            .into_iter()
+            .filter(|page| page.count() > 0)
+            .for_each(|page| visit(page.key(0), page.0.len()));
         next_key.map(<[u8]>::to_vec)
     }
 
@@ -285,20 +328,25 @@ impl Table {
         path.any(|node| !node.is_unique())
     }
 
-    /// Replaces the leaf that begins with `key` by `leaf_ref`, its place on disk. Keeps a leaf that is changed or in use.
+    /// Replaces the leaf that begins with `key` by `leaf_ref`, its place on disk. Keeps a leaf that
+    /// is changed or in use.
     pub(crate) fn evict(&mut self, key: &[u8], leaf_ref: LeafRef, saved_generation: u32) {
         let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
         let Some(resident) = leaf.resident() else { return };
         if resident.is_saved(key, saved_generation) && !resident.is_used.load(Ordering::Relaxed) {
-            let shared_bytes = if triomphe::Arc::strong_count(&resident.page) > 1 { resident.page.len() } else { 0 };
+            let shared_bytes = if triomphe::Arc::strong_count(&resident.page) > 1 {
+                resident.page.len()
+            } else {
+                0
+            };
             *leaf = Leaf::Evicted(leaf_ref);
             self.pool.paging.evicted_count += 1;
             self.pool.superseded_bytes += shared_bytes as u64;
         }
     }
 
-    /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a leaf's generation up to
-    /// `generation`.
+    /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a
+    /// leaf's generation up to `generation`.
     pub(super) fn leaves_from_mut(&mut self, key: &[u8], generation: u32) -> &mut [Leaf] {
         let mut node = match &mut self.root {
             Node::Leaf(leaf) => return std::slice::from_mut(leaf),

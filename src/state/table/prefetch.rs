@@ -1,9 +1,10 @@
 //! CPU cache prefetching for lookups that are known in advance, so that their cache misses overlap.
 //!
-//! In a table larger than the CPU's caches, a lookup mostly waits for memory, because it chases pointers and commands run one at
-//! a time. This module descends for several keys in lockstep, so that their nodes are fetched in parallel. A node spans several
-//! allocations, so each level takes several steps, and each step prefetches the data of the next step. The subsequent writes
-//! reuse the resulting paths.
+//! In a table larger than the CPU's caches, a lookup mostly waits for memory, because it chases
+//! pointers and commands run one at a time. This module descends for several keys in lockstep, so
+//! that their nodes are fetched in parallel. A node spans several allocations, so each level takes
+//! several steps, and each step prefetches the data of the next step. The subsequent writes reuse
+//! the resulting paths.
 
 use std::sync::atomic::Ordering;
 
@@ -15,8 +16,8 @@ use super::{PREFETCH_KEYS_MAX, Table, TreePath};
 /// The table size above which prefetching is used. Smaller tables fit into the CPU cache.
 const PREFETCH_MIN_BYTES: u64 = 256 << 10;
 
-/// The paths to the most recently prefetched keys, in order. Each path is validated before use, so writes need not invalidate the
-/// cache.
+/// The paths to the most recently prefetched keys, in order. Each path is validated before use, so
+/// writes need not invalidate the cache.
 #[derive(Default)]
 pub(super) struct PathCache {
     paths: [(u64, TreePath); PREFETCH_KEYS_MAX],
@@ -31,11 +32,13 @@ fn key_tag(key: &[u8]) -> u64 {
 }
 
 impl Table {
-    /// If `path_cache` holds a path that still leads to `key`, returns the position of that path in the cache and the key's leaf.
+    /// If `path_cache` holds a path that still leads to `key`, returns the position of that path in
+    /// the cache and the key's leaf.
     #[inline]
     pub(super) fn cached_path(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
         let cache = self.path_cache.as_ref()?;
-        let index = (cache.next_position..cache.path_count).find(|index| cache.paths[*index].0 == key_tag(key))?;
+        let index = (cache.next_position..cache.path_count)
+            .find(|index| cache.paths[*index].0 == key_tag(key))?;
         let path = cache.paths[index].1;
         let slot = path.slot.ok()?;
         let leaf = self.leaf(path)?;
@@ -47,15 +50,20 @@ impl Table {
     #[inline]
     pub(super) fn cached_value(&self, key: &[u8]) -> Option<&[u8]> {
         let (index, leaf) = self.cached_path(key)?;
-        Some(PageView(leaf.resident_page()?).value(self.path_cache.as_ref()?.paths[index].1.slot.ok()?))
+        Some(
+            PageView(leaf.resident_page()?)
+                .value(self.path_cache.as_ref()?.paths[index].1.slot.ok()?),
+        )
     }
 
-    /// Looks up a key without reading from the disk, and marks its leaf as used. Returns the value and the page that covers the
-    /// key, or `None` if that page is evicted.
+    /// Looks up a key without reading from the disk, and marks its leaf as used. Returns the value
+    /// and the page that covers the key, or `None` if that page is evicted.
     #[inline]
     pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
         let (slot, leaf) = match (self.cached_path(key), &self.path_cache) {
-            (Some((index, leaf)), Some(cache)) => (cache.paths[index].1.slot.ok(), leaf.resident()?),
+            (Some((index, leaf)), Some(cache)) => {
+                (cache.paths[index].1.slot.ok(), leaf.resident()?)
+            }
             _ => (None, self.leaves_from(key).0[0].resident()?),
         };
         // An unconditional store would take the cache line away from the other cores.
@@ -87,23 +95,28 @@ impl Table {
     pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>]) {
         let Node::Inner(root) = &self.root else { return };
         let cache = self.path_cache.get_or_insert_default();
-        **cache = PathCache { path_count: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
+        **cache =
+            PathCache { path_count: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
         let keys = &keys[..cache.path_count];
         let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
         let nodes = &mut nodes[..keys.len()];
         let mut leaves: [Option<&Page>; PREFETCH_KEYS_MAX] = [None; PREFETCH_KEYS_MAX];
-        // Descend one level per iteration. All leaves have the same depth, so the first node shows whether this level is the
-        // lowest.
+        // Descend one level per iteration. All leaves have the same depth, so the first node shows
+        // whether this level is the lowest.
         while let Some(first) = nodes.first() {
             let is_lowest_level = matches!(first.children, Children::Leaves(_));
             let paths = cache.paths.iter_mut().map(|(_, path)| path);
             let children = find_children(nodes, keys);
-            for (((node, position), leaf), path) in nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths) {
+            for (((node, position), leaf), path) in
+                nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths)
+            {
                 path.push(position);
                 match &node.children {
                     Children::Leaves(pages) => {
                         // Prefetch the page's header and slots.
-                        *leaf = pages[position].resident_page().inspect(|page| prefetch_lines(page[..].as_ptr(), 4));
+                        *leaf = pages[position]
+                            .resident_page()
+                            .inspect(|page| prefetch_lines(page[..].as_ptr(), 4));
                     }
                     Children::Inners(inners) => {
                         *node = &inners[position];
@@ -136,7 +149,9 @@ fn find_children(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; PREFETC
     for ((partial, node), key) in partial_searches.iter_mut().zip(nodes).zip(keys) {
         *partial = node.begin_find(key.as_ref());
     }
-    for (((child, partial), node), key) in children.iter_mut().zip(partial_searches).zip(nodes).zip(keys) {
+    for (((child, partial), node), key) in
+        children.iter_mut().zip(partial_searches).zip(nodes).zip(keys)
+    {
         *child = node.finish_find(partial, key.as_ref());
     }
     children
@@ -152,7 +167,8 @@ pub fn prefetch_lines(start: *const u8, lines: usize) {
 #[inline]
 pub(crate) fn prefetch_line(address: *const u8) {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch has no effect that the program can observe, and does not fault at any address.
+    // SAFETY: a prefetch has no effect that the program can observe, and does not fault at any
+    // address.
     unsafe {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         _mm_prefetch::<_MM_HINT_T0>(address.cast());

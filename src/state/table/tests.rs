@@ -40,13 +40,17 @@ fn assert_matches_model(table: &Table, model: &Model) {
     let bytes: usize = model.iter().map(|(key, value)| key.len() + value.len()).sum();
     assert_eq!(table.size_bytes(), bytes as u64);
     assert!(table.ascend(Bound::Unbounded).map(to_owned).eq(model.clone()), "ascending");
-    assert!(table.descend(Bound::Unbounded).map(to_owned).eq(model.clone().into_iter().rev()), "descending");
+    assert!(
+        table.descend(Bound::Unbounded).map(to_owned).eq(model.clone().into_iter().rev()),
+        "descending"
+    );
     let mut rebuilt = Table::new();
     model.iter().for_each(|(key, value)| _ = rebuilt.put(TableKey::new(key).unwrap(), value));
     assert_eq!(table.digest(), rebuilt.digest(), "digest");
 }
 
-/// Returns a key of one of several kinds: dense integers, keys with long common prefixes, and keys of very different lengths.
+/// Returns a key of one of several kinds: dense integers, keys with long common prefixes, and keys
+/// of very different lengths.
 fn random_key(rng: &mut Rng, key_space: u64) -> Vec<u8> {
     let n = rng.below(key_space);
     match n % 5 {
@@ -68,7 +72,8 @@ fn random_value(rng: &mut Rng) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
-/// Checks the cached paths directly. Other tests would miss a wrong path, because a write falls back to a normal search.
+/// Checks the cached paths directly. Other tests would miss a wrong path, because a write falls
+/// back to a normal search.
 #[test]
 fn prefetch_finds_path_to_each_key_of_deep_table() {
     let mut table = Table::new();
@@ -94,13 +99,15 @@ fn table_behaves_like_btreemap() {
         let mut model = Model::new();
         let key_space = *rng.pick(&[40, 400, 20_000]);
         for round in 0..8 {
-            // Rounds with mostly writes alternate with rounds with mostly removals, so that pages split and
-            // merge.
+            // Rounds with mostly writes alternate with rounds with mostly removals, so that pages
+            // split and merge.
             let remove_rate = if round % 2 == 0 { 0.2 } else { 0.8 };
             for _ in 0..1_500 / PREFETCH_KEYS_MAX {
-                let keys: [_; PREFETCH_KEYS_MAX] = std::array::from_fn(|_| random_key(&mut rng, key_space));
+                let keys: [_; PREFETCH_KEYS_MAX] =
+                    std::array::from_fn(|_| random_key(&mut rng, key_space));
                 if rng.chance(0.5) {
-                    // This also exercises stale cached paths, because a write to one key may change the path to a later key.
+                    // This also exercises stale cached paths, because a write to one key may change
+                    // the path to a later key.
                     table.prefetch_paths(&keys);
                 }
                 for key in keys {
@@ -116,16 +123,34 @@ fn table_behaves_like_btreemap() {
                 let key = random_key(&mut rng, key_space);
                 table.prefetch_paths(&[key.clone(), Vec::new(), vec![0xff; 300]]);
                 assert_eq!(table.get(&key), model.get(&key).map(Vec::as_slice));
-                let expected_rank = model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
+                let expected_rank =
+                    model.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&key[..]))).count();
                 assert_eq!(table.rank(&key), expected_rank as u64);
                 let first = table.first_from(&key).map(to_owned);
-                assert_eq!(first, model.range(key.clone()..).next().map(|(key, value)| (key.clone(), value.clone())));
+                assert_eq!(
+                    first,
+                    model
+                        .range(key.clone()..)
+                        .next()
+                        .map(|(key, value)| (key.clone(), value.clone()))
+                );
                 for bound in [Bound::Included(key.as_slice()), Bound::Excluded(key.as_slice())] {
-                    let expected =
-                        model.range::<[u8], _>((bound, Bound::Unbounded)).take(5).map(|(key, _)| key.clone());
+                    let expected = model
+                        .range::<[u8], _>((bound, Bound::Unbounded))
+                        .take(5)
+                        .map(|(key, _)| key.clone());
                     assert!(table.ascend(bound).take(5).map(|(key, _)| key.to_vec()).eq(expected));
-                    let expected = model.range::<[u8], _>((Bound::Unbounded, bound)).rev().map(|(key, _)| key.clone());
-                    assert!(table.descend(bound).take(5).map(|(key, _)| key.to_vec()).eq(expected.take(5)));
+                    let expected = model
+                        .range::<[u8], _>((Bound::Unbounded, bound))
+                        .rev()
+                        .map(|(key, _)| key.clone());
+                    assert!(
+                        table
+                            .descend(bound)
+                            .take(5)
+                            .map(|(key, _)| key.to_vec())
+                            .eq(expected.take(5))
+                    );
                 }
             }
         }
@@ -174,8 +199,10 @@ fn put_with_behaves_like_put() {
         let mut record = Vec::new();
         for step in 0..12_000u64 {
             let key = random_key(&mut rng, key_space);
-            // Most values have the same size. This exercises overwriting in place, also on pages that a frozen view still shares.
-            let payload = if rng.chance(0.7) { vec![step as u8; 20] } else { random_value(&mut rng) };
+            // Most values have the same size. This exercises overwriting in place, also on pages
+            // that a frozen view still shares.
+            let payload =
+                if rng.chance(0.7) { vec![step as u8; 20] } else { random_value(&mut rng) };
             let mut old_value = None;
             table.put_with(TableKey::new(&key).unwrap(), &mut record, |previous, record| {
                 old_value = previous.map(<[u8]>::to_vec);
@@ -183,7 +210,9 @@ fn put_with_behaves_like_put() {
                 record.extend_from_slice(&payload);
                 record.push(previous.map_or(0, |previous| previous.len() as u8));
             });
-            let new_value = [payload, vec![old_value.as_ref().map_or(0, |previous| previous.len() as u8)]].concat();
+            let new_value =
+                [payload, vec![old_value.as_ref().map_or(0, |previous| previous.len() as u8)]]
+                    .concat();
             assert_eq!(old_value, model.insert(key.clone(), new_value), "seed {seed} step {step}");
             if rng.chance(0.2) {
                 assert!(table.remove(&key) && model.remove(&key).is_some());

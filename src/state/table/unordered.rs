@@ -1,4 +1,5 @@
-//! Visits all records of a table, and reads the evicted leaves in the order of their places on disk.
+//! Visits all records of a table, and reads the evicted leaves in the order of their places on
+//! disk.
 
 use super::Table;
 use super::leaf::{Leaf, LeafRef};
@@ -20,9 +21,15 @@ pub struct UnorderedScan {
 }
 
 impl UnorderedScan {
-    /// Visits about `max_bytes` of records, or none while a leaf is being repaired. Returns true when the scan is complete. Use a
-    /// short-lived view of the table, which frees the leaves that it has read.
-    pub fn step(&mut self, table: &Table, max_bytes: usize, mut visitor: impl FnMut(&[u8], &[u8])) -> bool {
+    /// Visits about `max_bytes` of records, or none while a leaf is being repaired. Returns true
+    /// when the scan is complete. Use a short-lived view of the table, which frees the leaves that
+    /// it has read.
+    pub fn step(
+        &mut self,
+        table: &Table,
+        max_bytes: usize,
+        mut visitor: impl FnMut(&[u8], &[u8]),
+    ) -> bool {
         let mut key = Vec::new();
         let mut bytes = 0;
         let mut visit = |leaf: &Leaf| {

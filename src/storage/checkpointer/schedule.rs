@@ -5,7 +5,8 @@ use quorate_base::{Index, Nanos};
 use crate::CheckpointLimits;
 use crate::message::StateProgress;
 
-/// If records have at least this average size, a leaf holds very few of them, so a checkpoint rewrites little unchanged data.
+/// If records have at least this average size, a leaf holds very few of them, so a checkpoint
+/// rewrites little unchanged data.
 const LARGE_RECORD_BYTES: u64 = 700;
 /// The disk bandwidth that checkpoints may always use.
 const BASELINE_BYTES_PER_SEC: u64 = 16 << 20;
@@ -28,8 +29,9 @@ pub struct Schedule {
     pub is_requested: bool,
     /// Only a checkpoint after this index satisfies all requests.
     requested_after: Index,
-    /// Whether a checkpoint is due because of the `CheckpointLimits` thresholds. Only such a checkpoint has a log allowance,
-    /// which limits how much the log may grow while the checkpoint is written.
+    /// Whether a checkpoint is due because of the `CheckpointLimits` thresholds. Only such a
+    /// checkpoint has a log allowance, which limits how much the log may grow while the checkpoint
+    /// is written.
     is_frequent: bool,
     /// The earliest start of the next checkpoint, used to back off after a failure or a repair.
     not_before: Nanos,
@@ -41,12 +43,14 @@ impl Schedule {
         Schedule { limits, ..Schedule::default() }
     }
 
-    /// Records that a checkpoint at `index` is on disk. Another checkpoint at that index would overwrite its root file.
+    /// Records that a checkpoint at `index` is on disk. Another checkpoint at that index would
+    /// overwrite its root file.
     pub fn on_disk(&mut self, index: Index) {
         self.newest_index = self.newest_index.max(index);
     }
 
-    /// Requests a checkpoint, unless a checkpoint with an index greater than `newer_than` has already begun.
+    /// Requests a checkpoint, unless a checkpoint with an index greater than `newer_than` has
+    /// already begun.
     pub fn request(&mut self, newer_than: Index) {
         if self.newest_index.max(self.active_index) <= newer_than {
             self.is_requested = true;
@@ -74,22 +78,26 @@ impl Schedule {
 
     /// Whether the log has grown quickly since the newest checkpoint began.
     pub fn is_load_heavy(&self, now: Nanos) -> bool {
-        Nanos::for_bytes(self.progress.log_bytes, BASELINE_BYTES_PER_SEC) > now.since(self.started_at)
+        Nanos::for_bytes(self.progress.log_bytes, BASELINE_BYTES_PER_SEC)
+            > now.since(self.started_at)
     }
 
-    /// Whether replaying the log since the last checkpoint would slow down startup, and a checkpoint now is cheap. Scattered
-    /// updates of small records in a large table make a checkpoint expensive, because it then writes many times the bytes of the
-    /// log.
+    /// Whether replaying the log since the last checkpoint would slow down startup, and a
+    /// checkpoint now is cheap. Scattered updates of small records in a large table make a
+    /// checkpoint expensive, because it then writes many times the bytes of the log.
     fn is_worthwhile(&self, now: Nanos) -> bool {
         let StateProgress { log_bytes, dirty, table_size: (records, bytes), .. } = self.progress;
-        let is_replay_slow = dirty.leaves >= self.limits.dirty_leaves_max || log_bytes >= self.limits.log_bytes;
-        let baseline_bytes = now.since(self.started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
+        let is_replay_slow =
+            dirty.leaves >= self.limits.dirty_leaves_max || log_bytes >= self.limits.log_bytes;
+        let baseline_bytes =
+            now.since(self.started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
         let is_cheap = bytes >= records * LARGE_RECORD_BYTES
             || dirty.bytes <= (log_bytes / 2 * 3).min(bytes / 4).saturating_add(baseline_bytes);
-        // A checkpoint writes each update twice, as a leaf and as history. If the tables are small, a longer interval saves most of
-        // that, because each leaf changes several times in it.
+        // A checkpoint writes each update twice, as a leaf and as history. If the tables are small,
+        // a longer interval saves most of that, because each leaf changes several times in it.
         let long_interval_bytes = self.limits.log_bytes.saturating_mul(LONG_INTERVAL_FACTOR);
-        let should_wait = bytes.max(log_bytes) < long_interval_bytes && dirty.bytes + log_bytes > baseline_bytes;
+        let should_wait =
+            bytes.max(log_bytes) < long_interval_bytes && dirty.bytes + log_bytes > baseline_bytes;
         bytes >= self.limits.large_state_bytes && is_replay_slow && is_cheap && !should_wait
     }
 
@@ -111,11 +119,12 @@ impl Schedule {
         std::mem::take(&mut self.is_frequent)
     }
 
-    /// Requests another checkpoint after one that has written `written_bytes`. The delay is eight times the time that those
-    /// writes would take at 256 MiB/s, but between 1 and 30 seconds.
+    /// Requests another checkpoint after one that has written `written_bytes`. The delay is eight
+    /// times the time that those writes would take at 256 MiB/s, but between 1 and 30 seconds.
     pub fn retry_later(&mut self, now: Nanos, written_bytes: u64) {
         let backoff = Nanos::for_bytes(8 * written_bytes, 256 << 20);
-        self.not_before = now.plus(backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)));
+        self.not_before =
+            now.plus(backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)));
         self.is_requested = true;
         self.active_index = Index(0);
     }
@@ -129,15 +138,27 @@ mod tests {
 
     #[test]
     fn small_tables_get_fewer_checkpoints_under_heavy_load() {
-        for (table_mib, log_mib, seconds, is_due) in
-            [(500, 300, 6, false), (500, 300, 60, true), (500, 1024, 20, true), (4000, 300, 6, true)]
-        {
+        for (table_mib, log_mib, seconds, is_due) in [
+            (500, 300, 6, false),
+            (500, 300, 60, true),
+            (500, 1024, 20, true),
+            (4000, 300, 6, true),
+        ] {
             let mut schedule = Schedule::new(CheckpointLimits::default());
             let dirty = DirtyStats { leaves: 75_000, bytes: 300 << 20 };
             let table_size = (table_mib << 10, table_mib << 20);
-            let progress = StateProgress { log_bytes: log_mib << 20, dirty, table_size, ..StateProgress::default() };
+            let progress = StateProgress {
+                log_bytes: log_mib << 20,
+                dirty,
+                table_size,
+                ..StateProgress::default()
+            };
             schedule.on_progress(Nanos::from_millis(seconds * 1000), progress);
-            assert_eq!(schedule.due_at() < Nanos::MAX, is_due, "{table_mib} MiB, {log_mib} MiB in {seconds} s");
+            assert_eq!(
+                schedule.due_at() < Nanos::MAX,
+                is_due,
+                "{table_mib} MiB, {log_mib} MiB in {seconds} s"
+            );
         }
     }
 }

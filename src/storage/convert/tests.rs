@@ -14,16 +14,22 @@ use crate::snapshot_files;
 const CLUSTER: ClusterId = ClusterId(7);
 const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), ticks: Nanos(0) };
 
-/// Returns a data directory like the one that a restore creates in release 0.3.1, and the digest of its state. The state results
-/// from `put_count` writes to 100 keys.
+/// Returns a data directory like the one that a restore creates in release 0.3.1, and the digest of
+/// its state. The state results from `put_count` writes to 100 keys.
 fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
     let mut machine = Machine::new();
     let mut disk = TestDisk::default();
     for n in 0..put_count {
-        let put = Put { key: (n % 100).to_be_bytes().to_vec(), value: vec![n as u8; 200], ..Put::default() };
+        let put = Put {
+            key: (n % 100).to_be_bytes().to_vec(),
+            value: vec![n as u8; 200],
+            ..Put::default()
+        };
         let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &Write { ops: vec![Op::Put(put)] }.encode() };
-        _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::default()).unwrap();
+        _ = machine
+            .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
+            .unwrap();
     }
     let mut encoder = machine.freeze(BASE.index);
     let chunks = std::iter::from_fn(|| {
@@ -37,12 +43,20 @@ fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
     });
     snapshot::write(&mut disk, CLUSTER, File::Snapshot(BASE.index), chunks, BASE).unwrap();
     let member = (CLUSTER, MemberId { id: NodeId(1), incarnation: Incarnation(1) });
-    quorate_journal::format_at_base(&mut disk, member, Membership::with_voters(1), BootCount(0), BASE, &Params::tiny())
-        .unwrap();
+    quorate_journal::format_at_base(
+        &mut disk,
+        member,
+        Membership::with_voters(1),
+        BootCount(0),
+        BASE,
+        &Params::tiny(),
+    )
+    .unwrap();
     (disk, machine.digest())
 }
 
-/// Scans the directory in the same way as a node at startup. Returns the digest of the newest usable checkpoint.
+/// Scans the directory in the same way as a node at startup. Returns the digest of the newest
+/// usable checkpoint.
 fn scan_like_startup(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
     let log = quorate_journal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
     let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();

@@ -1,8 +1,9 @@
-//! Writes and removes the root files of checkpoints. Each file is written, read back, and then sealed. The disk has therefore
-//! returned every byte of a sealed file correctly at least once.
+//! Writes and removes the root files of checkpoints. Each file is written, read back, and then
+//! sealed. The disk has therefore returned every byte of a sealed file correctly at least once.
 //!
-//! A new root never overwrites an old root with the same index, because the old root may be the only copy of a state. Each index
-//! therefore has two file names. `keep` removes the old file once the new root is known to be good.
+//! A new root never overwrites an old root with the same index, because the old root may be the
+//! only copy of a state. Each index therefore has two file names. `keep` removes the old file once
+//! the new root is known to be good.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +33,8 @@ pub enum Step {
 
 pub struct RootFiles {
     cluster: ClusterId,
-    /// The valid file for each index. `keep` replaces it with the newly written file from `new_files`.
+    /// The valid file for each index. `keep` replaces it with the newly written file from
+    /// `new_files`.
     files: BTreeMap<Index, File>,
     new_files: BTreeMap<Index, File>,
     /// The unused file of each index that had two files at startup.
@@ -49,16 +51,18 @@ struct FileWriter {
     name: File,
     /// See `Root::encode_twice`.
     data: Block,
-    /// The bytes that follow the root in the file: the seal, which records the checkpoint's log position, and the trailer.
+    /// The bytes that follow the root in the file: the seal, which records the checkpoint's log
+    /// position, and the trailer.
     footer: Block,
-    /// Whether the write was cancelled. If so, the file is removed when the operation in flight completes. An earlier removal
-    /// could let a late write land in the next root, which may reuse the file.
+    /// Whether the write was cancelled. If so, the file is removed when the operation in flight
+    /// completes. An earlier removal could let a late write land in the next root, which may reuse
+    /// the file.
     is_aborted: bool,
 }
 
 impl RootFiles {
-    /// Starts tracking the existing `files`. If two files have the same index, the later entry is used, and the earlier file may
-    /// be overwritten.
+    /// Starts tracking the existing `files`. If two files have the same index, the later entry is
+    /// used, and the earlier file may be overwritten.
     pub fn new(cluster: ClusterId, files: &[File]) -> RootFiles {
         let mut by_index = BTreeMap::new();
         let mut duplicates = BTreeSet::new();
@@ -88,7 +92,8 @@ impl RootFiles {
         format!("writing roots {:?}, removing {:?}", self.writers.keys(), self.pending_removals)
     }
 
-    /// Each log index has two possible names for its root file. Returns the name that the valid file for `index` does not use.
+    /// Each log index has two possible names for its root file. Returns the name that the valid
+    /// file for `index` does not use.
     pub fn unused_name(&self, index: Index) -> File {
         match self.files.get(&index) {
             Some(File::Snapshot(_)) => File::AltSnapshot(index),
@@ -98,8 +103,10 @@ impl RootFiles {
 
     /// Keeps the newest file for this index, and removes the older file.
     pub fn keep(&mut self, index: Index) {
-        let old_files = self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
-        let duplicates = self.duplicates.extract_if(.., |file| file.snapshot_index() == Some(index));
+        let old_files =
+            self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
+        let duplicates =
+            self.duplicates.extract_if(.., |file| file.snapshot_index() == Some(index));
         let old_files: Vec<File> = old_files.into_iter().chain(duplicates).collect();
         old_files.into_iter().for_each(|name| self.remove_file(name));
     }
@@ -127,7 +134,8 @@ impl RootFiles {
         self.unsubmitted.push((Step::Remove(name), name, Request::Remove));
     }
 
-    /// Whether a new file for this index can be started now. Aborts any earlier attempt, which must end first.
+    /// Whether a new file for this index can be started now. Aborts any earlier attempt, which must
+    /// end first.
     pub fn prepare_write(&mut self, index: Index) -> bool {
         if let Some(writer) = self.writers.get_mut(&index) {
             writer.is_aborted = true;
@@ -136,13 +144,22 @@ impl RootFiles {
         !self.pending_removals.contains(&self.unused_name(index))
     }
 
-    /// Starts to write and seal `root`, and returns the name of its file. Call `prepare_write` first.
+    /// Starts to write and seal `root`, and returns the name of its file. Call `prepare_write`
+    /// first.
     pub fn write(&mut self, base: Base, root: &Root) -> File {
         let index = base.index;
         let name = self.unused_name(base.index);
         let data = root.encode_twice(self.cluster, &base);
-        let writer = FileWriter { name, footer: encode_footer(self.cluster, &base, &data), data, is_aborted: false };
-        assert!(self.writers.insert(index, writer).is_none(), "the root at {index} is already being written");
+        let writer = FileWriter {
+            name,
+            footer: encode_footer(self.cluster, &base, &data),
+            data,
+            is_aborted: false,
+        };
+        assert!(
+            self.writers.insert(index, writer).is_none(),
+            "the root at {index} is already being written"
+        );
         if self.new_files.remove(&index).is_some() || self.duplicates.remove(&name) {
             self.unsubmitted.push((Step::RemoveStale, name, Request::Remove));
         } else {
@@ -151,8 +168,9 @@ impl RootFiles {
         name
     }
 
-    /// Handles a completed operation, and starts the next operation. When the write of a root ends, returns whether the file is
-    /// sealed and intact. A failed write, for example on a full disk, fails only the checkpoint and not the log.
+    /// Handles a completed operation, and starts the next operation. When the write of a root ends,
+    /// returns whether the file is sealed and intact. A failed write, for example on a full disk,
+    /// fails only the checkpoint and not the log.
     pub fn on_disk(&mut self, index: Index, step: Step, result: OpResult) -> Option<bool> {
         if let Step::Remove(name) = step {
             self.pending_removals.remove(&name);
@@ -180,7 +198,9 @@ impl RootFiles {
             Step::Write => (Step::Verify, Request::Read { offset: 0, len: data.len() }),
             Step::Verify if matches(data) => (Step::Truncate, Request::Truncate { len: length }),
             Step::Verify => return self.finish(index, name, false),
-            Step::Truncate => (Step::Seal, Request::Write { offset: length, block: footer.clone() }),
+            Step::Truncate => {
+                (Step::Seal, Request::Write { offset: length, block: footer.clone() })
+            }
             Step::Seal => (Step::VerifySeal, Request::Read { offset: length, len: footer.len() }),
             Step::VerifySeal => return self.finish(index, name, matches(footer)),
             Step::Remove(_) => unreachable!("handled above"),

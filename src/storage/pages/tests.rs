@@ -33,7 +33,9 @@ impl Harness {
     }
 
     fn complete_one(&mut self) {
-        let Some((Op::Write(step), result)) = self.queue.complete(self.disk.complete(0)) else { panic!("not a write") };
+        let Some((Op::Write(step), result)) = self.queue.complete(self.disk.complete(0)) else {
+            panic!("not a write")
+        };
         self.pages.on_disk(step, result, &mut self.queue);
         self.poll();
     }
@@ -50,8 +52,10 @@ impl Harness {
 
 fn read_root(disk: &mut TestDisk, index: u64) -> Option<Root> {
     let mut data = Vec::new();
-    quorate_journal::snapshot::read_verified(disk, CLUSTER, Index(index), |bytes| data.extend_from_slice(bytes))
-        .ok()?;
+    quorate_journal::snapshot::read_verified(disk, CLUSTER, Index(index), |bytes| {
+        data.extend_from_slice(bytes)
+    })
+    .ok()?;
     Root::decode(&data)
 }
 
@@ -75,7 +79,11 @@ fn a_root_is_read_back_before_it_is_sealed() {
     // A shorter root reuses the file and truncates it.
     harness.write_root(9, 100);
     harness.complete_one();
-    assert_eq!(harness.disk.files[&File::Snapshot(Index(9))].len(), 2 * 16384 + 3 * 4096, "the old file is reused");
+    assert_eq!(
+        harness.disk.files[&File::Snapshot(Index(9))].len(),
+        2 * 16384 + 3 * 4096,
+        "the old file is reused"
+    );
     assert_eq!(harness.settle(), Some(true));
     assert!(read_root(&mut harness.disk, 9).is_some());
 }
@@ -104,7 +112,10 @@ fn the_disk_counts_as_full_until_a_checkpoint_succeeds() {
         harness.write_root(7, 100);
         assert_eq!(harness.settle(), Some(capacity.is_none()));
     }
-    assert!(matches!(harness.pages.outbox[..], [StorageOut::DiskFull(true), StorageOut::DiskFull(false)]));
+    assert!(matches!(
+        harness.pages.outbox[..],
+        [StorageOut::DiskFull(true), StorageOut::DiskFull(false)]
+    ));
 }
 
 #[test]
@@ -120,9 +131,15 @@ fn a_corrupt_root_is_detected() {
 #[test]
 fn extents_are_written_at_the_minimum_rate_or_as_the_log_demands() {
     let mut harness = Harness::new();
-    let plan = Plan { total_bytes: 8 * EXTENT_BYTES, log_allowance_bytes: Some(1 << 20), verifies_writes: true };
+    let plan = Plan {
+        total_bytes: 8 * EXTENT_BYTES,
+        log_allowance_bytes: Some(1 << 20),
+        verifies_writes: true,
+    };
     harness.pages.begin(Nanos(0), Base::default(), None, Some(plan));
-    (0..8).for_each(|number| harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize])));
+    (0..8).for_each(|number| {
+        harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize]))
+    });
     harness.settle();
     assert_eq!(harness.poll(), Nanos::for_bytes(EXTENT_BYTES, FREQUENT_BYTES_PER_SEC));
     harness.pages.set_due_bytes(1, 4 * EXTENT_BYTES);
@@ -137,15 +154,25 @@ fn the_page_files_keep_their_limit() {
         let is_sealed = index == 8;
         let slot_count = if index < 8 { 2 } else { 3 };
         harness.pages.volume.page_limit.set((index + slot_count) * EXTENT_BYTES);
-        harness.pages.volume.pacer.created_bytes.fetch_add(EXTENT_BYTES, std::sync::atomic::Ordering::Relaxed);
+        harness
+            .pages
+            .volume
+            .pacer
+            .created_bytes
+            .fetch_add(EXTENT_BYTES, std::sync::atomic::Ordering::Relaxed);
         harness.pages.begin(Nanos(0), Base { index: Index(index), ..Base::default() }, None, None);
-        (0..3).for_each(|number| harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize])));
+        (0..3).for_each(|number| {
+            harness.pages.push(number, Block::from_slice(&[1; EXTENT_BYTES as usize]))
+        });
         harness.pages.finish(vec![0, 1, 2], Vec::new());
         if !is_sealed {
             assert_eq!(harness.settle(), None, "the checkpoint waits for space first");
             harness.now = harness.now.plus(SPACE_TIMEOUT);
         }
-        assert_eq!((harness.settle(), harness.pages.slots.allocated_count()), (Some(is_sealed), slot_count));
+        assert_eq!(
+            (harness.settle(), harness.pages.slots.allocated_count()),
+            (Some(is_sealed), slot_count)
+        );
         assert_eq!(harness.pages.volume.lacks_page_space.read(), u64::from(!is_sealed));
     }
 }
@@ -161,7 +188,10 @@ fn a_checkpoint_at_the_limit_continues_when_an_older_one_is_removed() {
         assert_eq!(harness.settle(), outcome);
         harness.pages.root_files.keep(Index(1));
     }
-    assert_eq!((harness.pages.volume.lacks_page_space.read(), harness.pages.is_disk_full), (1, false));
+    assert_eq!(
+        (harness.pages.volume.lacks_page_space.read(), harness.pages.is_disk_full),
+        (1, false)
+    );
     harness.pages.remove_root(Index(1));
     assert_eq!(harness.settle(), Some(true));
 }

@@ -1,7 +1,8 @@
 //! Repairs a damaged range of any checkpoint for its reader.
 //!
-//! The checkpoint's index names the leaves and history blocks in the range. The fetcher requests each damaged one from all members,
-//! including this node. Equal records have equal bytes on all nodes, so a response simply replaces the damaged bytes.
+//! The checkpoint's index names the leaves and history blocks in the range. The fetcher requests
+//! each damaged one from all members, including this node. Equal records have equal bytes on all
+//! nodes, so a response simply replaces the damaged bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::message::{LoadKind, StateRequest, StorageOut};
 use crate::reads::DamagedRange;
 use crate::stage::Context;
 
-/// The maximum number of unanswered requests for ranges. Requests for single leaves are exempt, because clients may wait for them.
+/// The maximum number of unanswered requests for ranges. Requests for single leaves are exempt,
+/// because clients may wait for them.
 const PENDING_REQUESTS_MAX: usize = 32;
 
 #[derive(Default)]
@@ -47,9 +49,11 @@ struct Job {
 struct Request {
     leaf: IndexedLeaf,
     send_at: Nanos,
-    /// The members that do not have these records, each with its damaged copy, if any. `None` is this node.
+    /// The members that do not have these records, each with its damaged copy, if any. `None` is
+    /// this node.
     denials: BTreeMap<Option<NodeId>, Vec<u8>>,
-    /// Whether one of these peers has an intact, but different version, and is recent enough to supply its state.
+    /// Whether one of these peers has an intact, but different version, and is recent enough to
+    /// supply its state.
     has_other_version: bool,
 }
 
@@ -64,8 +68,10 @@ impl Fetcher {
     /// Starts a repair for a reader on another thread.
     pub fn on_reported(&mut self, cx: &mut Context, root: Arc<Root>, leaf: LeafRequest) {
         let bytes = vec![0; leaf.leaf_ref.location.len as usize];
-        self.reported_leaves
-            .insert(cx.reads.repair(DamagedRange { root, offset: leaf.offset(), bytes, leaf: None }), leaf);
+        self.reported_leaves.insert(
+            cx.reads.repair(DamagedRange { root, offset: leaf.offset(), bytes, leaf: None }),
+            leaf,
+        );
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
@@ -81,8 +87,17 @@ impl Fetcher {
     }
 
     /// Handles a member's response, which has the records or a `Denial`.
-    pub fn on_response(&mut self, cx: &mut Context, from: Option<NodeId>, request_id: u64, mut bytes: Vec<u8>) {
-        let Some(job) = self.jobs.values_mut().find(|job| job.requests.contains_key(&request_id)) else { return };
+    pub fn on_response(
+        &mut self,
+        cx: &mut Context,
+        from: Option<NodeId>,
+        request_id: u64,
+        mut bytes: Vec<u8>,
+    ) {
+        let Some(job) = self.jobs.values_mut().find(|job| job.requests.contains_key(&request_id))
+        else {
+            return;
+        };
         let request = job.requests.get_mut(&request_id).expect("found above");
         let leaf = request.leaf.leaf_request();
         if !leaf.is_intact(&bytes) {
@@ -90,18 +105,23 @@ impl Fetcher {
             match Denial::decode(&bytes) {
                 Denial::Damaged(damaged_bytes) => damaged_bytes.clone_into(copy),
                 Denial::OtherVersion(index) => {
-                    request.has_other_version |= from.is_some() && index >= cx.config.volume.log_base.read()
+                    request.has_other_version |=
+                        from.is_some() && index >= cx.config.volume.log_base.read()
                 }
             }
             let len = leaf.leaf_ref.location.len as usize;
-            let copies = Vec::from_iter(request.denials.values().map(Vec::as_slice).filter(|copy| copy.len() == len));
+            let copies = Vec::from_iter(
+                request.denials.values().map(Vec::as_slice).filter(|copy| copy.len() == len),
+            );
             bytes = denial::merge(&copies).find(|bytes| leaf.is_intact(bytes)).unwrap_or_default();
         }
         if request.has_other_version || !bytes.is_empty() {
             cx.reads.lost_offsets.remove(&leaf.offset());
         }
         if bytes.is_empty() {
-            if !request.has_other_version && request.denials.len() as u64 > cx.config.volume.peer_count.read() {
+            if !request.has_other_version
+                && request.denials.len() as u64 > cx.config.volume.peer_count.read()
+            {
                 cx.reads.lost_offsets.insert(leaf.offset());
                 if let Some(first_entry) = request.leaf.first_history_entry() {
                     cx.send_to_apply(StateRequest::HistoryBlockLost(first_entry));
@@ -119,12 +139,20 @@ impl Fetcher {
         cx.config.volume.damage().add_repaired(leaf, bytes);
     }
 
-    /// Does a bounded amount of work, and returns the time of the next poll. During a `load`, the node has nothing to serve, so
-    /// it waits for a peer to connect before it gives up.
-    pub fn poll(&mut self, cx: &mut Context, server: &mut RepairServer, load: Option<LoadKind>) -> Nanos {
+    /// Does a bounded amount of work, and returns the time of the next poll. During a `load`, the
+    /// node has nothing to serve, so it waits for a peer to connect before it gives up.
+    pub fn poll(
+        &mut self,
+        cx: &mut Context,
+        server: &mut RepairServer,
+        load: Option<LoadKind>,
+    ) -> Nanos {
         for (id, range) in std::mem::take(&mut cx.reads.repairs) {
             let leaf = range.leaf.clone();
-            self.jobs.insert(id, Job { range, located_at: leaf.as_ref().map(|_| cx.now), requests: BTreeMap::new() });
+            self.jobs.insert(
+                id,
+                Job { range, located_at: leaf.as_ref().map(|_| cx.now), requests: BTreeMap::new() },
+            );
             leaf.into_iter().for_each(|leaf| self.add_request(cx, id, leaf));
         }
         for (request_id, bytes) in std::mem::take(&mut server.local_responses) {
@@ -141,20 +169,31 @@ impl Fetcher {
         // A silent peer may have the last copy. If no other peer can help, the node waits for it.
         let mut requests = self.jobs.values().flat_map(|job| job.requests.values());
         let awaits_last_copy = load == Some(LoadKind::LastResort)
-            && requests.any(|request| !request.has_other_version && request.denials.keys().any(Option::is_some));
+            && requests.any(|request| {
+                !request.has_other_version && request.denials.keys().any(Option::is_some)
+            });
         if awaits_last_copy && let Some(suppressed) = cx.throttle("last copy") {
-            tracing::warn!(suppressed, "a page is damaged on all members that have responded; waiting for the others");
+            tracing::warn!(
+                suppressed,
+                "a page is damaged on all members that have responded; waiting for the others"
+            );
         }
-        if awaits_last_copy || load.is_some() && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0 {
+        if awaits_last_copy
+            || load.is_some() && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0
+        {
             self.progress_at = cx.now;
         }
         let now = cx.now;
         let timeout = cx.config.limits.repair_timeout;
         let has_ended = |_: &u64, job: &mut Job| {
             job.requests.retain(|_, request| request.denials.len() as u64 <= peer_count);
-            job.located_at.is_some_and(|time| job.requests.is_empty() || now > time.max(self.progress_at).plus(timeout))
+            job.located_at.is_some_and(|time| {
+                job.requests.is_empty() || now > time.max(self.progress_at).plus(timeout)
+            })
         };
-        self.jobs.extract_if(.., has_ended).for_each(|(id, job)| cx.reads.complete(id, job.range.bytes));
+        self.jobs
+            .extract_if(.., has_ended)
+            .for_each(|(id, job)| cx.reads.complete(id, job.range.bytes));
         self.send_requests(cx, server);
         scan_at.min(now.plus(RETRY_INTERVAL))
     }
@@ -162,11 +201,13 @@ impl Fetcher {
     /// Looks for the damaged leaves of the new jobs. One scan serves all jobs of a checkpoint.
     fn poll_scan(&mut self, cx: &mut Context) -> Nanos {
         let new_jobs = self.jobs.iter().filter(|(_, job)| job.located_at.is_none());
-        let Some((_, Job { range: DamagedRange { root, .. }, .. })) = new_jobs.clone().next() else {
+        let Some((_, Job { range: DamagedRange { root, .. }, .. })) = new_jobs.clone().next()
+        else {
             return Nanos::MAX;
         };
         let (mut scan, ids) = self.scan.take().unwrap_or_else(|| {
-            let ids = new_jobs.filter(|(_, job)| Arc::ptr_eq(&job.range.root, root)).map(|(id, _)| *id);
+            let ids =
+                new_jobs.filter(|(_, job)| Arc::ptr_eq(&job.range.root, root)).map(|(id, _)| *id);
             (Scan::new(root.clone()), ids.collect())
         });
         let mut jobs = Vec::from_iter(self.jobs.iter_mut().filter(|(id, _)| ids.contains(id)));
@@ -185,7 +226,9 @@ impl Fetcher {
         }
         for (id, leaf, copy) in found {
             if let Some(bytes) = copy {
-                tracing::warn!("a damaged page was repaired with its copy in the index; check the disk");
+                tracing::warn!(
+                    "a damaged page was repaired with its copy in the index; check the disk"
+                );
                 cx.config.volume.damage().add_repaired(leaf.leaf_request(), bytes);
             }
             self.add_request(cx, id, leaf);
@@ -197,14 +240,23 @@ impl Fetcher {
         let job = self.jobs.get_mut(&job_id).expect("the job is in progress");
         let request = leaf.leaf_request();
         if job.range.leaf.is_none() {
-            cx.reads.on_damage(&job.range.root, leaf.offset(), request.leaf_ref.location.len as usize);
+            cx.reads.on_damage(
+                &job.range.root,
+                leaf.offset(),
+                request.leaf_ref.location.len as usize,
+            );
         }
         if let Some(bytes) = cx.config.volume.damage().find_repaired(request) {
-            return job.range.bytes_of(request).expect("the leaf is in the range").copy_from_slice(&bytes);
+            return job
+                .range
+                .bytes_of(request)
+                .expect("the leaf is in the range")
+                .copy_from_slice(&bytes);
         }
         if let Some(suppressed) = cx.throttle("damaged page") {
             let key = leaf.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
-            let message = "the page that begins with this key is damaged; requesting it from the peers. Check the disk";
+            let message = "the page that begins with this key is damaged; requesting it from the \
+                peers. Check the disk";
             tracing::error!(key, suppressed, "{message}");
         }
         self.last_request_id += 1;
@@ -217,10 +269,15 @@ impl Fetcher {
     fn send_requests(&mut self, cx: &mut Context, server: &mut RepairServer) {
         let mut pending_count = 0;
         for job in self.jobs.values_mut() {
-            let limit = if job.range.leaf.is_some() { 1 } else { PENDING_REQUESTS_MAX.saturating_sub(pending_count) };
+            let limit = if job.range.leaf.is_some() {
+                1
+            } else {
+                PENDING_REQUESTS_MAX.saturating_sub(pending_count)
+            };
             pending_count += if job.range.leaf.is_some() { 0 } else { job.requests.len() };
             // Back off, because each request may make a peer scan its checkpoints.
-            let age = job.located_at.map_or(Nanos(0), |time| cx.now.since(time.max(self.progress_at)));
+            let age =
+                job.located_at.map_or(Nanos(0), |time| cx.now.since(time.max(self.progress_at)));
             for (&id, request) in job.requests.iter_mut().take(limit) {
                 if request.send_at <= cx.now {
                     request.send_at = cx.now.plus(RETRY_INTERVAL.max(Nanos(age.0 / 2)));

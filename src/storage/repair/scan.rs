@@ -28,8 +28,13 @@ impl Scan {
         self.task.is_none()
     }
 
-    /// Visits the next entries. Returns the time of the next poll, or `None` if the scan has ended or failed.
-    pub fn poll(&mut self, cx: &mut Context, visit: impl FnMut(&IndexedLeaf, &[u8])) -> Option<Nanos> {
+    /// Visits the next entries. Returns the time of the next poll, or `None` if the scan has ended
+    /// or failed.
+    pub fn poll(
+        &mut self,
+        cx: &mut Context,
+        visit: impl FnMut(&IndexedLeaf, &[u8]),
+    ) -> Option<Nanos> {
         let task = self.task.as_mut()?;
         if task.step(visit) != Ok(false) {
             return None;

@@ -1,7 +1,8 @@
 //! Answers requests for the records of damaged leaves.
 //!
-//! The newest checkpoint is tried first, because that needs no help from the apply stage. The current state is tried next, and then
-//! the other checkpoints on this disk. A node therefore also helps while it loads its state, or after that load has failed.
+//! The newest checkpoint is tried first, because that needs no help from the apply stage. The
+//! current state is tried next, and then the other checkpoints on this disk. A node therefore also
+//! helps while it loads its state, or after that load has failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +18,11 @@ use crate::message::{StateRequest, StorageOut};
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
-/// Further requests of a member are dropped while this many are unanswered. The member repeats them.
+/// Further requests of a member are dropped while this many are unanswered. The member repeats
+/// them.
 const JOBS_PER_MEMBER_MAX: usize = 64;
-/// Only the oldest requests are worked on. This bounds the memory, because each may read two of the largest leaves.
+/// Only the oldest requests are worked on. This bounds the memory, because each may read two of the
+/// largest leaves.
 const RUNNING_JOBS_MAX: usize = 4;
 
 #[derive(Default)]
@@ -37,7 +40,8 @@ struct Job {
     request_id: u64,
     request: RepairRequest,
     has_asked_apply: bool,
-    /// Whether this node's newest version of the records is damaged. `None` until a version is found.
+    /// Whether this node's newest version of the records is damaged. `None` until a version is
+    /// found.
     is_damaged: Option<bool>,
     damaged_copy: Vec<u8>,
     /// Whether a scan has found a readable index.
@@ -60,19 +64,28 @@ enum Phase {
 
 impl Job {
     fn read(&mut self, source: RepairSource, root: Option<Arc<Root>>) {
-        self.phase =
-            Phase::Reading(Box::new(RepairResponder::new(&self.request, source)), root.map(ReadScheduler::new));
+        self.phase = Phase::Reading(
+            Box::new(RepairResponder::new(&self.request, source)),
+            root.map(ReadScheduler::new),
+        );
     }
 
     /// Returns true if an attempt has ended.
     fn poll(&mut self, id: u64, cx: &mut Context, checkpointer: &Checkpointer) -> bool {
         if let Phase::New = self.phase {
             // The index in memory equals the one on disk, unless it is being built or updated.
-            let is_current = !checkpointer.index.is_merging() && checkpointer.active_index().is_none();
+            let is_current =
+                !checkpointer.index.is_merging() && checkpointer.active_index().is_none();
             let indexed_root = checkpointer.root.as_ref().filter(|_| is_current);
-            self.roots =
-                cx.pages.roots().filter(|root| indexed_root.is_none_or(|other| !Arc::ptr_eq(root, other))).collect();
-            self.read(self.request.find_in_checkpoint(&checkpointer.index), checkpointer.root.clone());
+            self.roots = cx
+                .pages
+                .roots()
+                .filter(|root| indexed_root.is_none_or(|other| !Arc::ptr_eq(root, other)))
+                .collect();
+            self.read(
+                self.request.find_in_checkpoint(&checkpointer.index),
+                checkpointer.root.clone(),
+            );
         }
         let Phase::Reading(responder, reads) = &mut self.phase else { return false };
         if let Some(reads) = reads.as_mut().filter(|_| !responder.is_ready()) {
@@ -101,9 +114,10 @@ impl Job {
             None if self.roots.is_empty() && self.is_damaged == Some(true) => {
                 Phase::Done(Denial::Damaged(&self.damaged_copy).encode())
             }
-            None if self.roots.is_empty() => {
-                Phase::Done(Denial::OtherVersion(if can_load { volume.reachable_index.read() } else { 0 }).encode())
-            }
+            None if self.roots.is_empty() => Phase::Done(
+                Denial::OtherVersion(if can_load { volume.reachable_index.read() } else { 0 })
+                    .encode(),
+            ),
             None => Phase::AwaitingScan,
         };
         true
@@ -113,7 +127,8 @@ impl Job {
 impl RepairServer {
     pub fn on_request(&mut self, peer: Option<NodeId>, request_id: u64, request: &[u8]) {
         let mut jobs = self.jobs.values().filter(|job| job.peer == peer);
-        let is_accepted = jobs.clone().count() < JOBS_PER_MEMBER_MAX && jobs.all(|job| job.request_id != request_id);
+        let is_accepted = jobs.clone().count() < JOBS_PER_MEMBER_MAX
+            && jobs.all(|job| job.request_id != request_id);
         if let Some(request) = RepairRequest::decode(request).filter(|_| is_accepted) {
             self.last_job_id += 1;
             let job = Job {
@@ -131,9 +146,13 @@ impl RepairServer {
         }
     }
 
-    /// Handles the apply stage's response. Its leaves are verified, so they may belong to a state that has since been replaced.
+    /// Handles the apply stage's response. Its leaves are verified, so they may belong to a state
+    /// that has since been replaced.
     pub fn on_found(&mut self, job_id: u64, source: RepairSource, checkpointer: &Checkpointer) {
-        self.jobs.get_mut(&job_id).expect("a job waits for the apply stage").read(source, checkpointer.root.clone());
+        self.jobs
+            .get_mut(&job_id)
+            .expect("a job waits for the apply stage")
+            .read(source, checkpointer.root.clone());
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
@@ -149,10 +168,13 @@ impl RepairServer {
 
     /// Returns the time of the next poll.
     pub fn poll(&mut self, cx: &mut Context, checkpointer: &Checkpointer) -> Nanos {
-        let running_jobs =
-            self.jobs.iter_mut().filter(|(_, job)| !matches!(job.phase, Phase::AwaitingScan | Phase::Scanning(_)));
-        let has_progress =
-            running_jobs.take(RUNNING_JOBS_MAX).fold(false, |any, (id, job)| job.poll(*id, cx, checkpointer) | any);
+        let running_jobs = self
+            .jobs
+            .iter_mut()
+            .filter(|(_, job)| !matches!(job.phase, Phase::AwaitingScan | Phase::Scanning(_)));
+        let has_progress = running_jobs
+            .take(RUNNING_JOBS_MAX)
+            .fold(false, |any, (id, job)| job.poll(*id, cx, checkpointer) | any);
         self.jobs.retain(|_, job| {
             let Phase::Done(bytes) = &mut job.phase else { return true };
             let id = job.request_id;
@@ -170,9 +192,16 @@ impl RepairServer {
     /// Scans one checkpoint for all jobs that need it.
     fn poll_scan(&mut self, cx: &mut Context) -> Nanos {
         if self.scan.is_none() {
-            let mut jobs = self.jobs.values_mut().filter(|job| matches!(job.phase, Phase::AwaitingScan)).peekable();
-            let Some(root) = jobs.peek().and_then(|job| job.roots.last().cloned()) else { return Nanos::MAX };
-            let jobs = jobs.filter(|job| job.roots.last().is_some_and(|other| Arc::ptr_eq(&root, other)));
+            let mut jobs = self
+                .jobs
+                .values_mut()
+                .filter(|job| matches!(job.phase, Phase::AwaitingScan))
+                .peekable();
+            let Some(root) = jobs.peek().and_then(|job| job.roots.last().cloned()) else {
+                return Nanos::MAX;
+            };
+            let jobs =
+                jobs.filter(|job| job.roots.last().is_some_and(|other| Arc::ptr_eq(&root, other)));
             jobs.for_each(|job| job.phase = Phase::Scanning(RepairSource::default()));
             self.scan = Some(Scan::new(root));
         }

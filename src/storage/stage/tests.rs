@@ -29,19 +29,36 @@ impl Harness {
         let outputs = channel(64);
         let events = channel(64);
         let requests = channel(64);
-        let channels = StorageChannels { order: (outputs.0, inputs.1), apply: (requests.0, events.1) };
-        let storage = Storage::new(CheckpointConfig::default(), ClusterId(1), PageFiles::default(), 0, channels);
-        Harness { storage, disk: TestDisk::default(), order: (inputs.0, outputs.1), apply: (events.0, requests.1) }
+        let channels =
+            StorageChannels { order: (outputs.0, inputs.1), apply: (requests.0, events.1) };
+        let storage = Storage::new(
+            CheckpointConfig::default(),
+            ClusterId(1),
+            PageFiles::default(),
+            0,
+            channels,
+        );
+        Harness {
+            storage,
+            disk: TestDisk::default(),
+            order: (inputs.0, outputs.1),
+            apply: (events.0, requests.1),
+        }
     }
 
     /// Runs the stage until it is idle, and returns its messages.
     fn settle(&mut self) -> (Vec<StorageOut>, Vec<StateRequest>) {
-        while self.storage.turn(Nanos(1), &mut self.disk).has_more_work || !self.disk.in_flight.is_empty() {
-            (0..self.disk.in_flight.len()).for_each(|_| self.storage.on_disk(self.disk.complete(0)));
+        while self.storage.turn(Nanos(1), &mut self.disk).has_more_work
+            || !self.disk.in_flight.is_empty()
+        {
+            (0..self.disk.in_flight.len())
+                .for_each(|_| self.storage.on_disk(self.disk.complete(0)));
         }
         let requests = std::iter::from_fn(|| self.apply.1.try_recv());
         let requests = requests
-            .filter(|request| !matches!(request, StateRequest::DirtyLimit(_) | StateRequest::Lost(_)))
+            .filter(|request| {
+                !matches!(request, StateRequest::DirtyLimit(_) | StateRequest::Lost(_))
+            })
             .collect();
         (std::iter::from_fn(|| self.order.1.try_recv()).collect(), requests)
     }
@@ -50,7 +67,10 @@ impl Harness {
     fn begin_checkpoint(&mut self, index: u64) {
         let mut machine = Machine::new();
         let mut tables = SavedTables::default();
-        self.apply.0.send(StateEvent::CheckpointBegun(base(index), Box::new(tables.begin_checkpoint(&mut machine))));
+        self.apply.0.send(StateEvent::CheckpointBegun(
+            base(index),
+            Box::new(tables.begin_checkpoint(&mut machine)),
+        ));
         while tables.can_collect(&machine) {
             self.apply.0.send(StateEvent::Changed(tables.collect(&mut machine)));
         }
@@ -59,12 +79,18 @@ impl Harness {
     fn confirm_checkpoint(&mut self) -> Arc<Root> {
         self.order.0.send(StorageIn::Unthrottle); // Time stands still here.
         self.order.0.send(StorageIn::CheckpointConfirmed { is_sole_voter: false });
-        let Some(StorageOut::CheckpointSaved { root, .. }) = self.settle().0.pop() else { panic!("not saved") };
+        let Some(StorageOut::CheckpointSaved { root, .. }) = self.settle().0.pop() else {
+            panic!("not saved")
+        };
         root
     }
 
     fn load(&mut self, root: Arc<Root>) -> (Vec<StorageOut>, Vec<StateRequest>) {
-        self.order.0.send(StorageIn::Load { base: base(root.index.0), root, kind: LoadKind::Local });
+        self.order.0.send(StorageIn::Load {
+            base: base(root.index.0),
+            root,
+            kind: LoadKind::Local,
+        });
         assert!(matches!(self.settle().1[..], [StateRequest::Pause(_)]));
         self.apply.0.send(StateEvent::Paused { has_state: true });
         self.settle()
@@ -76,7 +102,10 @@ fn a_checkpoint_is_deferred_until_replay_ends() {
     let mut harness = Harness::new();
     harness.order.0.send(StorageIn::Checkpoint { newer_than: Index(0) });
     assert!(harness.settle().1.is_empty());
-    harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
+    harness.apply.0.send(StateEvent::Progress(StateProgress {
+        has_replayed: true,
+        ..StateProgress::default()
+    }));
     assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
 }
 
@@ -101,7 +130,8 @@ fn a_checkpoint_that_begins_during_a_transfer_is_dropped() {
 
 #[test]
 fn a_failed_load_resumes_the_old_state() {
-    let root = Root { index: Index(7), extent_bytes: 4096, extents: Vec::new(), manifest: vec![9; 3] };
+    let root =
+        Root { index: Index(7), extent_bytes: 4096, extents: Vec::new(), manifest: vec![9; 3] };
     let (outputs, requests) = Harness::new().load(Arc::new(root));
     assert!(matches!(outputs[..], [StorageOut::LoadFailed { has_dropped_state: false, .. }]));
     assert!(matches!(requests[..], [StateRequest::Resume]));
@@ -138,7 +168,10 @@ fn an_older_checkpoint_does_not_satisfy_a_request() {
     harness.settle();
     harness.begin_checkpoint(7);
     harness.confirm_checkpoint();
-    harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
+    harness.apply.0.send(StateEvent::Progress(StateProgress {
+        has_replayed: true,
+        ..StateProgress::default()
+    }));
     assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
 }
 
@@ -151,7 +184,12 @@ fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
         harness.confirm_checkpoint()
     });
     let old_root = Arc::downgrade(&root);
-    harness.order.0.send(StorageIn::SendDeltaPart { to: quorate_base::NodeId(2), root, since: Index(0), part: 0 });
+    harness.order.0.send(StorageIn::SendDeltaPart {
+        to: quorate_base::NodeId(2),
+        root,
+        since: Index(0),
+        part: 0,
+    });
     harness.order.0.send(StorageIn::RemoveRoot(Index(7)));
     for is_full in [false, true] {
         harness.storage.cx.pages.volume.lacks_page_space.set(is_full.into());
@@ -162,7 +200,9 @@ fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
 
 #[test]
 fn a_checkpoint_pauses_beside_a_busy_log_unless_it_must_hurry() {
-    for (log_bytes, is_memory_low, pauses) in [(0, false, true), (0, true, false), (1 << 30, false, false)] {
+    for (log_bytes, is_memory_low, pauses) in
+        [(0, false, true), (0, true, false), (1 << 30, false, false)]
+    {
         let mut harness = Harness::new();
         harness.storage.cx.config.volume.pacer.on_log_write(Nanos(1), Nanos(1000), 0);
         harness.begin_checkpoint(7);
@@ -183,7 +223,10 @@ fn a_failed_checkpoint_is_repeated_as_soon_as_an_older_one_is_removed() {
     harness.begin_checkpoint(8);
     harness.settle();
     harness.storage.checkpointer.abandon(&mut harness.storage.cx);
-    harness.apply.0.send(StateEvent::Progress(StateProgress { has_replayed: true, ..StateProgress::default() }));
+    harness.apply.0.send(StateEvent::Progress(StateProgress {
+        has_replayed: true,
+        ..StateProgress::default()
+    }));
     assert!(harness.settle().1.is_empty());
 
     harness.order.0.send(StorageIn::RemoveRoot(Index(6)));

@@ -12,7 +12,8 @@ use crate::pages::Outcome;
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
-/// Replaces `IDLE_TIMEOUT` while a local checkpoint is due, because that checkpoint must wait for the transfer.
+/// Replaces `IDLE_TIMEOUT` while a local checkpoint is due, because that checkpoint must wait for
+/// the transfer.
 const IDLE_TIMEOUT_CHECKPOINT_DUE: Nanos = Nanos(3_000_000_000);
 const STEPS_PER_TURN: usize = 4;
 
@@ -22,12 +23,13 @@ pub struct Receiver {
     attempt_id: u32,
     /// The checkpoint to receive in an attempt that has not started yet.
     pending_base: Option<Base>,
-    /// A complete transfer stays here until its checkpoint is loaded or discarded, so that no local checkpoint begins.
+    /// A complete transfer stays here until its checkpoint is loaded or discarded, so that no local
+    /// checkpoint begins.
     transfer: Option<Transfer>,
     /// Set after a delta fails, so that the next attempt requests the full state.
     pub needs_full_state: bool,
-    /// Whether the last attempt that lacked space was a delta. A delta leaves more garbage, but the whole state needs more free
-    /// space, so the attempts alternate.
+    /// Whether the last attempt that lacked space was a delta. A delta leaves more garbage, but the
+    /// whole state needs more free space, so the attempts alternate.
     was_delta_too_large: bool,
 }
 
@@ -61,8 +63,8 @@ impl Transfer {
     }
 }
 
-/// The bytes that a delta may add to the local checkpoint. A delta is not cleaned, so the leaves that it replaces stay as garbage.
-/// With too much of that, no later checkpoint would fit.
+/// The bytes that a delta may add to the local checkpoint. A delta is not cleaned, so the leaves
+/// that it replaces stay as garbage. With too much of that, no later checkpoint would fit.
 fn delta_limit(local_bytes: u64, checkpoint_max: u64) -> u64 {
     checkpoint_max.saturating_add(checkpoint_max / 32).saturating_sub(local_bytes)
 }
@@ -119,26 +121,37 @@ impl Receiver {
             None => {}
         }
         for _ in 0..STEPS_PER_TURN {
-            let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.has_work(cx)) else { break };
+            let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.has_work(cx))
+            else {
+                break;
+            };
             match transfer.step(cx) {
                 Ok(event) => event.into_iter().for_each(|event| self.report(cx, event)),
                 Err(error) => self.on_error(cx, &error),
             }
         }
-        let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else { return Nanos::MAX };
+        let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else {
+            return Nanos::MAX;
+        };
         if cx.pages.written_bytes() > transfer.bytes_max {
             tracing::info!(parent: &transfer.span, "the changes would take too much disk space; requesting the whole state");
             self.was_delta_too_large = true;
             self.fail(cx);
             return Nanos::MAX;
         }
-        transfer.reads.iter_mut().for_each(|reads| reads.start_reads(&mut transfer.delta, &mut cx.reads));
+        transfer
+            .reads
+            .iter_mut()
+            .for_each(|reads| reads.start_reads(&mut transfer.delta, &mut cx.reads));
         if !transfer.delta.is_starved() {
             return if transfer.has_work(cx) { cx.now } else { Nanos::MAX };
         }
         let is_checkpoint_due = checkpointer.schedule.due_at() < Nanos::MAX;
-        let deadline =
-            transfer.last_part_at.plus(if is_checkpoint_due { IDLE_TIMEOUT_CHECKPOINT_DUE } else { IDLE_TIMEOUT });
+        let deadline = transfer.last_part_at.plus(if is_checkpoint_due {
+            IDLE_TIMEOUT_CHECKPOINT_DUE
+        } else {
+            IDLE_TIMEOUT
+        });
         if cx.now >= deadline {
             tracing::debug!(parent: &transfer.span, "the peer has stopped sending");
             self.fail(cx);
@@ -149,7 +162,8 @@ impl Receiver {
     fn begin(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, base: Base) {
         checkpointer.abandon(cx);
         let wants_delta = !self.needs_full_state && !self.was_delta_too_large;
-        let parent = checkpointer.root.clone().filter(|local| local.index <= base.index && wants_delta);
+        let parent =
+            checkpointer.root.clone().filter(|local| local.index <= base.index && wants_delta);
         let (since, delta) = match &parent {
             Some(local) => (local.index, DeltaReceiver::new(&checkpointer.index)),
             None => (Index(0), DeltaReceiver::new(&CheckpointIndex::new(cx.config.extent_bytes))),
@@ -163,7 +177,14 @@ impl Receiver {
             }
             _ => u64::MAX,
         };
-        self.transfer = Some(Transfer { delta, reads, bytes_max, is_complete: false, last_part_at: cx.now, span });
+        self.transfer = Some(Transfer {
+            delta,
+            reads,
+            bytes_max,
+            is_complete: false,
+            last_part_at: cx.now,
+            span,
+        });
         cx.pages.begin(cx.now, base, parent, None);
         self.report(cx, ReceiveEvent::NeedsChangesSince(since));
     }
@@ -174,8 +195,14 @@ impl Receiver {
 
     fn on_error(&mut self, cx: &mut Context, error: &CorruptionError) {
         let _span = self.transfer.as_ref().map(|transfer| transfer.span.clone().entered());
-        tracing::error!("a peer's checkpoint cannot be received: {error}; requesting the whole state");
-        cx.config.volume.checkpoints.failed_deltas.add(matches!(error, CorruptionError::Malformed(_)).into());
+        tracing::error!(
+            "a peer's checkpoint cannot be received: {error}; requesting the whole state"
+        );
+        cx.config
+            .volume
+            .checkpoints
+            .failed_deltas
+            .add(matches!(error, CorruptionError::Malformed(_)).into());
         self.needs_full_state = true;
         self.fail(cx);
     }

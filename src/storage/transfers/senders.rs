@@ -17,9 +17,11 @@ use crate::stage::Context;
 
 /// The maximum number of concurrent outgoing transfers.
 const SENDERS_MAX: usize = 8;
-/// Further requests from a peer are ignored while this many of the delta parts that it has requested are not sent yet.
+/// Further requests from a peer are ignored while this many of the delta parts that it has
+/// requested are not sent yet.
 const PENDING_PARTS_MAX: usize = 64;
-/// The pause after a part is computed from this rate. It is high, because a transfer must outrun the log.
+/// The pause after a part is computed from this rate. It is high, because a transfer must outrun
+/// the log.
 const SEND_BYTES_PER_SEC: u64 = 1 << 30;
 
 #[derive(Default)]
@@ -38,12 +40,20 @@ struct Sender {
 }
 
 impl Senders {
-    pub fn on_request(&mut self, cx: &mut Context, to: NodeId, root: Arc<Root>, since: Index, part: u64) {
+    pub fn on_request(
+        &mut self,
+        cx: &mut Context,
+        to: NodeId,
+        root: Arc<Root>,
+        since: Index,
+        part: u64,
+    ) {
         let timeout_at = cx.now.plus(IDLE_TIMEOUT);
         if let Some(sender) = self.by_peer.get_mut(&to)
             && Arc::ptr_eq(&root, &sender.reads.root)
             && since == sender.since
-            && (sender.delta.pending_parts() >= PENDING_PARTS_MAX || sender.delta.request_part(part))
+            && (sender.delta.pending_parts() >= PENDING_PARTS_MAX
+                || sender.delta.request_part(part))
         {
             sender.timeout_at = timeout_at;
             return;
@@ -55,19 +65,25 @@ impl Senders {
                 let span = tracing::error_span!("transfer", index = %root.index, %to);
                 tracing::debug!(parent: &span, %since, "sending the changes of the state to a peer");
                 delta.request_part(part);
-                self.by_peer.insert(to, Sender { since, delta, reads: ReadScheduler::new(root), timeout_at, span });
+                self.by_peer.insert(
+                    to,
+                    Sender { since, delta, reads: ReadScheduler::new(root), timeout_at, span },
+                );
             }
             Err(error) => report_error(cx, &root, &error),
         }
     }
 
-    /// Ends the transfers of checkpoints that the node has given up, and which keep their extents only for these transfers.
+    /// Ends the transfers of checkpoints that the node has given up, and which keep their extents
+    /// only for these transfers.
     pub fn end_obsolete(&mut self, pages: &PageWriter) {
         self.by_peer.retain(|_, sender| pages.has_root_file(&sender.reads.root));
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
-        self.for_each(cx, |cx, _, sender| sender.reads.on_read(&mut sender.delta, &mut cx.reads, read_id, bytes));
+        self.for_each(cx, |cx, _, sender| {
+            sender.reads.on_read(&mut sender.delta, &mut cx.reads, read_id, bytes)
+        });
     }
 
     /// Runs one step of each transfer. Returns the time of the next poll.
@@ -85,17 +101,24 @@ impl Senders {
             sender.reads.start_reads(&mut sender.delta, &mut cx.reads);
             while let Some((part, bytes)) = sender.delta.next_part() {
                 sent_bytes += bytes.len() as u64;
-                cx.send_to_order(StorageOut::DeltaPart { to, index: sender.reads.root.index, part, bytes });
+                cx.send_to_order(StorageOut::DeltaPart {
+                    to,
+                    index: sender.reads.root.index,
+                    part,
+                    bytes,
+                });
             }
-            deadline = deadline.min(if sender.delta.has_work() { cx.now } else { sender.timeout_at });
+            deadline =
+                deadline.min(if sender.delta.has_work() { cx.now } else { sender.timeout_at });
             Ok(())
         });
         if sent_bytes > 0 {
             let volume = &cx.config.volume;
             volume.checkpoints.sent_bytes.add(sent_bytes);
             volume.pacer.mark(Task::Transfer, cx.now);
-            self.paused_until =
-                cx.now.plus(volume.pacer.pause_after(cx.now, Nanos::for_bytes(sent_bytes, SEND_BYTES_PER_SEC)));
+            self.paused_until = cx.now.plus(
+                volume.pacer.pause_after(cx.now, Nanos::for_bytes(sent_bytes, SEND_BYTES_PER_SEC)),
+            );
         }
         deadline
     }

@@ -1,4 +1,5 @@
-//! `quorate consul agent` without `-server`: a client agent, which runs on the host of an application.
+//! `quorate consul agent` without `-server`: a client agent, which runs on the host of an
+//! application.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -10,7 +11,8 @@
 //! | `dns` | the DNS port |
 //! | `connections` | the limits on the connections of each port |
 //!
-//! Each connection has a thread. An agent serves the few programs of one host, so it does not need the server's event loops.
+//! Each connection has a thread. An agent serves the few programs of one host, so it does not need
+//! the server's event loops.
 
 mod agent_api;
 mod cache;
@@ -47,7 +49,8 @@ use crate::tools::private_file;
 const STACK_BYTES: usize = 512 << 10;
 /// The maximum number of threads for one port.
 const THREADS_MAX: usize = 4096;
-/// The maximum number of connections for one port. It leaves 256 threads for evicted connections that have not ended yet.
+/// The maximum number of connections for one port. It leaves 256 threads for evicted connections
+/// that have not ended yet.
 const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 /// The memory limit for the buffered requests of one port.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
@@ -65,14 +68,16 @@ struct Agent {
     agent_token: SharedToken,
     servers: ServerPool,
     registry: Mutex<Registry>,
-    /// Held while a registry change is written to the catalog, so that the registry and the catalog apply changes in the same
-    /// order.
+    /// Held while a registry change is written to the catalog, so that the registry and the catalog
+    /// apply changes in the same order.
     change_lock: Mutex<()>,
     sync_tasks: sync::SyncTasks,
     is_leaving: AtomicBool,
-    /// Whether another host has registered this node name. If so, this agent must not modify that node in the catalog.
+    /// Whether another host has registered this node name. If so, this agent must not modify that
+    /// node in the catalog.
     is_name_taken: AtomicBool,
-    /// Held during a heartbeat, so that a heartbeat cannot re-register the node after the agent has left.
+    /// Held during a heartbeat, so that a heartbeat cannot re-register the node after the agent has
+    /// left.
     heartbeat_lock: Mutex<()>,
     http_cache: Cache<connection::BufferedResponse>,
     dns_cache: Cache<Vec<u8>>,
@@ -88,8 +93,8 @@ fn spawn(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs `work` on a new thread, or drops `work` if `THREADS_MAX` threads are running. Each running thread holds a clone of
-/// `thread_count`, so its reference count tracks the threads.
+/// Runs `work` on a new thread, or drops `work` if `THREADS_MAX` threads are running. Each running
+/// thread holds a clone of `thread_count`, so its reference count tracks the threads.
 fn spawn_limited(thread_count: &Arc<()>, work: impl FnOnce() + Send + 'static) {
     if Arc::strong_count(thread_count) <= THREADS_MAX {
         let thread_count = thread_count.clone();
@@ -110,7 +115,8 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
         std::fs::rename(temp_path, path)?;
         std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
     };
-    write_file().map_err(|error| anyhow!("cannot write {}: {error}; check data_dir", path.display()))
+    write_file()
+        .map_err(|error| anyhow!("cannot write {}: {error}; check data_dir", path.display()))
 }
 
 /// Reads the node id from Consul's `node-id` file, or generates and saves a random id.
@@ -127,9 +133,13 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     let mut signals = signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM])?;
     crate::tools::serve::raise_file_limit();
     let data_dir = config.data_dir.display();
-    let directory = std::fs::create_dir_all(&config.data_dir).and_then(|()| std::fs::File::open(&config.data_dir));
-    let directory = directory.map_err(|error| anyhow!("cannot open {data_dir}: {error}; check data_dir"))?;
-    directory.try_lock().map_err(|_| anyhow!("another agent is using {data_dir}; stop it, or change data_dir"))?;
+    let directory = std::fs::create_dir_all(&config.data_dir)
+        .and_then(|()| std::fs::File::open(&config.data_dir));
+    let directory =
+        directory.map_err(|error| anyhow!("cannot open {data_dir}: {error}; check data_dir"))?;
+    directory
+        .try_lock()
+        .map_err(|_| anyhow!("another agent is using {data_dir}; stop it, or change data_dir"))?;
     let path = config.data_dir.join(REGISTRY_FILE);
     let registry = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Registry::default()),
@@ -140,11 +150,15 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
         .with_context(|| format!("cannot read {}", path.display()))
         .hint("remove the file to start without it")?;
     registry.replace_files(std::mem::take(&mut config.definitions));
-    let listen_error =
-        |address| move |error| anyhow!("cannot listen at {address}: {error}; check client_addr and ports");
-    let http_listener =
-        config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
-    let dns_sockets = config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
+    let listen_error = |address| {
+        move |error| anyhow!("cannot listen at {address}: {error}; check client_addr and ports")
+    };
+    let http_listener = config
+        .http
+        .map(|address| TcpListener::bind(address).map_err(listen_error(address)))
+        .transpose()?;
+    let dns_sockets =
+        config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
     let agent = Arc::new(Agent {
         reload_config,
         id: config.id.clone().map_or_else(|| load_node_id(&config.data_dir), Ok)?,
@@ -163,7 +177,8 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
         config,
     });
     agent.apply_config(&agent.config);
-    // Send the first heartbeat before accepting clients, so that their first requests find the node in the catalog.
+    // Send the first heartbeat before accepting clients, so that their first requests find the node
+    // in the catalog.
     let mut heartbeat = heartbeat::Heartbeat::default();
     heartbeat.tick(&agent);
     agent.spawn_task(move |agent| heartbeat.run(agent));
@@ -179,9 +194,9 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     tracing::info!("the client agent of node {} is running", agent.config.name);
     for signal in signals.forever() {
         match signal {
-            SIGHUP => {
-                agent.reload().unwrap_or_else(|error| tracing::error!("the configuration was not reloaded: {error:#}"))
-            }
+            SIGHUP => agent.reload().unwrap_or_else(|error| {
+                tracing::error!("the configuration was not reloaded: {error:#}")
+            }),
             SIGINT if !agent.config.leaves_on_interrupt => break,
             SIGTERM if !agent.config.leaves_on_terminate => break,
             _ => return agent.leave(),
@@ -196,7 +211,11 @@ impl Agent {
         spawn(move || work(&agent));
     }
 
-    fn accept(self: &Arc<Agent>, listener: &TcpListener, serve: fn(&Agent, &Connection) -> std::io::Result<()>) {
+    fn accept(
+        self: &Arc<Agent>,
+        listener: &TcpListener,
+        serve: fn(&Agent, &Connection) -> std::io::Result<()>,
+    ) {
         let thread_count = Arc::default();
         let connections = Connections::new(CONNECTIONS_MAX, BUFFERED_BYTES_MAX);
         for stream in listener.incoming() {
@@ -214,7 +233,8 @@ impl Agent {
         }
     }
 
-    /// Applies the settings that a reload can change, except for the definitions of services and checks.
+    /// Applies the settings that a reload can change, except for the definitions of services and
+    /// checks.
     fn apply_config(&self, config: &AgentConfig) {
         self.default_token.set(&config.default_token);
         self.agent_token.set(&config.agent_token);
@@ -226,7 +246,9 @@ impl Agent {
         self.apply_config(&config);
         let change_lock = lock(&self.change_lock);
         lock(&self.registry).replace_files(config.definitions);
-        tracing::info!("the configuration was reloaded: services, checks, tokens and node_meta apply now");
+        tracing::info!(
+            "the configuration was reloaded: services, checks, tokens and node_meta apply now"
+        );
         sync::reconcile(self, &change_lock);
         self.save()
     }
@@ -237,8 +259,11 @@ impl Agent {
         write_atomically(&self.config.data_dir.join(REGISTRY_FILE), &bytes)
     }
 
-    /// Returns the token for the agent's own requests: the agent token if there is one, and otherwise the default token.
+    /// Returns the token for the agent's own requests: the agent token if there is one, and
+    /// otherwise the default token.
     fn internal_token(&self) -> String {
-        Some(self.agent_token.get()).filter(|token| !token.is_empty()).unwrap_or_else(|| self.default_token.get())
+        Some(self.agent_token.get())
+            .filter(|token| !token.is_empty())
+            .unwrap_or_else(|| self.default_token.get())
     }
 }

@@ -10,12 +10,13 @@ pub type Setter = fn(&mut Settings, &Value) -> Result<()>;
 
 pub enum Effect {
     Set(Setter),
-    /// The key is ignored silently. It tunes either gossip, which quorate does not use, or something that quorate manages
-    /// automatically.
+    /// The key is ignored silently. It tunes either gossip, which quorate does not use, or
+    /// something that quorate manages automatically.
     Ignored,
     /// The key has no effect. Using it causes a warning that includes the given hint.
     Unsupported(&'static str),
-    /// Ignoring the key would be unsafe. Using it makes the startup fail with an error that includes the given hint.
+    /// Ignoring the key would be unsafe. Using it makes the startup fail with an error that
+    /// includes the given hint.
     Rejected(&'static str),
 }
 
@@ -47,7 +48,12 @@ const fn ignored_switch(path: &'static str, flag: &'static str) -> Key {
     Key { path, flag, is_switch: true, default: "false", effect: Effect::Ignored }
 }
 
-const fn unsupported(path: &'static str, flag: &'static str, default: &'static str, hint: &'static str) -> Key {
+const fn unsupported(
+    path: &'static str,
+    flag: &'static str,
+    default: &'static str,
+    hint: &'static str,
+) -> Key {
     Key { path, flag, is_switch: false, default, effect: Effect::Unsupported(hint) }
 }
 
@@ -59,11 +65,13 @@ const fn rejected(path: &'static str, flag: &'static str, hint: &'static str) ->
     Key { path, flag, is_switch: false, default: "false", effect: Effect::Rejected(hint) }
 }
 
-const DATACENTERS_HINT: &str = "there is no gossip; -datacenters names the servers of other datacenters";
+const DATACENTERS_HINT: &str =
+    "there is no gossip; -datacenters names the servers of other datacenters";
 const STDERR_HINT: &str = "the log goes to standard error";
-const CA_FILE_HINT: &str =
-    "CA certificates are read from one file; write those in this directory into one, and name it with ca_file";
-const CIPHER_SUITES_HINT: &str = "the suites are those of TLS 1.3, and of 1.2 those with forward secrecy";
+const CA_FILE_HINT: &str = "CA certificates are read from one file; write those in this directory \
+    into one, and name it with ca_file";
+const CIPHER_SUITES_HINT: &str =
+    "the suites are those of TLS 1.3, and of 1.2 those with forward secrecy";
 
 pub const KEYS: &[Key] = &[
     bool_setting("server", "server", |s, v| set_bool(v, &mut s.is_server)),
@@ -81,7 +89,9 @@ pub const KEYS: &[Key] = &[
     setting("bootstrap_expect", "bootstrap-expect", |s, v| set_number(v, &mut s.bootstrap_expect)),
     setting("log_level", "log-level", |s, v| set_string(v, &mut s.raw_log_level)),
     setting("limits.http_max_conns_per_client", "", |s, v| set_number(v, &mut s.conns_per_address)),
-    bool_setting("enable_script_checks", "enable-script-checks", |s, v| set_bool(v, &mut s.allows_scripts)),
+    bool_setting("enable_script_checks", "enable-script-checks", |s, v| {
+        set_bool(v, &mut s.allows_scripts)
+    }),
     bool_setting("acl.enabled", "", |s, v| set_bool(v, &mut s.has_acl)),
     setting("acl.default_policy", "", |s, v| set_string(v, &mut s.default_policy)),
     setting("acl.tokens.initial_management", "", |s, v| set_string(v, &mut s.management_token)),
@@ -131,12 +141,18 @@ pub const KEYS: &[Key] = &[
     setting("tls.https.ca_file", "", |s, v| set_string(v, &mut s.tls.https.ca)),
     setting("tls.https.tls_min_version", "", |s, v| s.tls.https.set_min_version(v)),
     bool_setting("verify_incoming", "", |s, v| s.set_verify_incoming("verify_incoming", v)),
-    bool_setting("tls.defaults.verify_incoming", "", |s, v| s.set_verify_incoming("tls.defaults.verify_incoming", v)),
+    bool_setting("tls.defaults.verify_incoming", "", |s, v| {
+        s.set_verify_incoming("tls.defaults.verify_incoming", v)
+    }),
     bool_setting("verify_incoming_https", "", |s, v| s.tls.https.set_verify_incoming(v)),
     bool_setting("tls.https.verify_incoming", "", |s, v| s.tls.https.set_verify_incoming(v)),
-    bool_setting("verify_incoming_rpc", "", |s, v| s.tls.require_server_tls("verify_incoming_rpc", v)),
+    bool_setting("verify_incoming_rpc", "", |s, v| {
+        s.tls.require_server_tls("verify_incoming_rpc", v)
+    }),
     bool_setting("verify_outgoing", "", |s, v| s.tls.require_server_tls("verify_outgoing", v)),
-    bool_setting("verify_server_hostname", "", |s, v| s.tls.require_server_tls("verify_server_hostname", v)),
+    bool_setting("verify_server_hostname", "", |s, v| {
+        s.tls.require_server_tls("verify_server_hostname", v)
+    }),
     bool_setting("tls.defaults.verify_outgoing", "", |s, v| {
         s.tls.require_server_tls("tls.defaults.verify_outgoing", v)
     }),
@@ -149,8 +165,14 @@ pub const KEYS: &[Key] = &[
     bool_setting("tls.internal_rpc.verify_server_hostname", "", |s, v| {
         s.tls.require_server_tls("tls.internal_rpc.verify_server_hostname", v)
     }),
-    Key { default: "[]", ..rejected("http_config.block_endpoints", "", "restrict access with ACLs") },
-    Key { default: "[]", ..rejected("http_config.allow_write_http_from", "", "restrict writes with ACLs") },
+    Key {
+        default: "[]",
+        ..rejected("http_config.block_endpoints", "", "restrict access with ACLs")
+    },
+    Key {
+        default: "[]",
+        ..rejected("http_config.allow_write_http_from", "", "restrict writes with ACLs")
+    },
     rejected("acl.enable_key_list_policy", "", "a token that may read keys may also list them"),
     rejected("ca_path", "", CA_FILE_HINT),
     rejected("tls.defaults.ca_path", "", CA_FILE_HINT),
@@ -170,8 +192,18 @@ pub const KEYS: &[Key] = &[
     ),
     unsupported("domain", "domain", "consul", "names end with .consul"),
     unsupported("alt_domain", "alt-domain", "", "names end with .consul"),
-    unsupported("acl.tokens", "", "", "only the tokens initial_management, default and agent are used"),
-    unsupported("encrypt", "encrypt", "", "there is no gossip; servers authenticate each other with -peer-secret"),
+    unsupported(
+        "acl.tokens",
+        "",
+        "",
+        "only the tokens initial_management, default and agent are used",
+    ),
+    unsupported(
+        "encrypt",
+        "encrypt",
+        "",
+        "there is no gossip; servers authenticate each other with -peer-secret",
+    ),
     unsupported("connect", "", "", "there is no service mesh"),
     unsupported("config_entries", "", "", "there is no service mesh"),
     unsupported("ui_config", "", "", "there is no web interface"),
@@ -246,9 +278,14 @@ mod tests {
     #[test]
     fn the_documentation_lists_the_supported_keys() {
         let text = include_str!("../../doors/consul/README.md");
-        for key in KEYS.iter().filter(|key| matches!(key.effect, Effect::Set(_) | Effect::Rejected(_))) {
+        for key in
+            KEYS.iter().filter(|key| matches!(key.effect, Effect::Set(_) | Effect::Rejected(_)))
+        {
             let name = if key.path.is_empty() { format!("-{}", key.flag) } else { key.path.into() };
-            assert!(text.contains(&format!("`{name}`")), "src/doors/consul/README.md does not name {name}");
+            assert!(
+                text.contains(&format!("`{name}`")),
+                "src/doors/consul/README.md does not name {name}"
+            );
         }
     }
 }

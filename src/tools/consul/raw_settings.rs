@@ -1,5 +1,6 @@
-//! Reads the settings from the flags, which use Go's syntax, and from the agent's configuration files. Flags take precedence over
-//! files, and a later file takes precedence over an earlier one. Values that are lists are concatenated.
+//! Reads the settings from the flags, which use Go's syntax, and from the agent's configuration
+//! files. Flags take precedence over files, and a later file takes precedence over an earlier one.
+//! Values that are lists are concatenated.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,9 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
         let Some(name) = arg.strip_prefix("--").or(arg.strip_prefix('-')) else {
             bail!("{arg:?} is not a flag; `quorate consul agent -help` lists them");
         };
-        let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
+        let (name, value) = name
+            .split_once('=')
+            .map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
         if matches!(name, "help" | "h") {
             bail!(HelpRequested);
         }
@@ -47,22 +50,27 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
         match key {
             Some(key) => flags.push((key, Value::from(value))),
             None if name == "config-format" => {}
-            None => config_files(Path::new(&value))?.iter().try_for_each(|file| settings.read_file(file))?,
+            None => config_files(Path::new(&value))?
+                .iter()
+                .try_for_each(|file| settings.read_file(file))?,
         }
     }
     settings.values.extend(flags);
     Ok(settings)
 }
 
-/// Returns `path` itself if it is a file. For a directory, returns its `.hcl` and `.json` files, sorted by name.
+/// Returns `path` itself if it is a file. For a directory, returns its `.hcl` and `.json` files,
+/// sorted by name.
 fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.into()]);
     }
     let entries = std::fs::read_dir(path).with_context(|| path.display().to_string())?;
-    let is_config_file =
-        |path: &PathBuf| path.extension().is_some_and(|extension| extension == "hcl" || extension == "json");
-    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config_file).collect();
+    let is_config_file = |path: &PathBuf| {
+        path.extension().is_some_and(|extension| extension == "hcl" || extension == "json")
+    };
+    let mut paths: Vec<PathBuf> =
+        entries.flatten().map(|entry| entry.path()).filter(is_config_file).collect();
     paths.sort();
     Ok(paths)
 }
@@ -75,19 +83,25 @@ impl RawSettings {
         Ok(())
     }
 
-    /// Adds the keys of `object`, which is a whole file or a part of it. `prefix` is the dotted path of `object`, and empty for a
-    /// file.
+    /// Adds the keys of `object`, which is a whole file or a part of it. `prefix` is the dotted
+    /// path of `object`, and empty for a file.
     pub fn add(&mut self, object: &Map<String, Value>, prefix: &str) {
         for (name, value) in object {
             let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
             match (keys::find_by_path(&path), value) {
                 (_, Value::Object(inner)) if keys::has_nested_keys(&path) => self.add(inner, &path),
                 // An array of objects stands for a block that occurs several times.
-                (_, Value::Array(blocks)) if keys::has_nested_keys(&path) && blocks.iter().all(Value::is_object) => {
-                    blocks.iter().filter_map(Value::as_object).for_each(|inner| self.add(inner, &path));
+                (_, Value::Array(blocks))
+                    if keys::has_nested_keys(&path) && blocks.iter().all(Value::is_object) =>
+                {
+                    blocks
+                        .iter()
+                        .filter_map(Value::as_object)
+                        .for_each(|inner| self.add(inner, &path));
                 }
                 (Some(key), value) => self.values.push((key, value.clone())),
-                // An unknown key inherits the effect of its parent object, if the table lists that object.
+                // An unknown key inherits the effect of its parent object, if the table lists that
+                // object.
                 (None, value) => match keys::find_by_path(prefix).filter(|_| !prefix.is_empty()) {
                     Some(key) => self.values.push((key, value.clone())),
                     None => self.unknown_keys.push(path),
@@ -104,8 +118,12 @@ impl RawSettings {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let is_default = text == key.default || text == "-1";
             match key.effect {
-                Effect::Set(setter) => setter(settings, &value).with_context(|| name.to_string())?,
-                Effect::Unsupported(hint) if !is_default => warnings.push(format!("{name} has no effect: {hint}")),
+                Effect::Set(setter) => {
+                    setter(settings, &value).with_context(|| name.to_string())?
+                }
+                Effect::Unsupported(hint) if !is_default => {
+                    warnings.push(format!("{name} has no effect: {hint}"))
+                }
                 Effect::Rejected(hint) if !is_default => bail!("{name} is not supported: {hint}"),
                 _ => {}
             }

@@ -1,5 +1,5 @@
-//! The control protocol between `quorate dev restart` and the running `quorate dev`. It exchanges one request line and one
-//! response line over a Unix socket in the cluster's directory.
+//! The control protocol between `quorate dev restart` and the running `quorate dev`. It exchanges
+//! one request line and one response line over a Unix socket in the cluster's directory.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -14,8 +14,9 @@ use crate::tools::dev::path_error;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a short path to the control socket, and a handle of `dir` that must stay open while the path is used. The path refers
-/// to that handle under `/proc/self/fd`, because a socket's path is limited to 108 bytes and `dir` may be longer.
+/// Returns a short path to the control socket, and a handle of `dir` that must stay open while the
+/// path is used. The path refers to that handle under `/proc/self/fd`, because a socket's path is
+/// limited to 108 bytes and `dir` may be longer.
 fn socket_path(dir: &Path) -> Result<(File, PathBuf)> {
     let dir_handle = File::open(dir).map_err(|e| path_error(dir, e))?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/dev.socket", dir_handle.as_raw_fd()));
@@ -25,7 +26,8 @@ fn socket_path(dir: &Path) -> Result<(File, PathBuf)> {
 pub struct ControlSocket(UnixListener);
 
 impl ControlSocket {
-    /// Binds the control socket. The caller holds the directory's lock, so any existing socket is stale and is removed.
+    /// Binds the control socket. The caller holds the directory's lock, so any existing socket is
+    /// stale and is removed.
     pub fn open(dir: &Path) -> Result<ControlSocket> {
         let (_dir_handle, path) = socket_path(dir)?;
         let _ = std::fs::remove_file(&path);
@@ -43,7 +45,10 @@ impl ControlSocket {
     }
 }
 
-fn handle_connection(mut stream: &UnixStream, handler: &mut impl FnMut(&str) -> Result<String>) -> std::io::Result<()> {
+fn handle_connection(
+    mut stream: &UnixStream,
+    handler: &mut impl FnMut(&str) -> Result<String>,
+) -> std::io::Result<()> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
     let mut line = String::new();
@@ -57,8 +62,9 @@ fn handle_connection(mut stream: &UnixStream, handler: &mut impl FnMut(&str) -> 
 /// Sends a request to the `quorate dev` process that runs in `dir`, and returns its response.
 pub fn send_request(dir: &Path, request: &str) -> Result<String> {
     let (_dir_handle, path) = socket_path(dir)?;
-    let not_running_error =
-        |e| anyhow!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display());
+    let not_running_error = |e| {
+        anyhow!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display())
+    };
     let mut stream = UnixStream::connect(path).map_err(not_running_error)?;
     let mut line = String::new();
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(not_running_error)?;

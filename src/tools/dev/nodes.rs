@@ -25,8 +25,8 @@ fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
     doors.chain([("admin", 7470), ("peer", 7400)])
 }
 
-/// The maximum number of nodes. The nodes use consecutive port numbers for each listener, so with more nodes, the port ranges of
-/// two listeners would overlap.
+/// The maximum number of nodes. The nodes use consecutive port numbers for each listener, so with
+/// more nodes, the port ranges of two listeners would overlap.
 const NODES_MAX: u8 = 9;
 
 #[derive(Clone)]
@@ -37,7 +37,8 @@ pub struct NodeSpec {
     pub log: PathBuf,
     /// The cores reserved for this node. If empty, the node shares all cores with the others.
     cores: Vec<usize>,
-    /// The value of `--cores`, which overrides the number of cores for which the node starts threads.
+    /// The value of `--cores`, which overrides the number of cores for which the node starts
+    /// threads.
     core_count: Option<usize>,
     max_connections: Option<usize>,
     serve_flags: Vec<String>,
@@ -49,7 +50,10 @@ pub struct NodeSpec {
 
 impl NodeSpec {
     pub fn admin_address(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.port("admin").expect("every node has an admin port")))
+        SocketAddr::from((
+            [127, 0, 0, 1],
+            self.port("admin").expect("every node has an admin port"),
+        ))
     }
 
     fn port(&self, name: &str) -> Option<u16> {
@@ -60,22 +64,27 @@ impl NodeSpec {
         ConfigArgs { config: Some(self.config.clone()), ..ConfigArgs::default() }.load()
     }
 
-    /// Reads the ports from the node's configuration. An existing cluster must keep its ports, because its log records the
-    /// members' addresses. If `must_match` is set, a configured port that differs from the requested one is an error.
+    /// Reads the ports from the node's configuration. An existing cluster must keep its ports,
+    /// because its log records the members' addresses. If `must_match` is set, a configured port
+    /// that differs from the requested one is an error.
     fn load_ports(&mut self, dir: &Path, must_match: bool) -> Result<()> {
         let config = self.load_config()?;
         let address_of = |name: &str| {
-            let listener = config.listen.iter().find(|(listener, _)| runtime::door_name(*listener) == name);
+            let listener =
+                config.listen.iter().find(|(listener, _)| runtime::door_name(*listener) == name);
             if name == "admin" { config.admin } else { listener.map(|(_, address)| *address) }
         };
         // A cluster created by an older release may have fewer doors.
-        self.ports.retain(|(door, _)| ["admin", "peer"].contains(door) || address_of(door).is_some());
+        self.ports
+            .retain(|(door, _)| ["admin", "peer"].contains(door) || address_of(door).is_some());
         for (door, port) in &mut self.ports {
-            let configured_port =
-                address_of(door).with_context(|| format!("{}: no {door} port", self.config.display()))?.port();
+            let configured_port = address_of(door)
+                .with_context(|| format!("{}: no {door} port", self.config.display()))?
+                .port();
             if must_match && configured_port != *port {
                 bail!(
-                    "{} holds a cluster whose {door} port is {configured_port}; leave out --port-offset, or pass another --data",
+                    "{} holds a cluster whose {door} port is {configured_port}; leave out \
+                     --port-offset, or pass another --data",
                     dir.display()
                 );
             }
@@ -90,18 +99,23 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     let config_path = |id: u8| dir.join(format!("node-{id}.toml"));
     let log_path = |id: u8| dir.join(format!("node-{id}.log"));
     let existing_count = (1..=NODES_MAX).take_while(|id| config_path(*id).exists()).count() as u8;
-    // If there are no configuration files, `bootstrap` runs below and deletes any data that an interrupted attempt has left. A
-    // log file proves that nodes have run here, in which case their data must not be deleted.
+    // If there are no configuration files, `bootstrap` runs below and deletes any data that an
+    // interrupted attempt has left. A log file proves that nodes have run here, in which case their
+    // data must not be deleted.
     if existing_count == 0
         && let Some(log) = (1..=NODES_MAX).map(log_path).find(|log| log.exists())
     {
         let [config, log] = [config_path(1), log].map(|path| path.display().to_string());
-        bail!("{config} is missing, but {log} shows that nodes have run here; put it back, or pass another --data");
+        bail!(
+            "{config} is missing, but {log} shows that nodes have run here; put it back, or pass \
+             another --data"
+        );
     }
     let count = args.nodes.unwrap_or(existing_count.max(1));
     if existing_count != 0 && count != existing_count {
         bail!(
-            "{} holds a cluster of {existing_count}; pass --nodes {existing_count}, or another --data for one of {count}",
+            "{} holds a cluster of {existing_count}; pass --nodes {existing_count}, or another \
+             --data for one of {count}",
             dir.display()
         );
     }
@@ -110,17 +124,22 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     }
     let disk_bytes = match args.disk {
         Some(size) => size.0 / u64::from(count),
-        None => runtime::disk_space::space_per_node(dir, count.into()).map_err(|e| path_error(dir, e))?,
+        None => runtime::disk_space::space_per_node(dir, count.into())
+            .map_err(|e| path_error(dir, e))?,
     };
-    let memory_share = (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN);
+    let memory_share =
+        (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN);
     let port_offset = args.port_offset.unwrap_or(0);
     let topology = runtime::detect_topology();
     let cpus = topology.physical_cores(usize::MAX).concat();
-    let cores_per_node = if count > 1 { topology.quota.unwrap_or(cpus.len()) / usize::from(count) } else { 0 };
+    let cores_per_node =
+        if count > 1 { topology.quota.unwrap_or(cpus.len()) / usize::from(count) } else { 0 };
     let build_spec = |id: u8| {
         let port = |(door, base): (&'static str, u16)| {
-            let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
-            port.map(|port| (door, port)).with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
+            let port =
+                base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
+            port.map(|port| (door, port))
+                .with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
         };
         let doors = listeners().filter(|(door, _)| count > 1 || *door != "peer");
         let first_core = usize::from(id - 1) * cores_per_node;
@@ -140,52 +159,68 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     let mut specs = (1..=count).map(build_spec).collect::<Result<Vec<_>>>()?;
     match existing_count {
         0 => bootstrap(dir, &specs)?,
-        _ => specs.iter_mut().try_for_each(|spec| spec.load_ports(dir, args.port_offset.is_some()))?,
+        _ => specs
+            .iter_mut()
+            .try_for_each(|spec| spec.load_ports(dir, args.port_offset.is_some()))?,
     }
     Ok(specs)
 }
 
-/// Converts a startup error for display. `DiskTooSmall` reports the space that one node needs. The message multiplies it by
-/// `node_count`, because `--disk` covers all nodes together.
+/// Converts a startup error for display. `DiskTooSmall` reports the space that one node needs. The
+/// message multiplies it by `node_count`, because `--disk` covers all nodes together.
 fn describe_error(error: runtime::StartError, node_count: u64) -> anyhow::Error {
     match error {
-        runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if node_count > 1 => anyhow!(
-            "each of the {node_count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
-             on a file system with that much free space",
-            required_mib * node_count
-        ),
+        runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if node_count > 1 => {
+            anyhow!(
+                "each of the {node_count} nodes gets {available_mib} MiB, but an empty node needs \
+                 {required_mib}: pass --disk {}M or more, on a file system with that much free \
+                 space",
+                required_mib * node_count
+            )
+        }
         error => error.into(),
     }
 }
 
-/// Bootstraps a new cluster by formatting the data directories and writing the configuration files. The file of the first node is
-/// written last, so that an interrupted bootstrap can be detected and repeated.
+/// Bootstraps a new cluster by formatting the data directories and writing the configuration files.
+/// The file of the first node is written last, so that an interrupted bootstrap can be detected and
+/// repeated.
 fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
     let cluster = format!("{:032x}", runtime::random_cluster_id().0);
-    let member_entry = |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
+    let member_entry =
+        |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
     let members = nodes.iter().filter_map(member_entry).collect::<Vec<_>>().join(", ");
     let secret_path = dir.join("peer.secret");
     if !members.is_empty() {
         let secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
         let file = private_file::create(&secret_path);
-        file.and_then(|mut file| writeln!(file, "{secret}")).map_err(|e| path_error(&secret_path, e))?;
+        file.and_then(|mut file| writeln!(file, "{secret}"))
+            .map_err(|e| path_error(&secret_path, e))?;
     }
     for node in nodes.iter().rev() {
         let data_dir = dir.join(format!("node-{}", node.id));
-        let mut text = format!("node = {}\ndata = {:?}\ncluster = \"{cluster}\"\n", node.id, data_dir);
+        let mut text =
+            format!("node = {}\ndata = {:?}\ncluster = \"{cluster}\"\n", node.id, data_dir);
         if !members.is_empty() {
-            // Each node gets only its share of the cores. With more event loops, the nodes would compete for the host's cores.
+            // Each node gets only its share of the cores. With more event loops, the nodes would
+            // compete for the host's cores.
             let cores = node.cores.len().max(1);
-            text += &format!("members = [{members}]\npeer-secret = {secret_path:?}\ncores = {cores}\npin = \"no\"\n");
+            text += &format!(
+                "members = [{members}]\npeer-secret = {secret_path:?}\ncores = {cores}\npin = \
+                 \"no\"\n"
+            );
         }
         for (door, port) in node.ports.iter().filter(|(door, _)| *door != "peer") {
             text += &format!("{door} = \"127.0.0.1:{port}\"\n");
         }
-        // In a development cluster, allow all of ZooKeeper's four-letter commands. Disable the limit of connections per address,
-        // because all clients have the same address.
+        // In a development cluster, allow all of ZooKeeper's four-letter commands. Disable the
+        // limit of connections per address, because all clients have the same address.
         text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
         let _ = std::fs::remove_dir_all(&data_dir);
-        let args = config::Args { disk: Some(config::Size(node.disk_bytes)), ..config::Args::from_toml(&text)? };
+        let args = config::Args {
+            disk: Some(config::Size(node.disk_bytes)),
+            ..config::Args::from_toml(&text)?
+        };
         runtime::format(&args.check(runtime::detect_topology())?, false)
             .map_err(|error| describe_error(error, nodes.len() as u64))?;
         std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
@@ -196,8 +231,10 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
 /// A path to the binary of this process. It stays valid even if a build has replaced the file.
 pub const SELF_EXE: &str = "/proc/self/exe";
 
-/// An admin token that all nodes accept, so that the dashboard can fail over from one node to another.
-pub static TOKEN: LazyLock<String> = LazyLock::new(|| token::from_environment().unwrap_or_else(token::generate));
+/// An admin token that all nodes accept, so that the dashboard can fail over from one node to
+/// another.
+pub static TOKEN: LazyLock<String> =
+    LazyLock::new(|| token::from_environment().unwrap_or_else(token::generate));
 
 /// The process of a node.
 pub struct Node {
@@ -212,7 +249,12 @@ impl Node {
         let log = log.map_err(|e| path_error(&spec.log, e))?;
         let log_copy = log.try_clone().map_err(|e| path_error(&spec.log, e))?;
         let mut command = Command::new(program);
-        command.arg0("quorate").arg("serve").arg("--config").arg(&spec.config).args(&spec.serve_flags);
+        command
+            .arg0("quorate")
+            .arg("serve")
+            .arg("--config")
+            .arg(&spec.config)
+            .args(&spec.serve_flags);
         if let Some(connections) = spec.max_connections {
             command.arg("--max-connections").arg(connections.to_string());
         }
@@ -223,10 +265,12 @@ impl Node {
         let config = spec.load_config()?;
         command.arg("--disk").arg(config.disk_limit.unwrap_or(spec.disk_bytes).to_string());
         if program == SELF_EXE {
-            // Pass these flags only if the node runs the same binary as this process, because another release may not support
-            // them.
+            // Pass these flags only if the node runs the same binary as this process, because
+            // another release may not support them.
             command.args(["--admin-write", "--consul-loopback-checks=true"]);
-            command.arg("--memory").arg(config.memory_limit.unwrap_or(spec.memory_bytes).to_string());
+            command
+                .arg("--memory")
+                .arg(config.memory_limit.unwrap_or(spec.memory_bytes).to_string());
         }
         command.envs([runtime::tunables_env()]).env(token::ENV_VAR, &*TOKEN);
         command.stdin(Stdio::null()).stdout(log_copy).stderr(log);
@@ -234,12 +278,15 @@ impl Node {
         command.process_group(0);
         let parent_pid = std::process::id();
         let cores = spec.cores.clone();
-        // SAFETY: between fork and exec, the closure only makes system calls and allocates no memory.
+        // SAFETY: between fork and exec, the closure only makes system calls and allocates no
+        // memory.
         unsafe {
             command.pre_exec(move || {
                 libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
                 if libc::getppid() as u32 != parent_pid {
-                    libc::_exit(1); // The parent died before the call to prctl, so no signal would end this process.
+                    // The parent died before the call to prctl, so no signal would end this
+                    // process.
+                    libc::_exit(1);
                 }
                 if !cores.is_empty() {
                     let mut set: libc::cpu_set_t = std::mem::zeroed();
@@ -249,7 +296,9 @@ impl Node {
                 Ok(())
             });
         }
-        let child = command.spawn().with_context(|| format!("node {} does not start from {program}", spec.id))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("node {} does not start from {program}", spec.id))?;
         Ok(Node { spec: spec.clone(), child, has_exited: false })
     }
 
@@ -261,7 +310,8 @@ impl Node {
         !self.has_exited
     }
 
-    /// Whether the listener on the node's admin port belongs to this child rather than to an older process.
+    /// Whether the listener on the node's admin port belongs to this child rather than to an older
+    /// process.
     pub fn owns_admin_port(&self) -> bool {
         doctor::has_socket(self.pid(), &doctor::listening_sockets(self.spec.admin_address().port()))
     }

@@ -1,4 +1,5 @@
-//! Writes the support bundle: an archive with diagnostics that a user can attach to a bug report. Secrets are removed from it.
+//! Writes the support bundle: an archive with diagnostics that a user can attach to a bug report.
+//! Secrets are removed from it.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,9 @@ pub fn write(
     pages: &[(&str, String)],
     logs: &[PathBuf],
 ) -> Result<()> {
-    let read = |file: &Path| std::fs::read(file).with_context(|| format!("cannot read {}", file.display()));
+    let read = |file: &Path| {
+        std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+    };
     let report = json!({ "version": env!("CARGO_PKG_VERSION"), "node": config.node.0, "findings": findings });
     let mut entries = vec![("doctor.json".to_owned(), format!("{report:#}\n"))];
     let config_file = config_file.map(read).transpose()?.unwrap_or_default();
@@ -37,7 +40,8 @@ pub fn write(
     for (index, log) in logs.iter().enumerate() {
         let bytes = read(log)?;
         let tail = &bytes[bytes.len().saturating_sub(LOG_BYTES_MAX)..];
-        entries.push((format!("log-{}.txt", index + 1), String::from_utf8_lossy(tail).into_owned()));
+        entries
+            .push((format!("log-{}.txt", index + 1), String::from_utf8_lossy(tail).into_owned()));
     }
     let mut archive = Vec::new();
     for (name, text) in entries {

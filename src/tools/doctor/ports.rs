@@ -18,15 +18,18 @@ pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut R
         match TcpListener::bind(address).map_err(|error| error.kind()) {
             Ok(_) => free_ports.push(label),
             Err(ErrorKind::AddrInUse) => match owner(address) {
-                Some((pid, _)) if running_node.is_some_and(|node| node.pid == Some(pid)) => node_ports.push(label),
-                // The port's owner is not visible to this user. Assume that the running node owns the port.
+                Some((pid, _)) if running_node.is_some_and(|node| node.pid == Some(pid)) => {
+                    node_ports.push(label)
+                }
+                // The port's owner is not visible to this user. Assume that the running node owns
+                // the port.
                 None if running_node.is_some() => node_ports.push(label),
                 None => report.warn(
                     "ports",
                     format!("{address}, the {door} port, is in use by another user's process"),
                     format!(
-                        "If that is the node itself, all is well: run this as root to see it. If not, stop that process, or \
-                         pass another --{door}."
+                        "If that is the node itself, all is well: run this as root to see it. If \
+                         not, stop that process, or pass another --{door}."
                     ),
                 ),
                 Some((pid, name)) => report.critical(
@@ -38,7 +41,8 @@ pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut R
             Err(ErrorKind::PermissionDenied) => report.critical(
                 "ports",
                 format!("this user may not listen at {address} for the {door} port"),
-                "Pass a port from 1024 on, or allow it by AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit.",
+                "Pass a port from 1024 on, or allow it by AmbientCapabilities=CAP_NET_BIND_SERVICE \
+                 in the systemd unit.",
             ),
             Err(error) => report.critical(
                 "ports",
@@ -55,7 +59,8 @@ pub fn check(config: &Config, running_node: Option<&RunningNode>, report: &mut R
     }
 }
 
-/// Returns the pid and name of the process that listens on the port of `address`, if it is visible to this user.
+/// Returns the pid and name of the process that listens on the port of `address`, if it is visible
+/// to this user.
 pub fn owner(address: SocketAddr) -> Option<(u32, String)> {
     let sockets = listening_sockets(address.port());
     let processes = fs::read_dir("/proc").ok()?.flatten();
@@ -72,16 +77,19 @@ pub fn has_socket(pid: u32, sockets: &[String]) -> bool {
     links.any(|link| sockets.iter().any(|socket| link.as_os_str() == socket.as_str()))
 }
 
-/// Returns the sockets that listen at `port`, each in the form `socket:[INODE]` that the links in `/proc/PID/fd` use.
+/// Returns the sockets that listen at `port`, each in the form `socket:[INODE]` that the links in
+/// `/proc/PID/fd` use.
 pub fn listening_sockets(port: u16) -> Vec<String> {
     const TCP_LISTEN: &str = "0A";
     let parse_socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (_, local_port) = fields.get(1)?.rsplit_once(':')?;
-        let is_match = u16::from_str_radix(local_port, 16) == Ok(port) && *fields.get(3)? == TCP_LISTEN;
+        let is_match =
+            u16::from_str_radix(local_port, 16) == Ok(port) && *fields.get(3)? == TCP_LISTEN;
         is_match.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
     };
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).unwrap_or_default());
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
+        .map(|file| fs::read_to_string(file).unwrap_or_default());
     tables.iter().flat_map(|table| table.lines().skip(1)).filter_map(parse_socket).collect()
 }
 

@@ -8,7 +8,8 @@ use regex::Regex;
 
 const REDACTED: &str = "(left out)";
 
-/// The patterns that match secrets: values whose names suggest a secret, credentials in URLs, and private keys in PEM form.
+/// The patterns that match secrets: values whose names suggest a secret, credentials in URLs, and
+/// private keys in PEM form.
 const PATTERNS: [&str; 3] = [
     r#"(?i)([\w.-]*(?:passw|passphrase|secret|token|credential|authorization|zk-super|superdigest)[\w.-]*\\?["']?\s*[:=]\s*)(?:(?:bearer|basic)\s+)?(?:"[^"\n]*"|'[^'\n]*'|\[[^\]]*\]|[^\s,}]+)"#,
     r"(://)[^\s/@]+@",
@@ -22,20 +23,26 @@ pub struct Redactor {
 }
 
 impl Redactor {
-    /// Creates a redactor. `config_text` is the content of the configuration file. The content of every file that it refers to is
-    /// treated as secret, even if the node does not use that file.
+    /// Creates a redactor. `config_text` is the content of the configuration file. The content of
+    /// every file that it refers to is treated as secret, even if the node does not use that file.
     pub fn new(config: &Config, config_text: &str) -> Redactor {
         let secret = config.peer_secret.iter().map(|(file, _)| file.clone());
         let keys = config.tls.iter().map(|(paths, _)| paths.key.clone());
         let table: toml::Table = config_text.parse().unwrap_or_default();
         let referenced_files = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
-        let contents = secret.chain(keys).chain(referenced_files).filter_map(|file| fs::read_to_string(file).ok());
+        let contents = secret
+            .chain(keys)
+            .chain(referenced_files)
+            .filter_map(|file| fs::read_to_string(file).ok());
         // Match single lines, because a key may appear without its PEM header and footer.
         let secrets = contents
             .flat_map(|text| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>())
             .filter(|line| line.len() >= 16 && !line.starts_with("-----"))
             .collect();
-        Redactor { patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("the patterns are valid")), secrets }
+        Redactor {
+            patterns: PATTERNS.map(|pattern| Regex::new(pattern).expect("the patterns are valid")),
+            secrets,
+        }
     }
 
     pub fn redact(&self, text: &str) -> String {
@@ -58,7 +65,8 @@ mod tests {
 
     #[test]
     fn secrets_are_redacted_and_other_text_is_kept() {
-        let redactor = Redactor::new(&Args::default().check(quorate_runtime::detect_topology()).unwrap(), "");
+        let redactor =
+            Redactor::new(&Args::default().check(quorate_runtime::detect_topology()).unwrap(), "");
         for text in [
             "zk-super-digest = \"super:hunter2\"",
             "login password=hunter2 of ann",
@@ -70,9 +78,14 @@ mod tests {
             "cut short: -----BEGIN PRIVATE KEY-----\nhunter2\n",
         ] {
             let redacted_text = redactor.redact(text);
-            assert!(redacted_text.contains(REDACTED) && !redacted_text.contains("hunter2"), "{text}: {redacted_text}");
+            assert!(
+                redacted_text.contains(REDACTED) && !redacted_text.contains("hunter2"),
+                "{text}: {redacted_text}"
+            );
         }
-        for text in ["members = [\"1=10.0.0.1:7400\"]", "quorate_commit_index 5", "node 1 leads: epoch 7"] {
+        for text in
+            ["members = [\"1=10.0.0.1:7400\"]", "quorate_commit_index 5", "node 1 leads: epoch 7"]
+        {
             assert_eq!(redactor.redact(text), text);
         }
     }

@@ -24,7 +24,8 @@ struct Host<'a> {
     disk: String,
 }
 
-/// The message of a finding, and whether it needs the remedy. `None` means that the host does not show the facts.
+/// The message of a finding, and whether it needs the remedy. `None` means that the host does not
+/// show the facts.
 type Finding = Option<(String, bool)>;
 /// The topic, the check and the remedy.
 type Item = (&'static str, fn(&Host<'_>) -> Finding, &'static str);
@@ -33,14 +34,20 @@ const ITEMS: [Item; 11] = [
     (
         "write cache",
         write_cache,
-        "Each synced write flushes the whole cache. Use a disk with power-loss protection, or with FUA.",
+        "Each synced write flushes the whole cache. Use a disk with power-loss protection, or with \
+         FUA.",
     ),
     ("shared disk", shared_disk, "Give the data directory a disk of its own."),
-    ("CPU mask", cpu_mask, "Give the node CPUs of its own (taskset, AllowedCPUs=), and leave out --cores and --pin."),
+    (
+        "CPU mask",
+        cpu_mask,
+        "Give the node CPUs of its own (taskset, AllowedCPUs=), and leave out --cores and --pin.",
+    ),
     (
         "CPU quota",
         cpu_quota,
-        "Remove the CPU limit, or use whole CPUs: a cpuset, or the static CPU manager of Kubernetes.",
+        "Remove the CPU limit, or use whole CPUs: a cpuset, or the static CPU manager of \
+         Kubernetes.",
     ),
     ("stolen time", stolen_time, "Use an instance with dedicated CPUs."),
     ("governor", governor, "Run `cpupower frequency-set -g performance`."),
@@ -51,8 +58,16 @@ const ITEMS: [Item; 11] = [
         interrupts,
         "Write other CPUs to /proc/irq/N/smp_affinity_list, and keep irqbalance away from these.",
     ),
-    ("busy polling", busy_polling, "If the node has CPUs of its own, --busy-poll-us 200 saves wake-ups."),
-    ("long commands", long_commands, "Unless another member sets the limit, pass --max-atomic-records 100000."),
+    (
+        "busy polling",
+        busy_polling,
+        "If the node has CPUs of its own, --busy-poll-us 200 saves wake-ups.",
+    ),
+    (
+        "long commands",
+        long_commands,
+        "Unless another member sets the limit, pass --max-atomic-records 100000.",
+    ),
 ];
 
 pub fn check(config: &Config, node_pid: Option<u32>, report: &mut Report) {
@@ -70,7 +85,11 @@ pub fn check(config: &Config, node_pid: Option<u32>, report: &mut Report) {
     for (topic, check, remedy) in ITEMS {
         match check(&host) {
             Some((message, is_slow)) => report.advise(topic, message, is_slow, remedy),
-            None => report.info(topic, "it cannot be checked from here", "Check it on the host; see docs/tuning.md."),
+            None => report.info(
+                topic,
+                "it cannot be checked from here",
+                "Check it on the host; see docs/tuning.md.",
+            ),
         }
     }
 }
@@ -87,7 +106,14 @@ impl Host<'_> {
 
     /// The numbers in the first line.
     fn numbers(&self, path: &str) -> Option<Vec<u64>> {
-        Some(self.read(path)?.lines().next()?.split_whitespace().filter_map(|word| word.parse().ok()).collect())
+        Some(
+            self.read(path)?
+                .lines()
+                .next()?
+                .split_whitespace()
+                .filter_map(|word| word.parse().ok())
+                .collect(),
+        )
     }
 
     fn list(&self, path: &str) -> Vec<String> {
@@ -101,7 +127,8 @@ impl Host<'_> {
 }
 
 fn write_cache(host: &Host<'_>) -> Finding {
-    let [cache, fua] = ["write_cache", "fua"].map(|name| host.read(&format!("{}/queue/{name}", host.disk)));
+    let [cache, fua] =
+        ["write_cache", "fua"].map(|name| host.read(&format!("{}/queue/{name}", host.disk)));
     let cache = cache?;
     let has_fua = fua? == "1";
     Some((
@@ -120,19 +147,25 @@ fn shared_disk(host: &Host<'_>) -> Finding {
     let before = written_bytes()?;
     std::thread::sleep(SAMPLE_TIME);
     let after = written_bytes()?;
-    let [disk_rate, node_rate] =
-        [0, 1].map(|index| after[index].saturating_sub(before[index]) as f64 / SAMPLE_TIME.as_secs_f64() / 1e6);
+    let [disk_rate, node_rate] = [0, 1].map(|index| {
+        after[index].saturating_sub(before[index]) as f64 / SAMPLE_TIME.as_secs_f64() / 1e6
+    });
     let other_rate = (disk_rate - node_rate).max(0.0);
     // The file system's journal adds a little to the node's own writes.
-    Some((format!("other programs write {other_rate:.1} MB/s to this disk"), other_rate > 1.0 + node_rate / 4.0))
+    Some((
+        format!("other programs write {other_rate:.1} MB/s to this disk"),
+        other_rate > 1.0 + node_rate / 4.0,
+    ))
 }
 
 fn cpu_mask(host: &Host<'_>) -> Finding {
     let status = host.read(&format!("{}/status", host.process))?;
     let mask = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?.trim();
     let is_pinned = host.config.loops[0].cpu.is_some();
-    let message =
-        format!("the node may use CPUs {mask}, and its loops are {}", if is_pinned { "pinned" } else { "not pinned" });
+    let message = format!(
+        "the node may use CPUs {mask}, and its loops are {}",
+        if is_pinned { "pinned" } else { "not pinned" }
+    );
     Some((message, !is_pinned && host.config.loops.len() > 1))
 }
 
@@ -145,30 +178,44 @@ fn cpu_quota(host: &Host<'_>) -> Finding {
             .map(|group| format!("sys/fs/cgroup/{controllers}{}/cpu.stat", group.display()));
         throttled_count += files.filter_map(|file| host.field(&file, "nr_throttled")).sum::<u64>();
     }
-    let quota =
-        host.config.topology.quota.map_or("no quota below the mask".into(), |cpus| format!("a quota of {cpus} CPUs"));
-    let message = format!("there is {quota}, and the node's cgroup was throttled {throttled_count} times");
+    let quota = host
+        .config
+        .topology
+        .quota
+        .map_or("no quota below the mask".into(), |cpus| format!("a quota of {cpus} CPUs"));
+    let message =
+        format!("there is {quota}, and the node's cgroup was throttled {throttled_count} times");
     Some((message, throttled_count > 0 || host.config.topology.quota.is_some()))
 }
 
 fn stolen_time(host: &Host<'_>) -> Finding {
-    let [user, nice, system, _, _, irq, soft_irq, stolen] = *host.numbers("proc/stat")?.first_chunk()?;
-    let percent = 100.0 * stolen as f64 / (user + nice + system + irq + soft_irq + stolen).max(1) as f64;
-    Some((format!("the hypervisor has withheld {percent:.1} % of the busy time since the boot"), percent >= 0.5))
+    let [user, nice, system, _, _, irq, soft_irq, stolen] =
+        *host.numbers("proc/stat")?.first_chunk()?;
+    let percent =
+        100.0 * stolen as f64 / (user + nice + system + irq + soft_irq + stolen).max(1) as f64;
+    Some((
+        format!("the hypervisor has withheld {percent:.1} % of the busy time since the boot"),
+        percent >= 0.5,
+    ))
 }
 
 fn governor(host: &Host<'_>) -> Finding {
-    let governors = host.cpu_dirs().filter_map(|cpu| host.read(&format!("{cpu}/cpufreq/scaling_governor")));
+    let governors =
+        host.cpu_dirs().filter_map(|cpu| host.read(&format!("{cpu}/cpufreq/scaling_governor")));
     let name = governors.max_by_key(|name| name != "performance")?;
     Some((format!("the frequency governor is {name}"), name != "performance"))
 }
 
 fn idle_states(host: &Host<'_>) -> Finding {
     let states = host.cpu_dirs().flat_map(|cpu| {
-        host.list(&format!("{cpu}/cpuidle")).into_iter().map(move |state| format!("{cpu}/cpuidle/{state}"))
+        host.list(&format!("{cpu}/cpuidle"))
+            .into_iter()
+            .map(move |state| format!("{cpu}/cpuidle/{state}"))
     });
-    let enabled_states = states.filter(|state| host.field(&format!("{state}/disable"), "") != Some(1));
-    let micros = enabled_states.filter_map(|state| host.field(&format!("{state}/latency"), "")).max()?;
+    let enabled_states =
+        states.filter(|state| host.field(&format!("{state}/disable"), "") != Some(1));
+    let micros =
+        enabled_states.filter_map(|state| host.field(&format!("{state}/latency"), "")).max()?;
     Some((format!("an idle CPU needs up to {micros} us to wake up"), micros > WAKE_UP_US_MAX))
 }
 
@@ -179,26 +226,31 @@ fn huge_pages(host: &Host<'_>) -> Finding {
 }
 
 fn interrupts(host: &Host<'_>) -> Finding {
-    let loops = host.config.loops.iter().filter(|spec| spec.runs(Stage::Order) || spec.runs(Stage::Apply));
+    let loops =
+        host.config.loops.iter().filter(|spec| spec.runs(Stage::Order) || spec.runs(Stage::Apply));
     let cpus = Vec::from_iter(loops.filter_map(|spec| spec.cpu));
     let has_cpu = |range: &str| {
-        let bounds = Vec::from_iter(range.split('-').filter_map(|number| number.parse::<usize>().ok()));
+        let bounds =
+            Vec::from_iter(range.split('-').filter_map(|number| number.parse::<usize>().ok()));
         // Threads that are not pinned can run on any CPU.
-        cpus.is_empty() || cpus.iter().any(|cpu| (bounds.first()..=bounds.last()).contains(&Some(cpu)))
+        cpus.is_empty()
+            || cpus.iter().any(|cpu| (bounds.first()..=bounds.last()).contains(&Some(cpu)))
     };
     // The interrupts of a virtio device belong to its parent.
-    let dirs = host
-        .list("sys/class/net")
-        .into_iter()
-        .flat_map(|name| ["", "/.."].map(|parent| format!("sys/class/net/{name}/device{parent}/msi_irqs")));
-    let mut numbers =
-        Some(Vec::from_iter(dirs.flat_map(|dir| host.list(&dir)))).filter(|numbers| !numbers.is_empty())?;
+    let dirs = host.list("sys/class/net").into_iter().flat_map(|name| {
+        ["", "/.."].map(|parent| format!("sys/class/net/{name}/device{parent}/msi_irqs"))
+    });
+    let mut numbers = Some(Vec::from_iter(dirs.flat_map(|dir| host.list(&dir))))
+        .filter(|numbers| !numbers.is_empty())?;
     numbers.retain(|number| {
         host.read(&format!("proc/irq/{number}/effective_affinity_list"))
             .is_some_and(|list| list.split(',').any(has_cpu))
     });
     let list = if numbers.is_empty() { "none".into() } else { numbers.join(", ") };
-    Some((format!("network interrupts on the CPUs of order and apply: {list}"), !numbers.is_empty()))
+    Some((
+        format!("network interrupts on the CPUs of order and apply: {list}"),
+        !numbers.is_empty(),
+    ))
 }
 
 fn busy_polling(host: &Host<'_>) -> Finding {
@@ -208,7 +260,9 @@ fn busy_polling(host: &Host<'_>) -> Finding {
 
 fn long_commands(host: &Host<'_>) -> Finding {
     Some(match host.config.atomic_records_max {
-        Some(count @ 1..) => (format!("a command deletes at most {count} records one by one"), false),
+        Some(count @ 1..) => {
+            (format!("a command deletes at most {count} records one by one"), false)
+        }
         _ => ("all writes wait for the end of a large lease, session or subtree".into(), true),
     })
 }
@@ -222,14 +276,21 @@ mod tests {
     #[test]
     fn the_guide_has_each_item() {
         let guide = include_str!("../../../docs/tuning.md");
-        ITEMS.iter().for_each(|(topic, ..)| assert!(guide.contains(&format!("| {topic} |")), "{topic}"));
+        ITEMS
+            .iter()
+            .for_each(|(topic, ..)| assert!(guide.contains(&format!("| {topic} |")), "{topic}"));
     }
 
     #[test]
     fn bad_settings_are_found() {
         let dir = testkit::temp_dir();
         let config = quorate_runtime::config::Args::default().check(Topology::uniform(4)).unwrap();
-        let host = Host { root: dir.path().into(), config: &config, process: "proc/7".into(), disk: "disk".into() };
+        let host = Host {
+            root: dir.path().into(),
+            config: &config,
+            process: "proc/7".into(),
+            disk: "disk".into(),
+        };
         let write = |path: &str, text| {
             std::fs::create_dir_all(dir.path().join(path).parent().unwrap()).unwrap();
             std::fs::write(dir.path().join(path), text).unwrap();
@@ -239,11 +300,26 @@ mod tests {
         write("sys/class/net/eth0/device/msi_irqs/40", "");
         for (topic, path, good, bad) in [
             ("write cache", "disk/queue/fua", "1", "0"),
-            ("CPU quota", "sys/fs/cgroup/a/cpu.stat", "nr_throttled 0", "nr_periods 9\nnr_throttled 3"),
+            (
+                "CPU quota",
+                "sys/fs/cgroup/a/cpu.stat",
+                "nr_throttled 0",
+                "nr_periods 9\nnr_throttled 3",
+            ),
             ("stolen time", "proc/stat", "cpu  900 0 90 5 0 0 0 1", "cpu  900 0 90 99999 0 0 0 20"),
-            ("governor", "sys/devices/system/cpu/cpu2/cpufreq/scaling_governor", "performance", "powersave"),
+            (
+                "governor",
+                "sys/devices/system/cpu/cpu2/cpufreq/scaling_governor",
+                "performance",
+                "powersave",
+            ),
             ("idle states", "sys/devices/system/cpu/cpu1/cpuidle/state2/latency", "2", "400"),
-            ("huge pages", "sys/kernel/mm/transparent_hugepage/enabled", "[madvise] never", "madvise [never]"),
+            (
+                "huge pages",
+                "sys/kernel/mm/transparent_hugepage/enabled",
+                "[madvise] never",
+                "madvise [never]",
+            ),
             ("interrupts", "proc/irq/40/effective_affinity_list", "2-3", "3,1"),
         ] {
             let (_, check, _) = ITEMS.iter().find(|item| item.0 == topic).unwrap();

@@ -1,4 +1,5 @@
-//! The table of etcd's flags and the effect of each. `ETCD_` environment variables and the configuration file use the same names.
+//! The table of etcd's flags and the effect of each. `ETCD_` environment variables and the
+//! configuration file use the same names.
 
 use std::path::PathBuf;
 
@@ -24,8 +25,8 @@ pub enum Effect {
     Ignored,
     /// The flag has no effect. Using it causes a warning that includes the given hint.
     Unsupported(&'static str),
-    /// Ignoring the flag would be unsafe or would bootstrap a different cluster. Using it makes the startup fail with the given
-    /// hint.
+    /// Ignoring the flag would be unsafe or would bootstrap a different cluster. Using it makes the
+    /// startup fail with the given hint.
     Rejected(&'static str),
 }
 
@@ -75,9 +76,15 @@ fn set_path(value: &str, target: &mut Option<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Parses a comma-separated list into `target`. A list that contains `*` allows everything, and is stored as an empty list.
+/// Parses a comma-separated list into `target`. A list that contains `*` allows everything, and is
+/// stored as an empty list.
 fn set_list(value: &str, target: &mut Vec<String>) -> Result<()> {
-    *target = value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect();
+    *target = value
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+        .map(str::to_owned)
+        .collect();
     if target.iter().any(|item| item == "*") {
         target.clear();
     }
@@ -165,7 +172,9 @@ pub const FLAGS: &[Flag] = &[
     bool_setting("strict-reconfig-check", |s, v| set_bool(v, &mut s.is_reconfig_strict)),
     ignored_switch("pre-vote"),
     setting("auto-compaction-retention", |s, v| set(v, &mut s.retention)),
-    setting("auto-compaction-mode", |s, v| set_choice(v, ["periodic", "revision"], &mut s.keeps_revisions)),
+    setting("auto-compaction-mode", |s, v| {
+        set_choice(v, ["periodic", "revision"], &mut s.keeps_revisions)
+    }),
     ignored("v2-deprecation"),
     // Security.
     setting("cert-file", |s, v| set_path(v, &mut s.client_tls.cert)),
@@ -189,7 +198,8 @@ pub const FLAGS: &[Flag] = &[
     setting("peer-cert-allowed-hostname", |s, v| set_list(v, &mut s.peer_tls.allowed_hosts)),
     bool_setting("peer-auto-tls", |s, v| set_bool(v, &mut s.peer_tls.auto_tls)),
     setting("self-signed-cert-validity", |s, v| {
-        s.cert_validity_years = v.parse().ok().filter(|years| *years > 0).context("is not a number of years")?;
+        s.cert_validity_years =
+            v.parse().ok().filter(|years| *years > 0).context("is not a number of years")?;
         Ok(())
     }),
     setting("peer-crl-file", |s, v| set_path(v, &mut s.peer_tls.crl)),
@@ -227,7 +237,8 @@ pub const FLAGS: &[Flag] = &[
     ignored("distributed-tracing-sampling-rate"),
     // Features.
     ignored("corrupt-check-time"),
-    // This flag changes nothing, because the check is always on: the members compare hashes of their state after every start.
+    // This flag changes nothing, because the check is always on: the members compare hashes of
+    // their state after every start.
     bool_setting("initial-corrupt-check", |_, _| Ok(())),
     ignored_switch("compact-hash-check-enabled"),
     ignored("compact-hash-check-time"),
@@ -254,12 +265,16 @@ pub const FLAGS: &[Flag] = &[
     ignored_switch("stop-grpc-service-on-defrag"),
     bool_setting("enable-v2", |s, v| set_bool(v, &mut s.has_v2)),
     bool_setting("force-new-cluster", |s, v| set_bool(v, &mut s.force_new_cluster)),
-    rejected_switch("unsafe-no-fsync", "a loss of power would lose acknowledged writes; leave it out"),
+    rejected_switch(
+        "unsafe-no-fsync",
+        "a loss of power would lose acknowledged writes; leave it out",
+    ),
     // An extension that etcd does not have.
     setting("quorate-config", |s, v| set_path(v, &mut s.extra_config)),
 ];
 
-/// Looks up a flag by name. Ignores the prefix `experimental-`, which some flags had before etcd 3.6.
+/// Looks up a flag by name. Ignores the prefix `experimental-`, which some flags had before etcd
+/// 3.6.
 pub fn find(name: &str) -> Option<&'static Flag> {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
     FLAGS.iter().find(|flag| flag.name == name)
@@ -273,8 +288,14 @@ mod tests {
     #[test]
     fn the_documentation_lists_the_mapped_flags() {
         let text = include_str!("../../doors/etcd/README.md");
-        for flag in FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Set(_) | Effect::Rejected(_))) {
-            assert!(text.contains(&format!("`{}`", flag.name)), "src/doors/etcd/README.md does not name {}", flag.name);
+        for flag in
+            FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Set(_) | Effect::Rejected(_)))
+        {
+            assert!(
+                text.contains(&format!("`{}`", flag.name)),
+                "src/doors/etcd/README.md does not name {}",
+                flag.name
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! `--force-new-cluster` creates a single-member cluster from the data of a member whose cluster has lost its quorum.
+//! `--force-new-cluster` creates a single-member cluster from the data of a member whose cluster
+//! has lost its quorum.
 //!
-//! The new cluster has a new id, so the old members cannot join or disrupt it. The old files are kept. Each phase ends by
-//! renaming a directory, so a start after a crash either finds the old data intact or completes the replacement.
+//! The new cluster has a new id, so the old members cannot join or disrupt it. The old files are
+//! kept. Each phase ends by renaming a directory, so a start after a crash either finds the old
+//! data intact or completes the replacement.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,8 +15,8 @@ use quorate_runtime::DataDir;
 use super::settings::StartupPlan;
 use crate::tools::snapshot;
 
-/// The successive names of the staging directory: while the new data is written, while the old files are moved out, and while the
-/// new files are moved in.
+/// The successive names of the staging directory: while the new data is written, while the old
+/// files are moved out, and while the new files are moved in.
 const STAGE_DIRS: [&str; 3] = ["forcing", "forced", "forced-in"];
 /// The subdirectory of the data directory that keeps the old files.
 const BACKUP_DIR: &str = "before-force";
@@ -23,10 +25,12 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
     let data_dir = &plan.config.data_dir;
     let backup_dir = data_dir.join(BACKUP_DIR);
     let new_dir = data_dir.join(STAGE_DIRS[0]);
-    // Apply the flag only once. Otherwise, a flag left in a deployment manifest would remove all new members at the next start.
+    // Apply the flag only once. Otherwise, a flag left in a deployment manifest would remove all
+    // new members at the next start.
     if backup_dir.exists() {
         tracing::warn!(
-            "--force-new-cluster has been applied already: remove the flag. To apply it again, delete {}",
+            "--force-new-cluster has been applied already: remove the flag. To apply it again, \
+             delete {}",
             backup_dir.display()
         );
         return Ok(());
@@ -47,15 +51,15 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
         .and_then(|()| rename_durably(&new_dir, &data_dir.join(STAGE_DIRS[1])))
         .with_context(error_context)?;
     tracing::warn!(
-        "this member is now the only one of the new cluster {cluster}. Writes that it had not received are lost. Its old files \
-         are in {}",
+        "this member is now the only one of the new cluster {cluster}. Writes that it had not \
+         received are lost. Its old files are in {}",
         backup_dir.display()
     );
     complete(data_dir)
 }
 
-/// Replaces the files of the data directory with those of a completely written staging directory, if there is one. This function
-/// is safe to repeat after a crash.
+/// Replaces the files of the data directory with those of a completely written staging directory,
+/// if there is one. This function is safe to repeat after a crash.
 pub fn complete(data_dir: &Path) -> Result<()> {
     let [_, ready_dir, installing_dir] = STAGE_DIRS.map(|stage| data_dir.join(stage));
     if !ready_dir.exists() && !installing_dir.exists() {
@@ -73,7 +77,10 @@ pub fn complete(data_dir: &Path) -> Result<()> {
         File::open(data_dir)?.sync_all()
     };
     swap().map_err(|error| {
-        anyhow!("--force-new-cluster: {}: {error}; remove the cause, and start again", data_dir.display())
+        anyhow!(
+            "--force-new-cluster: {}: {error}; remove the cause, and start again",
+            data_dir.display()
+        )
     })
 }
 

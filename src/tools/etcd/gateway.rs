@@ -1,7 +1,8 @@
-//! `etcd gateway start` and `etcd grpc-proxy start`: one local address for all members of a cluster.
+//! `etcd gateway start` and `etcd grpc-proxy start`: one local address for all members of a
+//! cluster.
 //!
-//! Both commands run a plain TCP proxy to a member. etcd's gRPC proxy also coalesces watches and caches reads to offload its
-//! servers, which quorate's servers do not need.
+//! Both commands run a plain TCP proxy to a member. etcd's gRPC proxy also coalesces watches and
+//! caches reads to offload its servers, which quorate's servers do not need.
 
 use std::io;
 use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
@@ -14,7 +15,8 @@ use clap::Parser;
 use crate::tools::serve;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The stack size of a connection's two threads. The stacks can be small, because the threads only copy bytes.
+/// The stack size of a connection's two threads. The stacks can be small, because the threads only
+/// copy bytes.
 const STACK_BYTES: usize = 128 << 10;
 /// Tuning flags of the gRPC proxy, which are accepted and ignored.
 const IGNORED_FLAGS: [&str; 12] = [
@@ -32,8 +34,8 @@ const IGNORED_FLAGS: [&str; 12] = [
     "resolver-ttl",
 ];
 
-/// Forward each connection to a member of a cluster. TLS passes through unchanged. Namespaces, discovery and TLS termination are
-/// not supported.
+/// Forward each connection to a member of a cluster. TLS passes through unchanged. Namespaces,
+/// discovery and TLS termination are not supported.
 #[derive(Parser)]
 struct Args {
     #[arg(value_parser = ["start"])]
@@ -48,36 +50,49 @@ struct Args {
     retry_delay: quorate_base::Nanos,
 }
 
-/// Each member's address, and the time until which it is tried only as a last resort because a connection to it has failed.
+/// Each member's address, and the time until which it is tried only as a last resort because a
+/// connection to it has failed.
 type Members = Vec<(String, Mutex<Instant>)>;
 
 pub fn run(command: &str, flags: &[String]) -> Result<()> {
     let ignored_args = IGNORED_FLAGS.map(|name| clap::Arg::new(name).long(name).hide(true));
     let argv = [format!("etcd {command}")].into_iter().chain(flags.iter().cloned());
-    let matches = <Args as clap::CommandFactory>::command().args(ignored_args).get_matches_from(argv);
+    let matches =
+        <Args as clap::CommandFactory>::command().args(ignored_args).get_matches_from(argv);
     let args: Args = clap::FromArgMatches::from_arg_matches(&matches)?;
     if command == "grpc-proxy" && args.endpoints.iter().any(|url| url.starts_with("https://")) {
-        bail!("this proxy does not make TLS connections; use `etcd gateway`, and give the certificates to the clients");
+        bail!(
+            "this proxy does not make TLS connections; use `etcd gateway`, and give the \
+             certificates to the clients"
+        );
     }
     serve::init_logging(tracing::Level::INFO, &[]);
-    let address = |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
-    let members: Arc<Members> =
-        Arc::new(args.endpoints.iter().map(|url| (address(url), Mutex::new(Instant::now()))).collect());
-    let listener = TcpListener::bind(&args.listen_addr)
-        .map_err(|error| anyhow!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr))?;
+    let address =
+        |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
+    let members: Arc<Members> = Arc::new(
+        args.endpoints.iter().map(|url| (address(url), Mutex::new(Instant::now()))).collect(),
+    );
+    let listener = TcpListener::bind(&args.listen_addr).map_err(|error| {
+        anyhow!("cannot listen at {}: {error}; check --listen-addr", args.listen_addr)
+    })?;
     let local_addr = listener.local_addr()?;
-    let is_self = |host: &String| host.to_socket_addrs().is_ok_and(|mut addrs| addrs.any(|addr| addr == local_addr));
+    let is_self = |host: &String| {
+        host.to_socket_addrs().is_ok_and(|mut addrs| addrs.any(|addr| addr == local_addr))
+    };
     if members.iter().any(|(address, _)| is_self(address)) {
         bail!("--endpoints names {local_addr}, which is this proxy itself");
     }
     serve::raise_file_limit();
-    let message = if command == "gateway" { "ready to proxy client requests" } else { "started gRPC proxy" };
+    let message =
+        if command == "gateway" { "ready to proxy client requests" } else { "started gRPC proxy" };
     tracing::info!("{message} at {local_addr}");
     let delay = Duration::from_nanos(args.retry_delay.0);
     for (index, client) in listener.incoming().enumerate() {
         let members = members.clone();
-        let serve =
-            |client| thread_builder().spawn(move || dial(&members, index, delay).map(|member| relay(&client, &member)));
+        let serve = |client| {
+            thread_builder()
+                .spawn(move || dial(&members, index, delay).map(|member| relay(&client, &member)))
+        };
         if let Err(error) = client.and_then(serve) {
             tracing::warn!("cannot accept a connection: {error}");
             std::thread::sleep(Duration::from_millis(100));
@@ -90,12 +105,15 @@ fn thread_builder() -> std::thread::Builder {
     std::thread::Builder::new().stack_size(STACK_BYTES)
 }
 
-/// Connects to a member, chosen round-robin by `connection_index`. A member that has failed within the last `retry_delay` is
-/// tried last rather than skipped, so that a recovered cluster is reachable immediately.
+/// Connects to a member, chosen round-robin by `connection_index`. A member that has failed within
+/// the last `retry_delay` is tried last rather than skipped, so that a recovered cluster is
+/// reachable immediately.
 fn dial(members: &Members, connection_index: usize, retry_delay: Duration) -> Option<TcpStream> {
     let now = Instant::now();
-    let is_backing_off = |member: &&(String, Mutex<Instant>)| member.1.lock().is_ok_and(|retry_at| *retry_at > now);
-    let (failed_members, healthy_members): (Vec<_>, Vec<_>) = members.iter().partition(is_backing_off);
+    let is_backing_off =
+        |member: &&(String, Mutex<Instant>)| member.1.lock().is_ok_and(|retry_at| *retry_at > now);
+    let (failed_members, healthy_members): (Vec<_>, Vec<_>) =
+        members.iter().partition(is_backing_off);
     let rotation = healthy_members
         .iter()
         .cycle()
@@ -103,7 +121,8 @@ fn dial(members: &Members, connection_index: usize, retry_delay: Duration) -> Op
         .take(healthy_members.len());
     rotation.chain(&failed_members).find_map(|(address, retry_at)| {
         let mut candidates = address.to_socket_addrs().ok()?;
-        let stream = candidates.find_map(|candidate| TcpStream::connect_timeout(&candidate, DIAL_TIMEOUT).ok());
+        let stream = candidates
+            .find_map(|candidate| TcpStream::connect_timeout(&candidate, DIAL_TIMEOUT).ok());
         let mut retry_at = retry_at.lock().ok()?;
         if stream.is_none() && *retry_at <= now {
             tracing::warn!("{address} does not respond; new connections go to the other members");
@@ -113,8 +132,8 @@ fn dial(members: &Members, connection_index: usize, retry_delay: Duration) -> Op
     })
 }
 
-/// Copies bytes in both directions until the member closes the connection. If the client half-closes its side, responses still
-/// flow.
+/// Copies bytes in both directions until the member closes the connection. If the client
+/// half-closes its side, responses still flow.
 fn relay(client: &TcpStream, member: &TcpStream) {
     for stream in [client, member] {
         let _ = stream.set_nodelay(true);

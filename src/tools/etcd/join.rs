@@ -1,5 +1,6 @@
-//! The checks of a node with an empty data directory, which queries the members in `--initial-cluster` for the membership. A
-//! joining node learns its id this way. A former member that has lost its disk gets an error.
+//! The checks of a node with an empty data directory, which queries the members in
+//! `--initial-cluster` for the membership. A joining node learns its id this way. A former member
+//! that has lost its disk gets an error.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use crate::tools::discovery::{self, MembersResult};
 use crate::tools::etcd::settings::StartupPlan;
 use crate::tools::etcd::urls::Url;
 
-/// How long to wait for a member that knows this node. A recent `etcdctl member add` may not have reached all members yet.
+/// How long to wait for a member that knows this node. A recent `etcdctl member add` may not have
+/// reached all members yet.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the cluster id and the node id that the cluster has assigned to this joining node.
@@ -24,7 +26,9 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
         for (url, response) in query_members(plan)? {
             match response {
                 Ok((cluster, members)) => match find_self(&members, own_url) {
-                    Some(member) if member.incarnation == Incarnation::UNKNOWN => return Ok((cluster, member.id)),
+                    Some(member) if member.incarnation == Incarnation::UNKNOWN => {
+                        return Ok((cluster, member.id));
+                    }
                     Some(member) => return Err(already_member_error(plan, member)),
                     None => has_member_list |= !members.members().is_empty(),
                 },
@@ -32,16 +36,24 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
             }
         }
         if started_at.elapsed() > JOIN_TIMEOUT {
-            ensure!(has_member_list, "no member in --initial-cluster returned the member list: {}", errors.join("; "));
+            ensure!(
+                has_member_list,
+                "no member in --initial-cluster returned the member list: {}",
+                errors.join("; ")
+            );
             let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
-            bail!("the members do not know {own_url}; add it first: etcdctl member add {name} --peer-urls={own_url}");
+            bail!(
+                "the members do not know {own_url}; add it first: etcdctl member add {name} \
+                 --peer-urls={own_url}"
+            );
         }
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
-/// Fails if this node is configured as a founding member, but the running cluster has already recorded an incarnation for it.
-/// That means that the node has lost its disk. Members that do not respond are assumed not to have started yet.
+/// Fails if this node is configured as a founding member, but the running cluster has already
+/// recorded an incarnation for it. That means that the node has lost its disk. Members that do not
+/// respond are assumed not to have started yet.
 pub fn check_founder(plan: &StartupPlan) -> Result<()> {
     for (_, response) in query_members(plan)? {
         if let Ok((cluster, members)) = response
@@ -63,8 +75,9 @@ fn already_member_error(plan: &StartupPlan, member: &Member) -> anyhow::Error {
     let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
     let own_url = &plan.own_url;
     anyhow!(
-        "{own_url} is member {} already, with another data directory than {}, which is empty. If that one is lost: etcdctl member \
-         remove it, etcdctl member add {name} --peer-urls={own_url}, then start with --initial-cluster-state=existing",
+        "{own_url} is member {} already, with another data directory than {}, which is empty. If \
+         that one is lost: etcdctl member remove it, etcdctl member add {name} \
+         --peer-urls={own_url}, then start with --initial-cluster-state=existing",
         member.id,
         plan.config.data_dir.display()
     )
@@ -77,7 +90,10 @@ fn query_members(plan: &StartupPlan) -> Result<Vec<(Url, MembersResult)>> {
         None => Ok(tls::insecure_client_config()),
     };
     let tls = options.map(client_config).transpose()?;
-    let responses =
-        discovery::query_members(&plan.config, tls.as_ref(), plan.peer_urls.iter().map(|url| &*url.address))?;
+    let responses = discovery::query_members(
+        &plan.config,
+        tls.as_ref(),
+        plan.peer_urls.iter().map(|url| &*url.address),
+    )?;
     Ok(plan.peer_urls.iter().cloned().zip(responses).collect())
 }

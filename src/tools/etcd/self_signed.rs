@@ -1,4 +1,5 @@
-//! Generates self-signed certificates for servers that have none. They encrypt connections, but do not authenticate the server.
+//! Generates self-signed certificates for servers that have none. They encrypt connections, but do
+//! not authenticate the server.
 
 use std::fs::{File, create_dir_all};
 use std::io::{self, Write};
@@ -6,13 +7,16 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd,
+};
 
 use crate::tools::private_file;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Writes a certificate for `hosts` to the file `cert`, and its private key to the file `key`. Does nothing if both files exist.
+/// Writes a certificate for `hosts` to the file `cert`, and its private key to the file `key`. Does
+/// nothing if both files exist.
 pub fn generate(cert: &Path, key: &Path, hosts: Vec<String>, years: u32) -> Result<()> {
     if cert.exists() && key.exists() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! URLs in etcd's flags. Each URL has a host, a port, and a scheme that determines whether TLS is used.
+//! URLs in etcd's flags. Each URL has a host, a port, and a scheme that determines whether TLS is
+//! used.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -25,19 +26,24 @@ impl std::str::FromStr for Url {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Url> {
-        let (scheme, address) = text.split_once("://").with_context(|| format!("{text:?} is not a URL"))?;
+        let (scheme, address) =
+            text.split_once("://").with_context(|| format!("{text:?} is not a URL"))?;
         let is_tls = match scheme {
             "http" => false,
             "https" => true,
             "unix" | "unixs" if !address.is_empty() => {
-                return Ok(Url { is_tls: scheme == "unixs", is_unix: true, address: address.to_owned() });
+                return Ok(Url {
+                    is_tls: scheme == "unixs",
+                    is_unix: true,
+                    address: address.to_owned(),
+                });
             }
             _ => bail!("{text}: its scheme is none of http, https, unix and unixs"),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
-        let is_valid = address
-            .rsplit_once(':')
-            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok() && !address.contains('/'));
+        let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok() && !address.contains('/')
+        });
         if !is_valid {
             bail!("{text} is not of the form http://HOST:PORT");
         }
@@ -52,8 +58,11 @@ impl Url {
 
     /// Returns the address to listen on. As in etcd, the host must be an IP address or `localhost`.
     pub fn bind_address(&self) -> Result<SocketAddr> {
-        let port =
-            self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("the parser requires a port");
+        let port = self
+            .address
+            .rsplit_once(':')
+            .and_then(|(_, port)| port.parse().ok())
+            .expect("the parser requires a port");
         let ip = match self.host() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
             host => host.parse().map_err(|_| anyhow!("expected IP in URL for binding ({self})"))?,
@@ -75,8 +84,8 @@ pub fn parse_list(text: &str, target: &mut Option<Vec<Url>>) -> Result<()> {
     Ok(())
 }
 
-/// Parses `NAME=URL,NAME=URL`, where a name may repeat to give a member several URLs. The result is sorted by name, so that every
-/// node assigns the same ids.
+/// Parses `NAME=URL,NAME=URL`, where a name may repeat to give a member several URLs. The result is
+/// sorted by name, so that every node assigns the same ids.
 pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<Url>)>> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -99,13 +108,18 @@ mod tests {
     #[test]
     fn a_url_gives_the_address_and_whether_to_use_tls() {
         let url: Url = "https://[::1]:2379/".parse().unwrap();
-        assert_eq!((url.is_tls, url.host(), url.to_string()), (true, "::1", "https://[::1]:2379".into()));
+        assert_eq!(
+            (url.is_tls, url.host(), url.to_string()),
+            (true, "::1", "https://[::1]:2379".into())
+        );
         assert_eq!(url.bind_address().unwrap(), "[::1]:2379".parse::<SocketAddr>().unwrap());
         let localhost: Url = "http://localhost:1".parse().unwrap();
         assert_eq!(localhost.bind_address().unwrap(), "127.0.0.1:1".parse::<SocketAddr>().unwrap());
         let named_host: Url = "http://a.example:1".parse().unwrap();
         assert!(named_host.bind_address().unwrap_err().to_string().contains("expected IP"));
-        for invalid_url in ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"] {
+        for invalid_url in
+            ["a:1", "http://a", "http://:1", "ftp://a:1", "unix://", "http://a:1/b", "http://a:x"]
+        {
             assert!(invalid_url.parse::<Url>().is_err(), "{invalid_url}");
         }
     }

@@ -1,5 +1,5 @@
-//! `quorate export zookeeper SNAPSHOT DATADIR` reads the znodes from a file that `quorate snapshot save` has written, and
-//! converts them into a snapshot from which a ZooKeeper server can start.
+//! `quorate export zookeeper SNAPSHOT DATADIR` reads the znodes from a file that `quorate snapshot
+//! save` has written, and converts them into a snapshot from which a ZooKeeper server can start.
 
 use std::fs;
 use std::path::PathBuf;
@@ -33,10 +33,13 @@ pub fn run(args: &Args) -> Result<()> {
         out.sync_all()?;
         snapshot::publish(&temp_path, &path)
     };
-    write_snapshot().inspect_err(|_| drop(fs::remove_file(&temp_path))).with_context(error_context)?;
+    write_snapshot()
+        .inspect_err(|_| drop(fs::remove_file(&temp_path)))
+        .with_context(error_context)?;
     let [nodes, _, _, sessions] = tree.stats();
     println!(
-        "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's user, and a server with this dataDir starts from it",
+        "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's \
+         user, and a server with this dataDir starts from it",
         path.display(),
         tree.zxid()
     );

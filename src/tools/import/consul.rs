@@ -1,6 +1,6 @@
-//! `quorate import consul SNAPSHOT` imports a file from `consul snapshot save` as the initial catalog of a new cluster. The
-//! import covers nodes, services, checks, keys, prepared queries and coordinates. The indexes of later changes continue above the
-//! highest imported index.
+//! `quorate import consul SNAPSHOT` imports a file from `consul snapshot save` as the initial
+//! catalog of a new cluster. The import covers nodes, services, checks, keys, prepared queries and
+//! coordinates. The indexes of later changes continue above the highest imported index.
 //!
 //! Give every founding member the same file, so that all members start from the same state.
 
@@ -31,12 +31,15 @@ pub struct Args {
 
 pub fn run(args: Args) -> Result<()> {
     let config = args.node.load()?;
-    let mut servers: Vec<String> = config.members.iter().map(|(node, _)| default_node_name(*node)).collect();
+    let mut servers: Vec<String> =
+        config.members.iter().map(|(node, _)| default_node_name(*node)).collect();
     if servers.is_empty() {
         servers.push(default_node_name(config.node));
     }
-    let importer = Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions);
-    let (catalog, importer) = read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
+    let importer =
+        Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions);
+    let (catalog, importer) =
+        read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
     let ready_message = super::create_data_dir(&config, Machine::with_catalog(catalog))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {

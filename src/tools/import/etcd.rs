@@ -1,9 +1,9 @@
-//! `quorate import etcd FILE` imports a file from `etcdctl snapshot save`, or a copy of a server's data file, as the initial
-//! state of a new cluster. It covers all key versions since the last compaction, leases, users and roles. `--from` takes the
-//! snapshot from a running cluster instead.
+//! `quorate import etcd FILE` imports a file from `etcdctl snapshot save`, or a copy of a server's
+//! data file, as the initial state of a new cluster. It covers all key versions since the last
+//! compaction, leases, users and roles. `--from` takes the snapshot from a running cluster instead.
 //!
-//! Give every founding member the same file, so that all members start from the same state. Members that join later get that
-//! state from the cluster.
+//! Give every founding member the same file, so that all members start from the same state. Members
+//! that join later get that state from the cluster.
 
 use std::fs::File;
 use std::io;
@@ -30,17 +30,19 @@ pub struct Args {
     /// A snapshot, or `member/snap/db` of a stopped server.
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
-    /// Instead of a file, take a snapshot from the first of these members that responds. --move-user and --move-tls-* give the
-    /// credentials. Writes after the snapshot are not imported; use `quorate move` to replicate them.
+    /// Instead of a file, take a snapshot from the first of these members that responds.
+    /// --move-user and --move-tls-* give the credentials. Writes after the snapshot are not
+    /// imported; use `quorate move` to replicate them.
     #[arg(long, value_delimiter = ',', value_name = "URL", conflicts_with = "file")]
     from: Vec<String>,
-    /// Raise the revision by N, so that it exceeds every revision that clients have seen since the snapshot. Older revisions are
-    /// marked as compacted, which makes watchers read again.
+    /// Raise the revision by N, so that it exceeds every revision that clients have seen since the
+    /// snapshot. Older revisions are marked as compacted, which makes watchers read again.
     #[arg(long, default_value_t = 0, value_name = "N")]
     bump_revision: u64,
     #[command(flatten)]
     node: ConfigArgs,
-    /// For a node that will run as `quorate etcd`, pass that command's flags after `--` instead of the options above.
+    /// For a node that will run as `quorate etcd`, pass that command's flags after `--` instead of
+    /// the options above.
     #[arg(last = true, value_name = "ETCD'S FLAGS")]
     etcd_flags: Vec<String>,
 }
@@ -79,29 +81,37 @@ pub fn run(mut args: Args) -> Result<()> {
     };
     let cluster = *config.cluster.get_or_insert_with(runtime::random_cluster_id);
     let (kv, ImportStats { changes, leases, users }) = match &args.file {
-        Some(file) => {
-            read(file, args.bump_revision, cluster).with_context(|| format!("cannot import {}", file.display()))?
-        }
+        Some(file) => read(file, args.bump_revision, cluster)
+            .with_context(|| format!("cannot import {}", file.display()))?,
         None if config.members.len() > 1 => bail!(
-            "founding members must start from the same snapshot: import on one node alone and add the others with \
-             `quorate member add`, or start an empty cluster and run `quorate move start`"
+            "founding members must start from the same snapshot: import on one node alone and add \
+             the others with `quorate member add`, or start an empty cluster and run `quorate move \
+             start`"
         ),
         None => {
-            // A configuration that is built from etcd's flags lacks `--from` and the `--move-*` flags. In that case, take them
-            // directly from the command line.
-            let move_config =
-                if args.etcd_flags.is_empty() { config.move_config.take() } else { args.node.flags.move_config()? };
-            let mut database = fetch(&move_config.context("--from names no server")?, &config.data_dir)?;
+            // A configuration that is built from etcd's flags lacks `--from` and the `--move-*`
+            // flags. In that case, take them directly from the command line.
+            let move_config = if args.etcd_flags.is_empty() {
+                config.move_config.take()
+            } else {
+                args.node.flags.move_config()?
+            };
+            let mut database =
+                fetch(&move_config.context("--from names no server")?, &config.data_dir)?;
             import_database(&mut database, args.bump_revision, cluster).context("the snapshot")?
         }
     };
     let revision = kv.revision();
     let ready_message = super::create_data_dir(&config, Machine::with_kv(kv))?;
-    println!("{changes} changes up to revision {revision}, {leases} leases and {users} users; {ready_message}");
+    println!(
+        "{changes} changes up to revision {revision}, {leases} leases and {users} users; \
+         {ready_message}"
+    );
     Ok(())
 }
 
-/// Downloads a snapshot from the first server that responds, into a temporary file on the file system of `data_dir`.
+/// Downloads a snapshot from the first server that responds, into a temporary file on the file
+/// system of `data_dir`.
 fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
     let data_dir = std::path::absolute(data_dir).with_context(|| data_dir.display().to_string())?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
@@ -111,9 +121,14 @@ fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<T
     let mut failures = Vec::new();
     for server in &move_config.source.servers {
         let mut file = TempFile::new(dir).with_context(error_context)?;
-        let client = EtcdClient::connect(&server.address, move_config.tls_files().filter(|_| server.is_tls), user);
-        let result =
-            client.and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(error_context)));
+        let client = EtcdClient::connect(
+            &server.address,
+            move_config.tls_files().filter(|_| server.is_tls),
+            user,
+        );
+        let result = client.and_then(|mut client| {
+            client.snapshot(|bytes| file.append(bytes).with_context(error_context))
+        });
         match result {
             Ok(_) => return Database::open(file).with_context(|| server.url().to_string()),
             Err(error) => failures.push(format!("{error:#}")),
@@ -122,8 +137,8 @@ fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<T
     bail!(failures.join("\n"))
 }
 
-/// Verifies and imports the file at `path`. `revision_bump` is the value of `--bump-revision`, and `cluster` is the new cluster's
-/// id.
+/// Verifies and imports the file at `path`. `revision_bump` is the value of `--bump-revision`, and
+/// `cluster` is the new cluster's id.
 fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, ImportStats)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -132,13 +147,17 @@ fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, Impo
     Ok(import_database(&mut database, revision_bump, cluster)?)
 }
 
-/// Derives the secret that signs the new cluster's auth tokens, as an HMAC of the imported data. All founding members derive the
-/// same secret from the same file. An attacker would need that data or a snapshot of the cluster to learn the secret.
+/// Derives the secret that signs the new cluster's auth tokens, as an HMAC of the imported data.
+/// All founding members derive the same secret from the same file. An attacker would need that data
+/// or a snapshot of the cluster to learn the secret.
 struct SecretDeriver(hmac::Context);
 
 impl SecretDeriver {
     fn new(cluster: ClusterId) -> SecretDeriver {
-        SecretDeriver(hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &cluster.0.to_le_bytes())))
+        SecretDeriver(hmac::Context::with_key(&hmac::Key::new(
+            hmac::HMAC_SHA256,
+            &cluster.0.to_le_bytes(),
+        )))
     }
 
     fn update(&mut self, key: &[u8], value: &[u8]) {
@@ -170,16 +189,21 @@ fn import_database<S: Source>(
             last_revision = last_revision.max(change.revision.main);
             if !change.key.is_empty() {
                 secret.update(change.key, change.value);
-                import
-                    .add_change(&snapshot::to_key_change(&change))
-                    .map_err(|_| Error::TooLong(format!("the key of revision {}", change.revision.main)))?;
+                import.add_change(&snapshot::to_key_change(&change)).map_err(|_| {
+                    Error::TooLong(format!("the key of revision {}", change.revision.main))
+                })?;
                 stats.changes += 1;
             }
         }
     }
     users.users.iter().for_each(|(name, hash, _)| secret.update(name, hash));
-    import.set_auth(users, secret.finish()).map_err(|_| Error::TooLong("the name of a user or role".into()))?;
-    let compact_revision =
-        if revision_bump > 0 { last_revision + revision_bump } else { snapshot::read_compact_revision(database)? };
+    import
+        .set_auth(users, secret.finish())
+        .map_err(|_| Error::TooLong("the name of a user or role".into()))?;
+    let compact_revision = if revision_bump > 0 {
+        last_revision + revision_bump
+    } else {
+        snapshot::read_compact_revision(database)?
+    };
     Ok((import.finish(last_revision + revision_bump, compact_revision), stats))
 }

@@ -1,8 +1,9 @@
-//! `quorate import zookeeper DATADIR [DATALOGDIR]` finds ZooKeeper's snapshots and logs, reads them in the same order as
-//! ZooKeeper, and writes the resulting state as the first snapshot of a new cluster.
+//! `quorate import zookeeper DATADIR [DATALOGDIR]` finds ZooKeeper's snapshots and logs, reads them
+//! in the same order as ZooKeeper, and writes the resulting state as the first snapshot of a new
+//! cluster.
 //!
-//! Give every founding member the same files, so that all members start from the same state. Members that join later get that
-//! state from the cluster.
+//! Give every founding member the same files, so that all members start from the same state.
+//! Members that join later get that state from the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,8 @@ pub struct Args {
     datadir: PathBuf,
     /// `dataLogDir`, if it differs from `dataDir`.
     datalogdir: Option<PathBuf>,
-    /// Whether sessions and their ephemeral nodes are kept, so that clients can resume them, or dropped.
+    /// Whether sessions and their ephemeral nodes are kept, so that clients can resume them, or
+    /// dropped.
     #[arg(long, value_enum, default_value = "keep")]
     sessions: SessionPolicy,
     #[command(flatten)]
@@ -47,7 +49,10 @@ pub enum SessionPolicy {
 pub fn run(args: Args) -> Result<()> {
     let (config, _) = args.node.load(true)?;
     if config.learners.contains(&config.node) {
-        bail!("an observer receives everything from the others: make its directory by `quorate format`");
+        bail!(
+            "an observer receives everything from the others: make its directory by `quorate \
+             format`"
+        );
     }
     let log_dir = args.datalogdir.as_deref().unwrap_or(&args.datadir);
     let mut state = read(&args.datadir, log_dir, args.overrides, |line| eprintln!("{line}"))?;
@@ -64,8 +69,8 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the state that a ZooKeeper server would recover from these directories. Incomplete data that ZooKeeper would skip is
-/// skipped too, and reported through `warn`.
+/// Returns the state that a ZooKeeper server would recover from these directories. Incomplete data
+/// that ZooKeeper would skip is skipped too, and reported through `warn`.
 pub fn read(
     data_dir: &Path,
     log_dir: &Path,
@@ -78,22 +83,24 @@ pub fn read(
         Some(state) => state,
         None if overrides.trust_empty => ImportState::empty(),
         None => bail!(
-            "{}: no finished snapshot is there; pass the directory that dataDir names, or --trust-empty if the server never \
-             took one",
+            "{}: no finished snapshot is there; pass the directory that dataDir names, or \
+             --trust-empty if the server never took one",
             data_dir.display()
         ),
     };
     let snapshot_zxid = state.zxid;
     let files = files_by_zxid(&log_dir, "log.")?;
-    // Start with the newest log file whose first zxid is at most that of the first transaction after the snapshot.
-    let first_index = files.iter().rposition(|(zxid, _)| *zxid <= snapshot_zxid.saturating_add(1)).unwrap_or(0);
+    // Start with the newest log file whose first zxid is at most that of the first transaction
+    // after the snapshot.
+    let first_index =
+        files.iter().rposition(|(zxid, _)| *zxid <= snapshot_zxid.saturating_add(1)).unwrap_or(0);
     for (index, (_, path)) in files.iter().enumerate().skip(first_index) {
         replay(&mut state, path, index + 1 == files.len(), overrides, &mut warn)?;
     }
     if state.digest_matches() == Some(false) {
         warn(format!(
-            "the tree's digest at zxid 0x{:x} does not match the log; the server may have reported this too \
-             (digest_mismatches_count)",
+            "the tree's digest at zxid 0x{:x} does not match the log; the server may have reported \
+             this too (digest_mismatches_count)",
             state.zxid
         ));
     }
@@ -115,11 +122,17 @@ fn replay(
         let location = || format!("{}: offset {offset}", path.display());
         match log.next_item().with_context(error_context)? {
             LogItem::Entry(entry) => {
-                // Within a ZooKeeper epoch (the high 32 bits of a zxid), zxids are consecutive and count from 1. A higher zxid
-                // than expected therefore means that transactions are missing.
+                // Within a ZooKeeper epoch (the high 32 bits of a zxid), zxids are consecutive and
+                // count from 1. A higher zxid than expected therefore means that transactions are
+                // missing.
                 let expected_zxid = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
                 if entry.zxid > expected_zxid {
-                    let gap_message = format!("{}: zxid 0x{:x} follows 0x{:x}", location(), entry.zxid, state.zxid);
+                    let gap_message = format!(
+                        "{}: zxid 0x{:x} follows 0x{:x}",
+                        location(),
+                        entry.zxid,
+                        state.zxid
+                    );
                     let gap_message = gap_message + "; the transactions in between are missing";
                     if !overrides.allow_gaps {
                         bail!("{gap_message}; use another server's data, or pass --allow-gaps");
@@ -134,7 +147,8 @@ fn replay(
                 return Ok(());
             }
             LogItem::Torn => bail!(
-                "{}: an entry was not finished, and later files follow; take the data of another server of the ensemble",
+                "{}: an entry was not finished, and later files follow; take the data of another \
+                 server of the ensemble",
                 location()
             ),
         }
@@ -145,7 +159,8 @@ fn newest_snapshot(data_dir: &Path, warn: &mut impl FnMut(String)) -> Result<Opt
     for (zxid, path) in files_by_zxid(data_dir, "snapshot.")?.into_iter().rev() {
         if path.extension().is_some_and(|extension| extension == "gz" || extension == "snappy") {
             bail!(
-                "{}: compressed snapshots are not supported; unpack it in the same directory, without its extension",
+                "{}: compressed snapshots are not supported; unpack it in the same directory, \
+                 without its extension",
                 path.display()
             );
         }
@@ -156,7 +171,10 @@ fn newest_snapshot(data_dir: &Path, warn: &mut impl FnMut(String)) -> Result<Opt
         }
         let state = snapshot::read(&bytes, zxid).map_err(|error| {
             let path = path.display();
-            anyhow!("{path}: {error}; take another server's data, or move this file away to start from an older one")
+            anyhow!(
+                "{path}: {error}; take another server's data, or move this file away to start \
+                from an older one"
+            )
         })?;
         return Ok(Some(state));
     }
@@ -169,7 +187,8 @@ fn version_dir(dir: &Path) -> PathBuf {
     if subdir.is_dir() { subdir } else { dir.to_path_buf() }
 }
 
-/// Returns the files in `dir` whose names consist of `prefix` and a hexadecimal zxid, sorted by that zxid.
+/// Returns the files in `dir` whose names consist of `prefix` and a hexadecimal zxid, sorted by
+/// that zxid.
 fn files_by_zxid(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>> {
     let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let mut files = Vec::new();

@@ -51,8 +51,10 @@ impl Lease {
             }
             Lease::Show { lease } => {
                 let info = client.lease(lease, true)?;
-                let keys: Vec<_> = info.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
-                let mut text = format!("{:.1} of {} s left", info.remaining_ms as f64 / 1e3, info.granted_s);
+                let keys: Vec<_> =
+                    info.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+                let mut text =
+                    format!("{:.1} of {} s left", info.remaining_ms as f64 / 1e3, info.granted_s);
                 keys.iter().for_each(|key| text += &format!("\n{key}"));
                 let object = json!({ "left_ms": info.remaining_ms, "seconds": info.granted_s, "keys": keys });
                 print_result(format, &text, &object)?;
@@ -63,7 +65,11 @@ impl Lease {
             }
             Lease::List => {
                 for lease in client.leases()? {
-                    print_result(format, &format!("{lease:x}"), &json!({ "lease": format!("{lease:x}") }))?;
+                    print_result(
+                        format,
+                        &format!("{lease:x}"),
+                        &json!({ "lease": format!("{lease:x}") }),
+                    )?;
                 }
             }
         }
@@ -71,7 +77,11 @@ impl Lease {
     }
 }
 
-fn print_result(format: OutputFormat, text: &str, object: &serde_json::Value) -> std::io::Result<()> {
+fn print_result(
+    format: OutputFormat,
+    text: &str,
+    object: &serde_json::Value,
+) -> std::io::Result<()> {
     match format.json {
         true => print_line(object.to_string().as_bytes()),
         false if text.is_empty() => Ok(()),

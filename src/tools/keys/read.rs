@@ -21,7 +21,9 @@ pub struct Get {
 impl Get {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let range = Range { key: self.key.clone().into(), revision: self.rev, ..Range::default() };
-        let Some(kv) = client.range_once(&range)?.kvs.pop() else { return Ok(EXIT_NO_MATCH.into()) };
+        let Some(kv) = client.range_once(&range)?.kvs.pop() else {
+            return Ok(EXIT_NO_MATCH.into());
+        };
         match format.json {
             true => print_line(kv_to_json(&kv, true).to_string().as_bytes())?,
             false => print_line(&kv.value)?,
@@ -51,12 +53,15 @@ impl Ls {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.prefix, true);
         let flags = if self.values { 0 } else { flag::KEYS_ONLY };
-        let mut range = Range { key, end, revision: self.rev, limit: self.limit, flags, ..Range::default() };
+        let mut range =
+            Range { key, end, revision: self.rev, limit: self.limit, flags, ..Range::default() };
         loop {
             let page = client.range_once(&range)?;
             for kv in &page.kvs {
                 match (format.json, self.values) {
-                    (true, with_value) => print_line(kv_to_json(kv, with_value).to_string().as_bytes())?,
+                    (true, with_value) => {
+                        print_line(kv_to_json(kv, with_value).to_string().as_bytes())?
+                    }
                     (false, true) => print_line(&[&kv.key[..], b"\t", &kv.value].concat())?,
                     (false, false) => print_line(&kv.key)?,
                 }
@@ -91,10 +96,17 @@ pub struct Watch {
 impl Watch {
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.key, self.prefix);
-        let watch = client.watch(HistoryQuery { key, end, revision: self.rev, ..HistoryQuery::default() })?;
+        let watch = client.watch(HistoryQuery {
+            key,
+            end,
+            revision: self.rev,
+            ..HistoryQuery::default()
+        })?;
         let mut change_count = 0;
         loop {
-            let Some(batch) = client.next_changes(watch, Duration::from_secs(60))? else { continue };
+            let Some(batch) = client.next_changes(watch, Duration::from_secs(60))? else {
+                continue;
+            };
             for change in &batch.changes {
                 print_change(change, format)?;
                 change_count += 1;

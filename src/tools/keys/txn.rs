@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, bail};
-use quorate_client::{Client, Compare, CompareOp, Delete, Node, Outcome, Put, Range, Step, Target, Txn};
+use quorate_client::{
+    Client, Compare, CompareOp, Delete, Node, Outcome, Put, Range, Step, Target, Txn,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -101,7 +103,9 @@ impl Condition {
 impl From<Action> for Step {
     fn from(action: Action) -> Step {
         match action {
-            Action::Put { put, value } => Step::Put(Put { key: put.into(), value: value.into(), ..Put::default() }),
+            Action::Put { put, value } => {
+                Step::Put(Put { key: put.into(), value: value.into(), ..Put::default() })
+            }
             Action::Del { del, prefix } => {
                 let (key, end) = key_range(&del, prefix);
                 Step::Delete(Delete { key, end, ..Delete::default() })
@@ -115,11 +119,19 @@ impl From<Action> for Step {
 }
 
 fn parse_txn(text: &str) -> Result<Txn> {
-    let input: TxnInput = serde_json::from_str(text)
-        .map_err(|error| anyhow!("standard input is not a transaction: {error}; see quorate txn --help"))?;
-    let compares = input.conditions.into_iter().map(Condition::into_compare).collect::<Result<_, _>>()?;
+    let input: TxnInput = serde_json::from_str(text).map_err(|error| {
+        anyhow!("standard input is not a transaction: {error}; see quorate txn --help")
+    })?;
+    let compares =
+        input.conditions.into_iter().map(Condition::into_compare).collect::<Result<_, _>>()?;
     let to_steps = |actions: Vec<Action>| actions.into_iter().map(Step::from).collect();
-    Ok(Txn { nodes: vec![Node { compares, then: to_steps(input.then), otherwise: to_steps(input.otherwise) }] })
+    Ok(Txn {
+        nodes: vec![Node {
+            compares,
+            then: to_steps(input.then),
+            otherwise: to_steps(input.otherwise),
+        }],
+    })
 }
 
 pub fn run(client: &mut Client) -> Result<ExitCode> {
@@ -149,12 +161,16 @@ mod tests {
 
     #[test]
     fn a_transaction_is_read_from_json() {
-        let input =
-            r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#;
+        let input = r#"{"if":[{"key":"a","is":"<","version":2}],"then":[{"put":"a","value":"1"},{"del":"b/","prefix":true}]}"#;
         let txn = parse_txn(input).unwrap();
         let node = &txn.nodes[0];
-        assert_eq!((node.compares[0].op, &node.compares[0].target), (CompareOp::Less, &Target::Version(2)));
-        assert!(matches!(&node.then[..], [Step::Put(_), Step::Delete(delete)] if delete.end == b"b0"));
+        assert_eq!(
+            (node.compares[0].op, &node.compares[0].target),
+            (CompareOp::Less, &Target::Version(2))
+        );
+        assert!(
+            matches!(&node.then[..], [Step::Put(_), Step::Delete(delete)] if delete.end == b"b0")
+        );
         for (text, expected) in [
             (r#"{"if":[{"key":"a"}]}"#, "needs one of"),
             (r#"{"if":[{"key":"a","value":"x","version":1}]}"#, "needs one of"),

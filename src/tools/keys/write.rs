@@ -27,7 +27,12 @@ impl Put {
             Some(text) => value = text.into(),
             None => _ = std::io::stdin().read_to_end(&mut value)?,
         }
-        let put = client::Put { key: self.key.into(), value, lease: self.lease.unwrap_or(0), ..Default::default() };
+        let put = client::Put {
+            key: self.key.into(),
+            value,
+            lease: self.lease.unwrap_or(0),
+            ..Default::default()
+        };
         let (revision, _) = client.put_with(put)?;
         if format.json {
             print_line(json!({ "revision": revision }).to_string().as_bytes())?;

@@ -24,13 +24,18 @@ pub fn summary(report: &Value) -> String {
             let total_size = megabytes(&load["total"]);
             format!("loading: {}, {loaded_size} of {total_size}", json::text(&load["step"]))
         }
-        _ if report["rollback"]["possible"] == false => format!("{phase}, rollback is no longer possible"),
+        _ if report["rollback"]["possible"] == false => {
+            format!("{phase}, rollback is no longer possible")
+        }
         _ if verification.is_null() => format!("{phase}, {lag}, not verified yet"),
         _ if verification["equal"] == false => {
             format!("{phase}, {lag}, DIFFERENT at revision {}", verification["revision"])
         }
         _ => {
-            format!("{phase}, {lag}, equal at revision {} ({} s ago)", verification["revision"], verification["age_s"])
+            format!(
+                "{phase}, {lag}, equal at revision {} ({} s ago)",
+                verification["revision"], verification["age_s"]
+            )
         }
     }
 }
@@ -46,15 +51,20 @@ pub fn format_status(report: &Value) -> String {
         let format_age = |(fact, ms): (&String, &Value)| {
             format!("{} {:.1} s ago", fact.replace('_', " "), ms.as_f64().unwrap_or_default() / 1e3)
         };
-        let ages = Vec::from_iter(report["ages_ms"].as_object().into_iter().flatten().map(format_age));
-        lines.push(format!("checked   {}", if ages.is_empty() { "nothing yet".into() } else { ages.join(", ") }));
+        let ages =
+            Vec::from_iter(report["ages_ms"].as_object().into_iter().flatten().map(format_age));
+        lines.push(format!(
+            "checked   {}",
+            if ages.is_empty() { "nothing yet".into() } else { ages.join(", ") }
+        ));
     }
     match report["rollback"]["possible"].as_bool() {
         Some(true) => lines.push(match report["rollback"]["blockers"][0].as_str() {
             Some(blocker) => format!("rollback  blocked: {blocker}"),
             None => "rollback  possible: `quorate move back`".into(),
         }),
-        Some(false) => lines.push(format!("rollback  not possible: {}", json::text(&report["rollback"]["reason"]))),
+        Some(false) => lines
+            .push(format!("rollback  not possible: {}", json::text(&report["rollback"]["reason"]))),
         None => {}
     }
     if report["compare"]["one_in"] != 0 || report["compare"]["reads"] != 0 {
@@ -75,11 +85,17 @@ fn format_member(member: &Value) -> String {
         return format!("etcd      {url}: {error}");
     }
     let clients = match member["watches"].as_u64() {
-        Some(watches) => format!("{watches} other watches, {} keep-alive streams", member["keep_alives"]),
+        Some(watches) => {
+            format!("{watches} other watches, {} keep-alive streams", member["keep_alives"])
+        }
         None => "clients unknown".to_owned(),
     };
     let role = if member["is_leader"] == true { "leader" } else { "follower" };
-    format!("etcd      {url}: {} {role}, revision {}, {clients}", json::text(&member["version"]), member["revision"])
+    format!(
+        "etcd      {url}: {} {role}, revision {}, {clients}",
+        json::text(&member["version"]),
+        member["revision"]
+    )
 }
 
 pub fn format_comparison(compare: &Value) -> String {
@@ -87,7 +103,8 @@ pub fn format_comparison(compare: &Value) -> String {
         Some(0) | None => "stopped".to_owned(),
         Some(one_in) => format!("one of {one_in} reads"),
     };
-    let [reads, skipped, differences] = ["reads", "skipped", "differences"].map(|key| &compare[key]);
+    let [reads, skipped, differences] =
+        ["reads", "skipped", "differences"].map(|key| &compare[key]);
     format!("{rate}; {reads} compared, {skipped} skipped, {differences} different")
 }
 
@@ -95,14 +112,19 @@ pub fn format_differences(data: &Value) -> String {
     let format_side = |name: &str, difference: &Value| {
         let response = &difference[name];
         let record = &difference[name]["record"];
-        let record = if record.is_null() { "no further key".to_owned() } else { record.to_string() };
+        let record =
+            if record.is_null() { "no further key".to_owned() } else { record.to_string() };
         let [revision, count, more] = ["revision", "count", "more"].map(|key| &response[key]);
         format!("  {name:<8} revision {revision}, count {count}, more {more}: {record}\n")
     };
     let format_difference = |difference: &Value| {
         let [key, end] = ["key", "end"].map(|name| json::text(&difference[name]));
         let range = if end.is_empty() { key.to_owned() } else { format!("{key} to {end}") };
-        format!("{range}\n{}{}", format_side("quorate", difference), format_side("etcd", difference))
+        format!(
+            "{range}\n{}{}",
+            format_side("quorate", difference),
+            format_side("etcd", difference)
+        )
     };
     json::items(&data["differences"]).map(format_difference).collect()
 }

@@ -1,4 +1,5 @@
-//! Saves backup snapshots to a directory or pipes them to a command. Each new backup is verified before an old backup is removed.
+//! Saves backup snapshots to a directory or pipes them to a command. Each new backup is verified
+//! before an old backup is removed.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -19,24 +20,26 @@ use crate::tools::nodes::AdminTargets;
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct BackupArgs {
-    /// A folder on this host for backups, instead of FILE. Their names contain cluster, date and batch. For an object store, use
-    /// --to-command.
+    /// A folder on this host for backups, instead of FILE. Their names contain cluster, date and
+    /// batch. For an object store, use --to-command.
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     to: Option<PathBuf>,
-    /// Instead of a folder, a shell command that gets each backup on its standard input, and a name for it in QUORATE_BACKUP.
+    /// Instead of a folder, a shell command that gets each backup on its standard input, and a name
+    /// for it in QUORATE_BACKUP.
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["file", "to"])]
     to_command: Option<String>,
-    /// Make a backup at this interval, such as 1h or 30m, until stopped. A failed backup is retried soon, from another member if
-    /// necessary [default: make one backup, and exit]
+    /// Make a backup at this interval, such as 1h or 30m, until stopped. A failed backup is retried
+    /// soon, from another member if necessary [default: make one backup, and exit]
     #[arg(long, value_name = "SPAN", conflicts_with = "file", value_parser = parse_duration)]
     interval: Option<Nanos>,
-    /// Number of this cluster's backups to keep in the folder. The oldest is removed once the new one has been verified [default:
-    /// all]
+    /// Number of this cluster's backups to keep in the folder. The oldest is removed once the new
+    /// one has been verified [default: all]
     #[arg(long, value_name = "COUNT", requires = "to", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
 }
 
-/// The name of a backup's file until the backup has been verified. If such a file is left over, the next backup replaces it.
+/// The name of a backup's file until the backup has been verified. If such a file is left over, the
+/// next backup replaces it.
 const TEMP_FILE: &str = "quorate.part";
 
 /// The minimum and maximum delay before a failed backup is retried.
@@ -44,18 +47,23 @@ const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duratio
 
 impl BackupArgs {
     pub fn run(&self, allow_stale: bool, mut nodes: AdminTargets) -> Result<()> {
-        let Some(Nanos(interval)) = self.interval else { return self.run_once(allow_stale, &nodes) };
+        let Some(Nanos(interval)) = self.interval else {
+            return self.run_once(allow_stale, &nodes);
+        };
         let interval = Duration::from_nanos(interval);
         loop {
             let started_at = Instant::now();
-            // Discover the other members' admin addresses for later failover. Errors are ignored here, because the backup reports
-            // them.
+            // Discover the other members' admin addresses for later failover. Errors are ignored
+            // here, because the backup reports them.
             let _ = nodes.overview();
             let delay = match self.run_once(allow_stale, &nodes) {
                 Ok(()) => interval.saturating_sub(started_at.elapsed()),
                 Err(error) => {
-                    let retry_delay = (interval / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
-                    eprintln!("quorate: no backup was made, retrying in {retry_delay:?}: {error:#}");
+                    let retry_delay =
+                        (interval / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
+                    eprintln!(
+                        "quorate: no backup was made, retrying in {retry_delay:?}: {error:#}"
+                    );
                     retry_delay
                 }
             };
@@ -67,7 +75,8 @@ impl BackupArgs {
         match (&self.to, &self.to_command) {
             (Some(dir), _) => self.save_to_dir(dir, allow_stale, nodes),
             (None, Some(command)) => {
-                // Only this user may read the directory, because it briefly holds all data of the cluster.
+                // Only this user may read the directory, because it briefly holds all data of the
+                // cluster.
                 let dir = std::env::temp_dir().join(format!("quorate-{:016x}", runtime::random()));
                 let error_context = || format!("cannot use the folder {}", dir.display());
                 DirBuilder::new().mode(0o700).create(&dir).with_context(error_context)?;
@@ -88,10 +97,15 @@ impl BackupArgs {
         save::publish(&temp_path, &path).with_context(error_context)?;
         println!("{}", save::summary(&path, &trailer, &source));
         if let Some(keep) = self.keep {
-            for old_backup in expired_backups(dir, &name_prefix(&trailer), keep as usize).with_context(error_context)? {
+            for old_backup in expired_backups(dir, &name_prefix(&trailer), keep as usize)
+                .with_context(error_context)?
+            {
                 // A failure here does not affect the new backup.
                 if let Err(error) = fs::remove_file(&old_backup) {
-                    eprintln!("quorate: cannot remove an old backup: {}: {error}", old_backup.display());
+                    eprintln!(
+                        "quorate: cannot remove an old backup: {}: {error}",
+                        old_backup.display()
+                    );
                 }
             }
         }
@@ -99,7 +113,12 @@ impl BackupArgs {
     }
 }
 
-fn pipe_to_command(command: &str, temp_path: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
+fn pipe_to_command(
+    command: &str,
+    temp_path: &Path,
+    allow_stale: bool,
+    nodes: &AdminTargets,
+) -> Result<()> {
     let (trailer, source) = save::download(temp_path, allow_stale, nodes)?;
     let name = backup_name(&trailer, runtime::wall_ms());
     let input = File::open(temp_path).with_context(|| temp_path.display().to_string())?;
@@ -113,21 +132,25 @@ fn pipe_to_command(command: &str, temp_path: &Path, allow_stale: bool, nodes: &A
     Ok(())
 }
 
-/// Returns the file name prefix of one cluster's backups. The prefix keeps `--keep` from removing the backups of other clusters.
+/// Returns the file name prefix of one cluster's backups. The prefix keeps `--keep` from removing
+/// the backups of other clusters.
 fn name_prefix(trailer: &Trailer) -> String {
     format!("quorate-{}-", &trailer.cluster.to_string()[..8])
 }
 
 /// Returns the file name for a backup. The names of one cluster sort chronologically.
 fn backup_name(trailer: &Trailer, now_ms: u64) -> String {
-    let date: String = date::format(now_ms)[..19].chars().filter(char::is_ascii_alphanumeric).collect();
+    let date: String =
+        date::format(now_ms)[..19].chars().filter(char::is_ascii_alphanumeric).collect();
     format!("{}{date}Z-{}.snapshot", name_prefix(trailer), trailer.index)
 }
 
-/// Returns the paths of the backups whose names start with `prefix`, except for the newest `keep_count` of them.
+/// Returns the paths of the backups whose names start with `prefix`, except for the newest
+/// `keep_count` of them.
 fn expired_backups(dir: &Path, prefix: &str, keep_count: usize) -> io::Result<Vec<PathBuf>> {
     let names = fs::read_dir(dir)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let mut names: Vec<String> = names.filter(|name| name.starts_with(prefix) && name.ends_with(".snapshot")).collect();
+    let mut names: Vec<String> =
+        names.filter(|name| name.starts_with(prefix) && name.ends_with(".snapshot")).collect();
     names.sort_unstable();
     names.truncate(names.len().saturating_sub(keep_count));
     Ok(names.iter().map(|name| dir.join(name)).collect())
@@ -152,11 +175,13 @@ mod tests {
             build: Build::current(),
         };
         let hour_ms = 3_600_000;
-        let names = [(1, 9, 0), (1, 10, 1), (1, 11, 2), (2, 5, 0)].map(|(cluster, index, hours)| {
-            let name = backup_name(&trailer(cluster, index), 1_798_761_599_250 + hours * hour_ms);
-            fs::write(dir.path().join(&name), "").unwrap();
-            name
-        });
+        let names =
+            [(1, 9, 0), (1, 10, 1), (1, 11, 2), (2, 5, 0)].map(|(cluster, index, hours)| {
+                let name =
+                    backup_name(&trailer(cluster, index), 1_798_761_599_250 + hours * hour_ms);
+                fs::write(dir.path().join(&name), "").unwrap();
+                name
+            });
         assert_eq!(names[0], "quorate-00000001-20261231T235959Z-9.snapshot");
         fs::write(dir.path().join("quorate-00000001-notes"), "").unwrap();
         let expired_paths = expired_backups(dir.path(), &name_prefix(&trailer(1, 0)), 2).unwrap();

@@ -1,8 +1,9 @@
-//! `quorate snapshot replay` rolls a snapshot forward with the log in a member's data directory. Without a snapshot, it starts
-//! from a checkpoint in that directory.
+//! `quorate snapshot replay` rolls a snapshot forward with the log in a member's data directory.
+//! Without a snapshot, it starts from a checkpoint in that directory.
 //!
-//! The command applies the batches up to `--until` exactly as a node does. The result is identical to the snapshot that a node
-//! would have taken at that index, so `quorate snapshot restore` accepts it like any other.
+//! The command applies the batches up to `--until` exactly as a node does. The result is identical
+//! to the snapshot that a node would have taken at that index, so `quorate snapshot restore`
+//! accepts it like any other.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,14 +27,16 @@ use crate::tools::snapshot_chunks::SnapshotChunks;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The snapshot to start from [default: the newest intact checkpoint or snapshot in the data directory]
+    /// The snapshot to start from [default: the newest intact checkpoint or snapshot in the data
+    /// directory]
     file: Option<PathBuf>,
-    /// The data directory of a stopped member, or a copy, with the log after the snapshot. To get all acknowledged writes, choose
-    /// the member whose log ends with the highest epoch, and among those the highest batch.
+    /// The data directory of a stopped member, or a copy, with the log after the snapshot. To get
+    /// all acknowledged writes, choose the member whose log ends with the highest epoch, and among
+    /// those the highest batch.
     #[arg(long, value_name = "DIR")]
     log: PathBuf,
-    /// The last batch to apply, by its number or by a time such as 2026-12-31T14:03:00Z on the leader's clock [default: the last
-    /// one in the log]
+    /// The last batch to apply, by its number or by a time such as 2026-12-31T14:03:00Z on the
+    /// leader's clock [default: the last one in the log]
     #[arg(long, value_name = "BATCH|TIME", value_parser = parse_target)]
     until: Option<ReplayTarget>,
     /// The output snapshot file, which must not exist.
@@ -55,7 +58,8 @@ fn parse_target(text: &str) -> Result<ReplayTarget> {
         .context("neither a batch's number nor a time such as 2026-12-31T14:03:00Z")
 }
 
-/// Replays the whole log of the data directory, and writes the resulting state as a snapshot to the file `output`.
+/// Replays the whole log of the data directory, and writes the resulting state as a snapshot to the
+/// file `output`.
 pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
     run(&Args { file: None, log: data_dir.into(), until: None, to: output.into() })
 }
@@ -64,20 +68,23 @@ pub fn run(args: &Args) -> Result<()> {
     temp_path_for(&args.to)?;
     let initial_state = args.file.as_ref().map(|file| {
         let (_, verified_snapshot, machine) = standalone::load(file)?;
-        let base = snapshot::decode_seal(&verified_snapshot.seal)
-            .with_context(|| format!("{} comes from a build whose snapshots do not support replay", file.display()))?;
+        let base = snapshot::decode_seal(&verified_snapshot.seal).with_context(|| {
+            format!("{} comes from a build whose snapshots do not support replay", file.display())
+        })?;
         anyhow::Ok((verified_snapshot.trailer.cluster, (base, machine)))
     });
     let (cluster, initial_state) = initial_state.transpose()?.unzip();
     let log_dir_context = || args.log.display().to_string();
     let dir = DataDir::open_read_only(&args.log)?;
     let mut disk = FileDisk::new(Arc::new(dir));
-    let recovery =
-        examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None }).with_context(log_dir_context)?;
-    let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
+    let recovery = examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None })
+        .with_context(log_dir_context)?;
+    let load_from_dir =
+        || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
     let cluster = recovery.superblock.cluster;
     let (base, mut machine) = initial_state.map_or_else(load_from_dir, Ok)?;
-    let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir_context)?;
+    let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until)
+        .with_context(log_dir_context)?;
 
     write_snapshot(&mut machine, cluster, end_position.base, &args.to)?;
     println!(
@@ -85,14 +92,24 @@ pub fn run(args: &Args) -> Result<()> {
         args.to.display(),
         end_position.base.index,
         end_position.base.epoch,
-        end_position.wall_ms.map(|ms| format!(", written at {}", date::format(ms))).unwrap_or_default(),
+        end_position
+            .wall_ms
+            .map(|ms| format!(", written at {}", date::format(ms)))
+            .unwrap_or_default(),
         end_position.base.index.0 - base.index.0,
-        args.file.as_ref().map_or(format!("batch {}", base.index), |file| file.display().to_string())
+        args.file
+            .as_ref()
+            .map_or(format!("batch {}", base.index), |file| file.display().to_string())
     );
     Ok(())
 }
 
-pub(super) fn write_snapshot(machine: &mut Machine, cluster: ClusterId, base: Base, path: &Path) -> Result<()> {
+pub(super) fn write_snapshot(
+    machine: &mut Machine,
+    cluster: ClusterId,
+    base: Base,
+    path: &Path,
+) -> Result<()> {
     standalone::check_level(machine).context("the data directory belongs to another release")?;
     let temp_path = temp_path_for(path)?;
     let chunks = SnapshotChunks(machine.freeze(base.index));
@@ -107,7 +124,8 @@ pub(super) fn write_snapshot(machine: &mut Machine, cluster: ClusterId, base: Ba
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Loads the newest intact checkpoint or snapshot in the data directory that is not later than `until`.
+/// Loads the newest intact checkpoint or snapshot in the data directory that is not later than
+/// `until`.
 fn newest_state(
     disk: &mut impl BlockingDisk,
     dir: &Path,
@@ -116,19 +134,29 @@ fn newest_state(
 ) -> Result<(Base, Machine)> {
     let is_within_target = |index: Index| match until {
         Some(ReplayTarget::Batch(target)) => index <= target,
-        Some(ReplayTarget::Time(target)) => {
-            recovery.log.slot(index).and_then(|slot| slot.header).is_none_or(|header| header.wall_ms <= target)
-        }
+        Some(ReplayTarget::Time(target)) => recovery
+            .log
+            .slot(index)
+            .and_then(|slot| slot.header)
+            .is_none_or(|header| header.wall_ms <= target),
         None => true,
     };
-    let mut error = anyhow!("it has no checkpoint or snapshot that is early enough; name a snapshot to start from");
-    let is_usable = |index: &&Index| is_within_target(**index) && **index <= recovery.log.last_index();
+    let mut error = anyhow!(
+        "it has no checkpoint or snapshot that is early enough; name a snapshot to start from"
+    );
+    let is_usable =
+        |index: &&Index| is_within_target(**index) && **index <= recovery.log.last_index();
     let indexes = recovery.snapshots.iter().rev().filter(is_usable);
     for file in indexes.flat_map(|index| [File::Snapshot(*index), File::AltSnapshot(*index)]) {
-        let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file) else { continue };
+        let Ok((base, root)) = snapshot_files::read_info(disk, recovery.superblock.cluster, file)
+        else {
+            continue;
+        };
         let load_result = match root {
-            Some(root) => quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
-                .with_context(|| format!("cannot load {file}")),
+            Some(root) => {
+                quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
+                    .with_context(|| format!("cannot load {file}"))
+            }
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
         match load_result {
@@ -136,7 +164,11 @@ fn newest_state(
             Err(load_error) => error = load_error,
         }
     }
-    if recovery.log.first_index() <= Index(1) { Ok((Base::default(), Machine::new())) } else { Err(error) }
+    if recovery.log.first_index() <= Index(1) {
+        Ok((Base::default(), Machine::new()))
+    } else {
+        Err(error)
+    }
 }
 
 /// The log position that a replay has reached.
@@ -147,7 +179,8 @@ struct ReplayPosition {
     wall_ms: Option<u64>,
 }
 
-/// Applies the batches after `base`, up to `until` or the end of the log. Fails if `until` names a batch that is not in the log.
+/// Applies the batches after `base`, up to `until` or the end of the log. Fails if `until` names a
+/// batch that is not in the log.
 fn replay(
     disk: &mut impl BlockingDisk,
     recovery: &RecoveryPlan,
@@ -159,7 +192,8 @@ fn replay(
     let mut position = ReplayPosition { base, wall_ms: None };
     if log.first_index() > base.index.next() {
         bail!(
-            "its log begins with batch {}, and the snapshot ends with {}: take a later snapshot, or another member's log",
+            "its log begins with batch {}, and the snapshot ends with {}: take a later snapshot, \
+             or another member's log",
             log.first_index(),
             base.index
         );
@@ -167,14 +201,20 @@ fn replay(
     if log.last_index() < base.index {
         bail!("its log ends with batch {}, before the snapshot: {}", log.last_index(), base.index);
     }
-    let snapshot_time = log.slot(base.index).and_then(|slot| slot.header).map(|header| header.wall_ms);
+    let snapshot_time =
+        log.slot(base.index).and_then(|slot| slot.header).map(|header| header.wall_ms);
     match until {
         Some(ReplayTarget::Batch(target)) if target < base.index => {
             bail!("the snapshot is later than batch {target}: it ends with {}", base.index);
         }
-        Some(ReplayTarget::Time(target)) if snapshot_time.is_some_and(|snapshot_time| snapshot_time > target) => {
+        Some(ReplayTarget::Time(target))
+            if snapshot_time.is_some_and(|snapshot_time| snapshot_time > target) =>
+        {
             let snapshot_time = date::format(snapshot_time.unwrap_or_default());
-            bail!("the snapshot is later than that: it was taken at {snapshot_time}; begin with an older one");
+            bail!(
+                "the snapshot is later than that: it was taken at {snapshot_time}; begin with an \
+                 older one"
+            );
         }
         Some(ReplayTarget::Batch(target)) if target > log.last_index() => {
             bail!("its log ends with batch {}, before {target}", log.last_index());
@@ -193,43 +233,67 @@ fn replay(
         }
         if header.prev != position.base.chain {
             bail!(
-                "batch {index} follows another history than the snapshot's: use a log of the cluster that took the snapshot"
+                "batch {index} follows another history than the snapshot's: use a log of the \
+                 cluster that took the snapshot"
             );
         }
         apply(machine, &batch, &drops)?;
-        position = ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
+        position =
+            ReplayPosition { base: Base::from_header(header), wall_ms: Some(header.wall_ms) };
     }
     Ok(position)
 }
 
 /// Returns the log's drops of lost keys, which may take effect before their own batches.
-pub(super) fn read_drops(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan) -> Vec<DropCommand> {
-    let headers = recovery.log.slots().filter_map(|slot| slot.header).filter(|header| header.flags & flag::DROP != 0);
+pub(super) fn read_drops(
+    disk: &mut impl BlockingDisk,
+    recovery: &RecoveryPlan,
+) -> Vec<DropCommand> {
+    let headers = recovery
+        .log
+        .slots()
+        .filter_map(|slot| slot.header)
+        .filter(|header| header.flags & flag::DROP != 0);
     let batches = headers.filter_map(|header| read_batch(disk, recovery, header.index).ok());
     batches.filter_map(|batch| DropCommand::decode(&Command::decode(&mut batch.body())?)).collect()
 }
 
-pub(super) fn read_batch(disk: &mut impl BlockingDisk, recovery: &RecoveryPlan, index: Index) -> Result<Batch> {
+pub(super) fn read_batch(
+    disk: &mut impl BlockingDisk,
+    recovery: &RecoveryPlan,
+    index: Index,
+) -> Result<Batch> {
     let damage_error = || {
-        anyhow!("batch {index} is damaged: take another member's log, or end before it, by --until {}", index.prev())
+        anyhow!(
+            "batch {index} is damaged: take another member's log, or end before it, by --until {}",
+            index.prev()
+        )
     };
     let slot = recovery.log.slot(index).filter(|slot| slot.is_present());
     let header = slot.and_then(|slot| slot.header).ok_or_else(damage_error)?;
     let location = recovery.log.location(index).ok_or_else(damage_error)?;
     let mut bytes = BlockMut::zeroed(snapshot::round_up_to_page(header.length.into()) as usize);
     disk.read(File::Segment(location.file), location.body_offset(), bytes.bytes_mut())?;
-    Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize])).map_err(|_| damage_error())
+    Batch::from_block(Block::from_slice(&bytes.bytes()[..header.length as usize]))
+        .map_err(|_| damage_error())
 }
 
 /// Applies a batch exactly as a node does. All inputs, including the time, come from the batch.
 pub(super) fn apply(machine: &mut Machine, batch: &Batch, drops: &[DropCommand]) -> Result<()> {
     let header = batch.header();
-    let ctx =
-        ApplyContext { index: header.index, wall_ms: header.wall_ms, ticks: header.ticks, ..ApplyContext::default() };
+    let ctx = ApplyContext {
+        index: header.index,
+        wall_ms: header.wall_ms,
+        ticks: header.ticks,
+        ..ApplyContext::default()
+    };
     let mut rest = batch.body();
     let effects = &mut Effects::default();
     loop {
-        let position = CommandPosition { index: header.index, offset: (batch.body().len() - rest.len()) as u64 };
+        let position = CommandPosition {
+            index: header.index,
+            offset: (batch.body().len() - rest.len()) as u64,
+        };
         let Some(command) = Command::decode(&mut rest) else { break };
         let due_drops = drops.iter().filter(|drop| drop.position == position);
         machine.drop_ranges(&Vec::from_iter(due_drops.flat_map(|drop| drop.ranges.clone())))?;

@@ -46,8 +46,18 @@ impl BlockingDisk for StandaloneFile {
 }
 
 impl StandaloneFile {
-    fn fault(&self, operation: &'static str, offset: u64, error: &dyn std::fmt::Display) -> DiskFault {
-        DiskFault { operation, file: ports::File::Snapshot(self.index), offset, reason: error.to_string() }
+    fn fault(
+        &self,
+        operation: &'static str,
+        offset: u64,
+        error: &dyn std::fmt::Display,
+    ) -> DiskFault {
+        DiskFault {
+            operation,
+            file: ports::File::Snapshot(self.index),
+            offset,
+            reason: error.to_string(),
+        }
     }
 
     /// Creates an empty file for the snapshot at this index.
@@ -61,7 +71,11 @@ impl StandaloneFile {
     }
 
     /// Verifies all checksums, and passes the encoded state to `on_bytes` piece by piece.
-    fn check(&mut self, trailer: &Trailer, on_bytes: impl FnMut(&[u8])) -> Result<VerifiedSnapshot> {
+    fn check(
+        &mut self,
+        trailer: &Trailer,
+        on_bytes: impl FnMut(&[u8]),
+    ) -> Result<VerifiedSnapshot> {
         read_verified(self, trailer.cluster, trailer.index, on_bytes).map_err(|error| match error {
             SnapshotFileError::Damaged { reason, .. } => {
                 anyhow!("{} is damaged: {reason}; use another copy", self.path.display())
@@ -77,39 +91,57 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
     let file = File::open(path).with_context(error_context)?;
     let length = file.metadata().with_context(error_context)?.len();
     let mut last_page = vec![0; PAGE];
-    let result = length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last_page, start));
+    let result =
+        length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last_page, start));
     result.transpose().with_context(error_context)?;
     match Trailer::decode(&last_page) {
-        Ok(Some(trailer)) => Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer)),
+        Ok(Some(trailer)) => {
+            Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer))
+        }
         Ok(None) => bail!(
-            "{}: not a complete snapshot: it has no trailer; it was truncated, or is another kind of file",
+            "{}: not a complete snapshot: it has no trailer; it was truncated, or is another kind \
+             of file",
             path.display()
         ),
         Err((version, writer)) => {
-            bail!("{}: this build does not read its format, {version}; use `snapshot` of {writer}", path.display())
+            bail!(
+                "{}: this build does not read its format, {version}; use `snapshot` of {writer}",
+                path.display()
+            )
         }
     }
 }
 
-const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is not a snapshot; `snapshot replay --log DIR --to FILE` makes one from the whole data directory";
+const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is not a snapshot; `snapshot replay \
+    --log DIR --to FILE` makes one from the whole data directory";
 
-/// Verifies the checksums of a snapshot file without loading it. Rejects the root file of a checkpoint, which lacks the data.
+/// Verifies the checksums of a snapshot file without loading it. Rejects the root file of a
+/// checkpoint, which lacks the data.
 pub fn verify(path: &Path) -> Result<Trailer> {
     let (mut standalone, trailer) = open(path)?;
     let mut is_root = None;
-    let verified_snapshot =
-        standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
-    if is_root == Some(true) { bail!("{}: {NOT_A_SNAPSHOT}", path.display()) } else { Ok(verified_snapshot.trailer) }
+    let verified_snapshot = standalone
+        .check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
+    if is_root == Some(true) {
+        bail!("{}: {NOT_A_SNAPSHOT}", path.display())
+    } else {
+        Ok(verified_snapshot.trailer)
+    }
 }
 
 /// Checks a snapshot, and loads it as a node would.
 pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine)> {
-    read(path, u64::MAX).map(|(standalone, verified_snapshot, machine, _)| (standalone, verified_snapshot, machine))
+    read(path, u64::MAX)
+        .map(|(standalone, verified_snapshot, machine, _)| (standalone, verified_snapshot, machine))
 }
 
-/// Like `load`, but also returns the number of records and their total size in bytes. If the snapshot is larger than `max_bytes`,
-/// its tables are verified against their digests but not kept, and the returned `Machine` holds only the `core` realm.
-pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
+/// Like `load`, but also returns the number of records and their total size in bytes. If the
+/// snapshot is larger than `max_bytes`, its tables are verified against their digests but not kept,
+/// and the returned `Machine` holds only the `core` realm.
+pub fn read(
+    path: &Path,
+    max_bytes: u64,
+) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
     let mut loader = Loader::new(trailer.index);
@@ -132,9 +164,9 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnap
     }
     let mut machine = Machine::new();
     let mut parts = loader.finish().with_context(error_context)?;
-    let size = parts
-        .iter()
-        .fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.size_bytes()));
+    let size = parts.iter().fold((0, 0), |total, (.., part)| {
+        (total.0 + part.count_and_digest().0, total.1 + part.size_bytes())
+    });
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
     machine.install(parts).with_context(error_context)?;
     check_level(&machine).with_context(error_context)?;
@@ -146,7 +178,8 @@ pub fn check_level(machine: &Machine) -> Result<()> {
     let level = machine.core().level();
     ensure!(
         level <= ADVERTISED_LEVEL,
-        "its data has feature level {level}, and this build knows levels up to {ADVERTISED_LEVEL}; use the newer release"
+        "its data has feature level {level}, and this build knows levels up to {ADVERTISED_LEVEL}; \
+         use the newer release"
     );
     Ok(())
 }

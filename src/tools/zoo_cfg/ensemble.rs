@@ -1,7 +1,8 @@
 //! Converts the servers in a `zoo.cfg` into the founding members of a cluster.
 //!
-//! The server list may be the only thing that the `zoo.cfg` files of an ensemble have in common, so the cluster id is derived
-//! from that list. As in ZooKeeper, members do not authenticate each other by default.
+//! The server list may be the only thing that the `zoo.cfg` files of an ensemble have in common, so
+//! the cluster id is derived from that list. As in ZooKeeper, members do not authenticate each
+//! other by default.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -29,8 +30,9 @@ pub struct Ensemble {
 }
 
 impl Ensemble {
-    /// Builds the ensemble from the `server.N` lines, and derives the cluster id from them. `my_id` is the id from the `myid`
-    /// file. With `listen_on_all`, this server listens for peers on the wildcard address.
+    /// Builds the ensemble from the `server.N` lines, and derives the cluster id from them. `my_id`
+    /// is the id from the `myid` file. With `listen_on_all`, this server listens for peers on the
+    /// wildcard address.
     pub(super) fn new(
         mut servers: Vec<ServerSpec>,
         my_id: u8,
@@ -42,37 +44,54 @@ impl Ensemble {
             bail!("{} servers are named, and there can be {MEMBERS_MAX}", servers.len());
         }
         let own_server = servers.iter_mut().find(|server| server.id == NodeId(my_id));
-        let own_server = own_server.with_context(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
+        let own_server = own_server
+            .with_context(|| format!("myid is {my_id}, and there is no line server.{my_id}"))?;
         let listen = if own_server.is_wildcard() || listen_on_all {
             SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), own_server.port)
         } else {
             let address = (environment.resolve)(&own_server.host, own_server.port);
             address.with_context(|| {
-                format!("server.{my_id}: {} has no address; name one that this host can find", own_server.host)
+                format!(
+                    "server.{my_id}: {} has no address; name one that this host can find",
+                    own_server.host
+                )
             })?
         };
         if own_server.is_wildcard() {
-            // The other servers' files list this server under its host name. Replace the wildcard with that name, so that every
-            // server derives the same cluster id.
-            own_server.host =
-                (environment.read)("/proc/sys/kernel/hostname".as_ref()).unwrap_or_default().trim().to_owned();
+            // The other servers' files list this server under its host name. Replace the wildcard
+            // with that name, so that every server derives the same cluster id.
+            own_server.host = (environment.read)("/proc/sys/kernel/hostname".as_ref())
+                .unwrap_or_default()
+                .trim()
+                .to_owned();
         }
         let members: Vec<_> = servers.iter().map(|server| (server.id, server.address())).collect();
-        let entries: Vec<String> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
+        let entries: Vec<String> =
+            members.iter().map(|(id, address)| format!("{id}={address}")).collect();
         Ok(Ensemble {
             cluster: ClusterId(hash128(entries.join(",").as_bytes()).max(1)),
             members,
-            observers: servers.iter().filter(|server| !server.is_voter).map(|server| server.id).collect(),
+            observers: servers
+                .iter()
+                .filter(|server| !server.is_voter)
+                .map(|server| server.id)
+                .collect(),
             listen,
             requires_tls: false,
             quorum_tls: None,
         })
     }
 
-    /// Adds the members to `config`, unless the flags or the quorate configuration file already list members. If `is_bootstrap`
-    /// is set, also sets the cluster id. `zoo_args` holds the settings from `zoo.cfg`. Returns a warning if other hosts can reach
-    /// the peer port without authentication.
-    pub fn apply_to(self, config: &mut Config, zoo_args: &config::Args, is_bootstrap: bool) -> Result<Option<String>> {
+    /// Adds the members to `config`, unless the flags or the quorate configuration file already
+    /// list members. If `is_bootstrap` is set, also sets the cluster id. `zoo_args` holds the
+    /// settings from `zoo.cfg`. Returns a warning if other hosts can reach the peer port without
+    /// authentication.
+    pub fn apply_to(
+        self,
+        config: &mut Config,
+        zoo_args: &config::Args,
+        is_bootstrap: bool,
+    ) -> Result<Option<String>> {
         if config.members.is_empty() {
             config.members = self.members;
             config.learners = self.observers;
@@ -84,28 +103,32 @@ impl Ensemble {
             return Ok(None);
         }
         config.listen.push((Listener::PEERS, self.listen));
-        // A certificate from `zoo.cfg` is used only for clients. A certificate from the flags or the quorate configuration file
-        // also identifies this node to its peers.
-        let is_from_zoo_cfg = |tls: &mut (tls::TlsOptions, ClientAuth)| Some(&tls.0.cert) == zoo_args.tls_cert.as_ref();
+        // A certificate from `zoo.cfg` is used only for clients. A certificate from the flags or
+        // the quorate configuration file also identifies this node to its peers.
+        let is_from_zoo_cfg = |tls: &mut (tls::TlsOptions, ClientAuth)| {
+            Some(&tls.0.cert) == zoo_args.tls_cert.as_ref()
+        };
         let clients = config.tls.take_if(is_from_zoo_cfg);
         if config.tls.is_none() {
             if self.requires_tls && self.quorum_tls.is_none() {
                 bail!(
-                    "sslQuorum: ssl.quorum.keyStore.location and ssl.quorum.trustStore.location must name PEM files, or pass \
-                            --tls-cert, --tls-key and --tls-ca"
+                    "sslQuorum: ssl.quorum.keyStore.location and ssl.quorum.trustStore.location \
+                     must name PEM files, or pass --tls-cert, --tls-key and --tls-ca"
                 );
             }
             let peers = self.quorum_tls.filter(|_| self.requires_tls);
             let (clients, client_auth) = clients.unzip();
             let host_tls = HostTls { clients, client_auth: client_auth.unwrap_or_default(), peers };
-            config.host_tls = (host_tls.clients.is_some() || host_tls.peers.is_some()).then_some(host_tls);
+            config.host_tls =
+                (host_tls.clients.is_some() || host_tls.peers.is_some()).then_some(host_tls);
         }
-        let is_authenticated = config.tls.is_some() || self.requires_tls || config.peer_secret.is_some();
+        let is_authenticated =
+            config.tls.is_some() || self.requires_tls || config.peer_secret.is_some();
         let is_exposed = !self.listen.ip().is_loopback() && !is_authenticated;
         Ok(is_exposed.then(|| {
             format!(
-                "any client that reaches {} can pose as a member, as at ZooKeeper's own quorum port; give all members the same \
-                 --peer-secret FILE, or certificates",
+                "any client that reaches {} can pose as a member, as at ZooKeeper's own quorum \
+                 port; give all members the same --peer-secret FILE, or certificates",
                 self.listen
             )
         }))

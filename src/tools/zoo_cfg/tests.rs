@@ -14,11 +14,14 @@ fn parse_on_host(hostname: &str, text: &str, id: &str) -> Result<ZooConfig, Stri
     };
     let read = |path: &Path| match path.to_str()? {
         "/proc/sys/kernel/hostname" => Some(format!("{hostname}\n")),
-        "/conf/zoo.cfg.dynamic" => Some("server.1=zk1:2888:3888;2181\nserver.2=zk2:2888:3888;2181\nversion=1\n".into()),
+        "/conf/zoo.cfg.dynamic" => {
+            Some("server.1=zk1:2888:3888;2181\nserver.2=zk2:2888:3888;2181\nversion=1\n".into())
+        }
         path if path.ends_with("/myid") => Some(id.into()),
         _ => None,
     };
-    parse(text, &Environment { read: &read, resolve: &resolve }).map_err(crate::tools::error::message)
+    parse(text, &Environment { read: &read, resolve: &resolve })
+        .map_err(crate::tools::error::message)
 }
 
 fn parse_config(text: &str, id: &str) -> Result<ZooConfig, String> {
@@ -27,9 +30,12 @@ fn parse_config(text: &str, id: &str) -> Result<ZooConfig, String> {
 
 #[test]
 fn an_ensembles_configuration_is_read() {
-    let text = "# two servers\ntickTime=2000\ndataDir=/var/zk\nclientPort=2181\nclientPortAddress=127.0.0.1\n\
-        initLimit=10\nmaxClientCnxns = 0\n4lw.commands.whitelist=srvr, mntr\nserver.1=zk1:2888:3888\n\
-        server.2=zk2:2888:3888:participant;2181\nsnapshot.trust.empty=true\nforceSync=no\nreconfigEnabled=true\n";
+    let text = "# two servers\ntickTime=2000\ndataDir=/var/zk\nclientPort=2181\n\
+        clientPortAddress=127.0.0.1\n\
+        initLimit=10\nmaxClientCnxns = 0\n4lw.commands.whitelist=srvr, mntr\n\
+        server.1=zk1:2888:3888\n\
+        server.2=zk2:2888:3888:participant;2181\nsnapshot.trust.empty=true\nforceSync=no\n\
+        reconfigEnabled=true\n";
     let ZooConfig { args, ensemble, warnings, .. } = parse_config(text, "2\n").unwrap();
     assert_eq!(args.node, Some(2));
     assert_eq!(args.data, Some(PathBuf::from("/var/zk/quorate")));
@@ -49,12 +55,18 @@ fn an_ensembles_configuration_is_read() {
 #[test]
 fn a_server_with_a_wildcard_address_matches_its_entry_on_other_servers() {
     let file = |host1: &str, host2: &str| {
-        format!("dataDir=/d\nclientPort=2181\nserver.1={host1}:2888:3888\nserver.2={host2}:2888:3888\n")
+        format!(
+            "dataDir=/d\nclientPort=2181\nserver.1={host1}:2888:3888\nserver.2={host2}:2888:3888\n"
+        )
     };
-    let ensemble_on = |hostname, text: String, id| parse_on_host(hostname, &text, id).unwrap().ensemble.unwrap();
+    let ensemble_on =
+        |hostname, text: String, id| parse_on_host(hostname, &text, id).unwrap().ensemble.unwrap();
     let first_ensemble = ensemble_on("zk1", file("0.0.0.0", "zk2"), "1");
     let second_ensemble = ensemble_on("zk2", file("zk1", "0.0.0.0"), "2");
-    assert_eq!((first_ensemble.cluster, &first_ensemble.members), (second_ensemble.cluster, &second_ensemble.members));
+    assert_eq!(
+        (first_ensemble.cluster, &first_ensemble.members),
+        (second_ensemble.cluster, &second_ensemble.members)
+    );
     assert_eq!(first_ensemble.listen, SocketAddr::from(([0, 0, 0, 0], 2888)));
     assert_ne!(
         first_ensemble.cluster,
@@ -65,16 +77,20 @@ fn a_server_with_a_wildcard_address_matches_its_entry_on_other_servers() {
 
 #[test]
 fn servers_may_be_listed_in_a_separate_file() {
-    let zoo_config = parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
+    let zoo_config =
+        parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
     assert_eq!(zoo_config.ensemble.unwrap().members.len(), 2);
     assert_eq!(zoo_config.args.doors.zk.zk, Some("0.0.0.0:2181".parse().unwrap()));
     assert_eq!(zoo_config.warnings, [""; 0]);
-    assert!(parse_config("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none"));
+    assert!(
+        parse_config("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none")
+    );
 }
 
 #[test]
 fn members_do_not_authenticate_each_other_by_default() {
-    let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888:observer\n";
+    let text =
+        "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888:observer\n";
     let apply = |flags: config::Args, is_bootstrap| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
         let mut config = flags.or(args.clone()).check(quorate_runtime::detect_topology()).unwrap();
@@ -86,15 +102,22 @@ fn members_do_not_authenticate_each_other_by_default() {
     assert!(config.listen.contains(&(Listener::PEERS, "10.0.0.1:2888".parse().unwrap())));
     assert_eq!((config.members.len(), &config.learners), (2, &vec![NodeId(2)]));
     assert!(config.cluster.is_some());
-    let secret_args = config::Args { peer_secret: Some("/secret".into()), ..config::Args::default() };
+    let secret_args =
+        config::Args { peer_secret: Some("/secret".into()), ..config::Args::default() };
     let (config, warning) = apply(secret_args, false);
-    assert_eq!((config.cluster, warning), (None, None), "an existing directory has its own cluster id");
+    assert_eq!(
+        (config.cluster, warning),
+        (None, None),
+        "an existing directory has its own cluster id"
+    );
 }
 
 #[test]
 fn an_ensemble_keeps_its_certificates() {
-    let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888\nsslQuorum=true\n\
-        secureClientPort=2281\nssl.keyStore.location=/k.pem\nssl.trustStore.location=/ca.pem\nssl.clientAuth=want\n";
+    let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888\n\
+        sslQuorum=true\n\
+        secureClientPort=2281\nssl.keyStore.location=/k.pem\nssl.trustStore.location=/ca.pem\n\
+        ssl.clientAuth=want\n";
     let apply = |text: &str| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
         let mut config = args.clone().check(quorate_runtime::detect_topology()).unwrap();
@@ -108,24 +131,35 @@ fn an_ensemble_keeps_its_certificates() {
     let clients = host_tls.clients.unwrap();
     let peers = host_tls.peers.unwrap();
     assert_eq!((clients.cert, peers.cert), ("/k.pem".into(), "/q.pem".into()));
-    assert_eq!((host_tls.client_auth, peers.ca, warning), (ClientAuth::Optional, Some("/qca.pem".into()), None));
+    assert_eq!(
+        (host_tls.client_auth, peers.ca, warning),
+        (ClientAuth::Optional, Some("/qca.pem".into()), None)
+    );
 }
 
 #[test]
 fn the_secure_port_serves_the_door_with_tls() {
-    let text = "dataDir=/d\nsecureClientPort=2281\nsecureClientPortAddress=127.0.0.1\nssl.clientAuth=want\n\
-        zookeeper.ssl.keyStore.location=/k.pem\nssl.keyStore.type=PEM\nssl.trustStore.location=/ca.pem\n";
+    let text = "dataDir=/d\nsecureClientPort=2281\nsecureClientPortAddress=127.0.0.1\n\
+        ssl.clientAuth=want\n\
+        zookeeper.ssl.keyStore.location=/k.pem\nssl.keyStore.type=PEM\n\
+        ssl.trustStore.location=/ca.pem\n";
     let ZooConfig { args, warnings, .. } = parse_config(text, "1").unwrap();
     assert_eq!(args.doors.zk.zk_tls, Some("127.0.0.1:2281".parse().unwrap()));
-    let [cert, key, ca] = [&args.tls_cert, &args.tls_key, &args.tls_ca].map(|file| file.clone().unwrap());
+    let [cert, key, ca] =
+        [&args.tls_cert, &args.tls_key, &args.tls_ca].map(|file| file.clone().unwrap());
     assert_eq!([cert, key, ca], ["/k.pem", "/k.pem", "/ca.pem"].map(PathBuf::from));
     assert_eq!((args.tls_client_auth, warnings), (Some(ClientAuth::Optional), vec![]));
-    // Without a usable key store, startup must fail. The server must neither serve the secure port without TLS nor silently omit
-    // it.
+    // Without a usable key store, startup must fail. The server must neither serve the secure port
+    // without TLS nor silently omit it.
     let ZooConfig { args, warnings, .. } =
         parse_config("secureClientPort=1\nssl.keyStore.location=/k.jks", "1").unwrap();
     assert!(warnings[0].contains("--tls-cert"), "{warnings:?}");
-    assert!(args.check(quorate_runtime::detect_topology()).unwrap_err().to_string().contains("tls-cert"));
+    assert!(
+        args.check(quorate_runtime::detect_topology())
+            .unwrap_err()
+            .to_string()
+            .contains("tls-cert")
+    );
 }
 
 #[test]

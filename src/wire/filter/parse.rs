@@ -51,7 +51,10 @@ impl Operator {
 impl<T> Expr<T> {
     pub fn try_map<U, E>(self, map_leaf: &mut impl FnMut(T) -> Result<U, E>) -> Result<Expr<U>, E> {
         let mut map_all = |operands: Vec<Expr<T>>| {
-            operands.into_iter().map(|operand| operand.try_map(map_leaf)).collect::<Result<Vec<_>, E>>()
+            operands
+                .into_iter()
+                .map(|operand| operand.try_map(map_leaf))
+                .collect::<Result<Vec<_>, E>>()
         };
         Ok(match self {
             Expr::Or(operands) => Expr::Or(map_all(operands)?),
@@ -76,7 +79,11 @@ pub fn parse(text: &str) -> Result<Expr<Comparison>, Reason> {
     parser.skip_whitespace();
     let expr = parser.parse_or(DEPTH_MAX)?;
     parser.skip_whitespace();
-    if parser.input.position < text.len() { parser.syntax_error("\"and\", \"or\" or the end") } else { Ok(expr) }
+    if parser.input.position < text.len() {
+        parser.syntax_error("\"and\", \"or\" or the end")
+    } else {
+        Ok(expr)
+    }
 }
 
 struct Parser<'a> {
@@ -106,8 +113,8 @@ impl Parser<'_> {
     /// Consumes `words` in order, each surrounded by whitespace. Consumes nothing on a mismatch.
     fn consume_keywords(&mut self, words: &[&str]) -> bool {
         let start = self.input.position;
-        let is_match =
-            words.iter().all(|word| self.skip_whitespace() && self.input.consume(word)) && self.skip_whitespace();
+        let is_match = words.iter().all(|word| self.skip_whitespace() && self.input.consume(word))
+            && self.skip_whitespace();
         if !is_match {
             self.input.position = start;
         }
@@ -152,12 +159,23 @@ impl Parser<'_> {
         let left = self.parse_operand()?;
         let is_negated = self.consume_keywords(&["not", "in"]);
         if is_negated || self.consume_keywords(&["in"]) {
-            let Operand::Path(path) = self.parse_operand()? else { return Err(Reason::Malformed("Invalid selector")) };
-            return Ok(Comparison { path, operator: Operator::In, is_negated, value: left.into_value() });
+            let Operand::Path(path) = self.parse_operand()? else {
+                return Err(Reason::Malformed("Invalid selector"));
+            };
+            return Ok(Comparison {
+                path,
+                operator: Operator::In,
+                is_negated,
+                value: left.into_value(),
+            });
         }
         let Operand::Path(path) = left else { return self.syntax_error("\"in\" or \"not in\"") };
         let (operator, is_negated) = self.parse_operator()?;
-        let value = if operator == Operator::Empty { String::new() } else { self.parse_operand()?.into_value() };
+        let value = if operator == Operator::Empty {
+            String::new()
+        } else {
+            self.parse_operand()?.into_value()
+        };
         Ok(Comparison { path, operator, is_negated, value })
     }
 
@@ -208,7 +226,9 @@ impl Parser<'_> {
         if !rest.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return self.syntax_error("a name");
         }
-        let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '/')).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '/'))
+            .unwrap_or(rest.len());
         self.input.position += end;
         Ok(rest[..end].into())
     }
@@ -236,21 +256,28 @@ impl Parser<'_> {
         let end = rest.find([' ', '\t', '\r', '\n', ')']).unwrap_or(rest.len());
         let digits = rest[..end].strip_prefix('-').unwrap_or(&rest[..end]);
         let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
-        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if !is_number(integer) || !is_number(fraction) || integer.len() > 1 && integer.starts_with('0') {
+        let is_number =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        if !is_number(integer)
+            || !is_number(fraction)
+            || integer.len() > 1 && integer.starts_with('0')
+        {
             return Err(Reason::Malformed("Invalid number literal"));
         }
         self.input.position += end;
         Ok(rest[..end].into())
     }
 
-    /// Parses a string literal. Escapes are processed between double quotes, but not between backquotes.
+    /// Parses a string literal. Escapes are processed between double quotes, but not between
+    /// backquotes.
     fn parse_string(&mut self) -> Result<String, Reason> {
         let rest = self.input.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '`')) else {
             return Err(Reason::Malformed("Invalid index"));
         };
-        let Some(end) = rest[1..].find(quote) else { return Err(Reason::Malformed("Unterminated string literal")) };
+        let Some(end) = rest[1..].find(quote) else {
+            return Err(Reason::Malformed("Unterminated string literal"));
+        };
         let literal = &rest[..end + 2];
         self.input.position += literal.len();
         if quote == '`' {

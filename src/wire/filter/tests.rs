@@ -11,7 +11,10 @@ static ROW_FIELDS: &Fields = &[
     ("TaggedAddresses", FieldType::Map(&FieldType::Struct(ADDRESS_FIELDS))),
     (
         "Checks",
-        FieldType::List(&[("Status", FieldType::Text), ("Definition", FieldType::Struct(&[("TLS", FieldType::Bool)]))]),
+        FieldType::List(&[
+            ("Status", FieldType::Text),
+            ("Definition", FieldType::Struct(&[("TLS", FieldType::Bool)])),
+        ]),
     ),
 ];
 
@@ -48,7 +51,8 @@ fn filters_match_rows_as_in_consul() {
         ("Node matches `^db-[0-9]+$`", true),
         ("b in Node", true),
     ] {
-        let filter = Filter::new(text, ROW_FIELDS).unwrap_or_else(|error| panic!("{text}: {error}"));
+        let filter =
+            Filter::new(text, ROW_FIELDS).unwrap_or_else(|error| panic!("{text}: {error}"));
         assert_eq!(filter.matches(&row), expected, "{text}");
     }
     let empty_row = json!({});

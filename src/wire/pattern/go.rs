@@ -1,6 +1,8 @@
-//! Translates patterns from Go's syntax, which Consul uses, to that of the `regex` crate. Go's syntax differs in two ways:
+//! Translates patterns from Go's syntax, which Consul uses, to that of the `regex` crate. Go's
+//! syntax differs in two ways:
 //!
-//! - Classes such as `\w` match only ASCII. In the `regex` crate they cover Unicode and have hundreds of ranges.
+//! - Classes such as `\w` match only ASCII. In the `regex` crate they cover Unicode and have
+//!   hundreds of ranges.
 //! - Classes do not nest.
 
 use std::iter::Peekable;
@@ -13,8 +15,11 @@ struct Translator<'a> {
 }
 
 pub fn translate(text: &str) -> String {
-    let mut translator =
-        Translator { rest: text.chars().peekable(), out: String::with_capacity(text.len()), is_in_class: false };
+    let mut translator = Translator {
+        rest: text.chars().peekable(),
+        out: String::with_capacity(text.len()),
+        is_in_class: false,
+    };
     while let Some(ch) = translator.rest.next() {
         translator.translate_char(ch);
     }
@@ -44,12 +49,14 @@ impl Translator<'_> {
         }
     }
 
-    /// Whether the `[` just read begins a POSIX class such as `[:alpha:]`. Any other `[` inside a class must be escaped, or the
-    /// `regex` crate would read it as a nested class.
+    /// Whether the `[` just read begins a POSIX class such as `[:alpha:]`. Any other `[` inside a
+    /// class must be escaped, or the `regex` crate would read it as a nested class.
     fn is_at_posix_class(&self) -> bool {
         let lookahead: String = self.rest.clone().take(":^xdigit:]".len()).collect();
         let name = lookahead.strip_prefix(':').and_then(|rest| rest.split_once(":]"));
-        name.is_some_and(|(name, _)| name.trim_start_matches('^').bytes().all(|byte| byte.is_ascii_lowercase()))
+        name.is_some_and(|(name, _)| {
+            name.trim_start_matches('^').bytes().all(|byte| byte.is_ascii_lowercase())
+        })
     }
 
     /// Copies a POSIX class such as `[:alpha:]`.
@@ -108,8 +115,8 @@ mod tests {
         assert!(compile("a\\").is_err() && compile("[a").is_err() && compile("[[:x").is_err());
     }
 
-    /// Regression test: the `regex` crate read `[[^a]b]` as a nested class, and 500 copies of that class took three seconds to
-    /// compile.
+    /// Regression test: the `regex` crate read `[[^a]b]` as a nested class, and 500 copies of that
+    /// class took three seconds to compile.
     #[test]
     fn classes_do_not_nest() {
         assert_eq!(translate("(?i)[[^a]b]"), r"(?i)[\[^a]b]");

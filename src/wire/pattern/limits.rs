@@ -1,20 +1,25 @@
-//! Rejects patterns that are slow to compile. The checks read the syntax tree that is then compiled, so no spelling can hide an
-//! item from them.
+//! Rejects patterns that are slow to compile. The checks read the syntax tree that is then
+//! compiled, so no spelling can hide an item from them.
 
-use regex_syntax::ast::{self, Ast, ClassSetItem, Flag, Flags, FlagsItemKind, RepetitionKind, RepetitionRange};
+use regex_syntax::ast::{
+    self, Ast, ClassSetItem, Flag, Flags, FlagsItemKind, RepetitionKind, RepetitionRange,
+};
 
 use super::PatternError;
 
-/// The maximum of `Checker::size`. Compiling a repetition compiles its content once for each repeat.
+/// The maximum of `Checker::size`. Compiling a repetition compiles its content once for each
+/// repeat.
 const SIZE_MAX: usize = 8 << 10;
 
 /// The maximum of `Checker::wide_item_count`. Each such item can take about 0.1 ms to compile.
 const WIDE_ITEMS_MAX: usize = 16;
 
-/// The maximum of `Checker::class_item_count` in a pattern with a wide item. Each item may be merged with a large class.
+/// The maximum of `Checker::class_item_count` in a pattern with a wide item. Each item may be
+/// merged with a large class.
 const MERGED_ITEMS_MAX: usize = 256;
 
-/// The maximum number of capturing groups. A match needs memory for each pair of a group and a state.
+/// The maximum number of capturing groups. A match needs memory for each pair of a group and a
+/// state.
 const GROUPS_MAX: u32 = 64;
 
 #[derive(Default)]
@@ -23,8 +28,8 @@ struct Checker {
     size: usize,
     /// For each enclosing repetition, how often its content occurs in the whole pattern.
     repeat_counts: Vec<usize>,
-    /// The number of items so far that can make a class cover many characters: Unicode classes and, inside brackets, non-ASCII
-    /// characters and negated classes.
+    /// The number of items so far that can make a class cover many characters: Unicode classes and,
+    /// inside brackets, non-ASCII characters and negated classes.
     wide_item_count: usize,
     /// The number of items inside brackets so far.
     class_item_count: usize,
@@ -39,7 +44,9 @@ pub fn check(syntax_tree: &Ast) -> Result<(), PatternError> {
 fn repeat_count(kind: &RepetitionKind) -> usize {
     use RepetitionRange::{AtLeast, Bounded, Exactly};
     match *kind {
-        RepetitionKind::Range(Exactly(count) | AtLeast(count) | Bounded(_, count)) => count.max(1) as usize,
+        RepetitionKind::Range(Exactly(count) | AtLeast(count) | Bounded(_, count)) => {
+            count.max(1) as usize
+        }
         _ => 1,
     }
 }
@@ -63,8 +70,12 @@ impl Checker {
                 FlagsItemKind::Flag(Flag::CaseInsensitive) => self.has_case_flag = true,
                 FlagsItemKind::Flag(Flag::Unicode) => return Err(PatternError::UnknownFlag('u')),
                 FlagsItemKind::Flag(Flag::CRLF) => return Err(PatternError::UnknownFlag('R')),
-                FlagsItemKind::Flag(Flag::IgnoreWhitespace) => return Err(PatternError::UnknownFlag('x')),
-                FlagsItemKind::Flag(Flag::MultiLine | Flag::DotMatchesNewLine | Flag::SwapGreed) => {}
+                FlagsItemKind::Flag(Flag::IgnoreWhitespace) => {
+                    return Err(PatternError::UnknownFlag('x'));
+                }
+                FlagsItemKind::Flag(
+                    Flag::MultiLine | Flag::DotMatchesNewLine | Flag::SwapGreed,
+                ) => {}
                 FlagsItemKind::Negation => {}
             }
         }
@@ -80,10 +91,13 @@ impl ast::Visitor for Checker {
         self.add_item(matches!(item, Ast::ClassUnicode(_) | Ast::ClassPerl(_)))?;
         match item {
             Ast::Flags(setting) => self.add_flags(&setting.flags),
-            Ast::Group(group) if group.capture_index() > Some(GROUPS_MAX) => Err(PatternError::TooManyGroups),
+            Ast::Group(group) if group.capture_index() > Some(GROUPS_MAX) => {
+                Err(PatternError::TooManyGroups)
+            }
             Ast::Group(group) => group.flags().map_or(Ok(()), |flags| self.add_flags(flags)),
             Ast::Repetition(repetition) => {
-                self.repeat_counts.push(self.occurrences().saturating_mul(repeat_count(&repetition.op.kind)));
+                self.repeat_counts
+                    .push(self.occurrences().saturating_mul(repeat_count(&repetition.op.kind)));
                 Ok(())
             }
             _ => Ok(()),
@@ -110,7 +124,8 @@ impl ast::Visitor for Checker {
     }
 
     fn finish(self) -> Result<(), PatternError> {
-        // Case folding visits every character of a class. For a large class, that takes up to 20 ms.
+        // Case folding visits every character of a class. For a large class, that takes up to 20
+        // ms.
         match self.has_case_flag {
             true if self.wide_item_count > 0 => Err(PatternError::CannotFoldCase),
             false if self.wide_item_count > WIDE_ITEMS_MAX => Err(PatternError::TooManyClasses),
@@ -129,10 +144,19 @@ mod tests {
 
     #[test]
     fn classes_that_are_slow_to_compile_are_rejected() {
-        for text in [r"(?i)[\Wa]", "(?i)[ -\u{ffff}]", r"(?i)[\x{0}-\x{ffff}]", "(?i:[[:^alpha:]a])", r"(?s-i)\pL"] {
+        for text in [
+            r"(?i)[\Wa]",
+            "(?i)[ -\u{ffff}]",
+            r"(?i)[\x{0}-\x{ffff}]",
+            "(?i:[[:^alpha:]a])",
+            r"(?s-i)\pL",
+        ] {
             assert_eq!(compile(text).unwrap_err(), PatternError::CannotFoldCase, "{text}");
         }
-        assert_eq!(compile(&r"\pL".repeat(WIDE_ITEMS_MAX + 1)).unwrap_err(), PatternError::TooManyClasses);
+        assert_eq!(
+            compile(&r"\pL".repeat(WIDE_ITEMS_MAX + 1)).unwrap_err(),
+            PatternError::TooManyClasses
+        );
         assert_eq!(compile("(?x)#[\n[[^a]b]").unwrap_err(), PatternError::UnknownFlag('x'));
     }
 }

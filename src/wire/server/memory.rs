@@ -1,4 +1,5 @@
-//! Measures the memory of a connection. Only the streams that were used since the last measurement are visited.
+//! Measures the memory of a connection. Only the streams that were used since the last measurement
+//! are visited.
 
 use super::{Server, Stream};
 
@@ -29,22 +30,29 @@ impl MemoryMeter {
 }
 
 impl<C> Server<C> {
-    /// Returns the memory usage of this connection. `measure_call` measures the caller's state for one stream. Call this method
-    /// regularly, because nothing else drains the list of dirty streams.
+    /// Returns the memory usage of this connection. `measure_call` measures the caller's state for
+    /// one stream. Call this method regularly, because nothing else drains the list of dirty
+    /// streams.
     pub fn memory_usage(&mut self, measure_call: impl Fn(u32, &C) -> MemoryUsage) -> MemoryUsage {
         while let Some(id) = self.meter.dirty_streams.pop() {
             let Some(index) = self.stream_index(id) else { continue };
             let stream = &mut self.streams[index];
-            let Some(call) = stream.call.as_ref().filter(|_| stream.measured_usage.is_none()) else { continue };
+            let Some(call) = stream.call.as_ref().filter(|_| stream.measured_usage.is_none())
+            else {
+                continue;
+            };
             let mut usage = measure_call(id, call);
-            usage.output += stream.output.capacity() + stream.trailers.as_ref().map_or(0, Vec::capacity);
+            usage.output +=
+                stream.output.capacity() + stream.trailers.as_ref().map_or(0, Vec::capacity);
             stream.measured_usage = Some(usage);
             self.meter.total.input += usage.input;
             self.meter.total.output += usage.output;
         }
-        let header_bytes =
-            self.decoder.memory_bytes() + self.header_block.as_ref().map_or(0, |block| block.bytes.capacity());
-        let input = self.meter.total.input + header_bytes + self.streams.capacity() * size_of::<Stream<C>>();
+        let header_bytes = self.decoder.memory_bytes()
+            + self.header_block.as_ref().map_or(0, |block| block.bytes.capacity());
+        let input = self.meter.total.input
+            + header_bytes
+            + self.streams.capacity() * size_of::<Stream<C>>();
         MemoryUsage { input, ..self.meter.total }
     }
 }

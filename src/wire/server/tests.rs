@@ -46,8 +46,13 @@ fn window_settings(sizes: &[u32]) -> Vec<u8> {
     out
 }
 
-/// Feeds `input` to the server, and returns a description of each event except the final `Incomplete`.
-fn receive(server: &mut Server<u8>, mut input: &[u8], out: &mut Vec<u8>) -> Result<Vec<String>, ConnectionError> {
+/// Feeds `input` to the server, and returns a description of each event except the final
+/// `Incomplete`.
+fn receive(
+    server: &mut Server<u8>,
+    mut input: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Vec<String>, ConnectionError> {
     receive_frames(server, &mut input, out)
 }
 
@@ -106,8 +111,16 @@ fn connected_server() -> (Server<u8>, Vec<u8>) {
 
 #[test]
 fn a_call_is_received_and_answered_however_it_is_split() {
-    let request = [headers_frame(1, "/a", frame::END_HEADERS), data_frame(1, b"hello", frame::END_STREAM)].concat();
-    let input = [PREFACE, &window_settings(&[70_000]), &request, &raw_frame(frame::PING, 0, 0, b"12345678")].concat();
+    let request =
+        [headers_frame(1, "/a", frame::END_HEADERS), data_frame(1, b"hello", frame::END_STREAM)]
+            .concat();
+    let input = [
+        PREFACE,
+        &window_settings(&[70_000]),
+        &request,
+        &raw_frame(frame::PING, 0, 0, b"12345678"),
+    ]
+    .concat();
     for chunk_len in [1, 7, 1000] {
         let mut server = Server::default();
         let mut out = Vec::new();
@@ -120,13 +133,19 @@ fn a_call_is_received_and_answered_however_it_is_split() {
             buffer = rest.to_vec();
         }
         assert_eq!(events, ["window", "request 1 /a false", "data 1 5 true"]);
-        assert!(parse_frames(&out).contains(&(frame::PING, frame::ACK, 0, 8)), "a PING is answered at once");
+        assert!(
+            parse_frames(&out).contains(&(frame::PING, frame::ACK, 0, 8)),
+            "a PING is answered at once"
+        );
         out.clear();
         server.send_headers(1, b"h", &mut out);
         server.send(1, usize::MAX, &mut out, |out| out.extend_from_slice(b"world"));
         server.finish(1, b"t", &mut out);
-        let expected =
-            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, END_FLAGS, 1, 1)];
+        let expected = [
+            (frame::HEADERS, frame::END_HEADERS, 1, 1),
+            (frame::DATA, 0, 1, 5),
+            (frame::HEADERS, END_FLAGS, 1, 1),
+        ];
         assert_eq!(parse_frames(&out), expected);
         assert!(server.call_mut(1).is_none(), "the stream is closed");
     }
@@ -140,7 +159,10 @@ fn output_respects_send_windows_and_buffer_capacity() {
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 100_000, 7));
     server.finish(1, b"t", &mut out);
     let sent_bytes: usize = parse_frames(&out).iter().map(|frame| frame.3).sum();
-    assert_eq!((sent_bytes, server.unsent_bytes(), server.stream_unsent_bytes(1)), (65_535, 34_465, 34_465));
+    assert_eq!(
+        (sent_bytes, server.unsent_bytes(), server.stream_unsent_bytes(1)),
+        (65_535, 34_465, 34_465)
+    );
     assert!(parse_frames(&out).iter().all(|frame| frame.3 <= frame::SIZE_MAX));
     // The first stream has used up the connection's window, so the second stream must wait too.
     out.clear();
@@ -148,14 +170,22 @@ fn output_respects_send_windows_and_buffer_capacity() {
     assert_eq!((out.len(), server.unsent_bytes()), (0, 34_470));
     assert_eq!(receive(&mut server, &window_update(0, 50_000), &mut out).unwrap(), ["window"]);
     assert!(!server.flush(usize::MAX, &mut out));
-    assert_eq!(parse_frames(&out), [(frame::DATA, 0, 3, 5)], "the first stream's own window is still closed");
+    assert_eq!(
+        parse_frames(&out),
+        [(frame::DATA, 0, 3, 5)],
+        "the first stream's own window is still closed"
+    );
     out.clear();
     receive(&mut server, &window_update(1, 50_000), &mut out).unwrap();
     assert!(server.flush(20_000, &mut out), "the capacity limits the output");
     assert!(server.call_mut(1).is_some());
     assert!(!server.flush(usize::MAX, &mut out));
     let last_frame = *parse_frames(&out).last().unwrap();
-    assert_eq!((last_frame.0, last_frame.2, server.unsent_bytes()), (frame::HEADERS, 1, 0), "trailers come last");
+    assert_eq!(
+        (last_frame.0, last_frame.2, server.unsent_bytes()),
+        (frame::HEADERS, 1, 0),
+        "trailers come last"
+    );
     assert!(server.call_mut(1).is_none() && server.call_mut(3).is_some());
 }
 
@@ -167,12 +197,16 @@ fn the_receive_window_is_replenished_as_data_is_consumed() {
     for _ in 0..2000 {
         receive(&mut server, &data, &mut out).unwrap();
     }
-    let update_count =
-        parse_frames(&out).iter().filter(|frame| frame.0 == frame::WINDOW_UPDATE && frame.2 == 0).count();
+    let update_count = parse_frames(&out)
+        .iter()
+        .filter(|frame| frame.0 == frame::WINDOW_UPDATE && frame.2 == 0)
+        .count();
     assert!(update_count >= 20, "a client can send 32 MB without blocking: {update_count}");
-    // The server does not return withheld credit, so a client that keeps sending exceeds its window.
+    // The server does not return withheld credit, so a client that keeps sending exceeds its
+    // window.
     server.withhold_credit(15 << 20);
-    let failure = (0..2000).find_map(|index| Some((index, receive(&mut server, &data, &mut out).err()?.code)));
+    let failure = (0..2000)
+        .find_map(|index| Some((index, receive(&mut server, &data, &mut out).err()?.code)));
     let (index, code) = failure.expect("the client exceeds its window");
     assert!(index < 1100 && code == error::FLOW_CONTROL_ERROR, "{index}");
 }
@@ -191,7 +225,10 @@ fn continuations_are_joined_and_protocol_errors_close_the_connection() {
 
     for (bad_input, code) in [
         (raw_frame(frame::PING, 0, 0, &[0; 4]), error::FRAME_SIZE_ERROR),
-        ([raw_frame(frame::HEADERS, 0, 5, &[0x83]), data_frame(1, b"", 0)].concat(), error::PROTOCOL_ERROR),
+        (
+            [raw_frame(frame::HEADERS, 0, 5, &[0x83]), data_frame(1, b"", 0)].concat(),
+            error::PROTOCOL_ERROR,
+        ),
         (headers_frame(2, "/even", END_FLAGS), error::PROTOCOL_ERROR),
         (data_frame(9, b"unopened", 0), error::PROTOCOL_ERROR),
         (window_update(0, WINDOW_MAX), error::FLOW_CONTROL_ERROR),
@@ -221,10 +258,11 @@ fn padding_is_removed_from_data_and_must_fit_into_the_frame() {
         let (mut server, mut out) = connected_server();
         receive(&mut server, &headers_frame(1, "/a", frame::END_HEADERS), &mut out).unwrap();
         let input = data_frame(1, body, frame::PADDED);
-        let data = server.next_event::<PathHeader>(&mut &input[..], &mut out).map(|event| match event {
-            Event::Data { bytes, .. } => bytes,
-            other => panic!("{other:?}"),
-        });
+        let data =
+            server.next_event::<PathHeader>(&mut &input[..], &mut out).map(|event| match event {
+                Event::Data { bytes, .. } => bytes,
+                other => panic!("{other:?}"),
+            });
         assert_eq!(data.map_err(|error| error.code), expected, "{body:?}");
         assert_eq!(server.pending_credit, body.len() as i64, "flow control counts the padding");
     }
@@ -238,16 +276,22 @@ fn resetting_a_stream_drops_its_pending_output() {
     assert_eq!(server.unsent_bytes(), 90);
     assert_eq!(receive(&mut server, &reset_frame(1), &mut out).unwrap(), ["reset 1"]);
     assert_eq!((server.unsent_bytes(), server.flush(1000, &mut out)), (0, false));
-    assert_eq!(receive(&mut server, &data_frame(1, b"late", 0), &mut out).unwrap(), Vec::<String>::new());
+    assert_eq!(
+        receive(&mut server, &data_frame(1, b"late", 0), &mut out).unwrap(),
+        Vec::<String>::new()
+    );
 }
 
-/// Regression test: each reset used to shift all later streams, so a buffer full of resets blocked the edge for 0.1 s.
+/// Regression test: each reset used to shift all later streams, so a buffer full of resets blocked
+/// the edge for 0.1 s.
 #[test]
 fn thousands_of_streams_are_reset_as_fast_as_one() {
     let mut server = Server::<[u64; 40]>::default();
     let start = std::time::Instant::now();
     for round in 0..20u32 {
-        let ids: Vec<u32> = (0..STREAMS_MAX as u32).map(|index| 1 + 2 * (round * STREAMS_MAX as u32 + index)).collect();
+        let ids: Vec<u32> = (0..STREAMS_MAX as u32)
+            .map(|index| 1 + 2 * (round * STREAMS_MAX as u32 + index))
+            .collect();
         ids.iter().for_each(|id| server.open(*id, false, [7; 40]));
         assert_eq!(server.calls_mut().count(), STREAMS_MAX);
         assert!(ids.iter().all(|id| server.close(*id).is_some() && server.close(*id).is_none()));
@@ -274,7 +318,8 @@ fn long_data_is_split_in_place() {
     }
 }
 
-/// Regression test: each setting used to visit every stream, so 500 KB of settings blocked all other clients for seconds.
+/// Regression test: each setting used to visit every stream, so 500 KB of settings blocked all
+/// other clients for seconds.
 #[test]
 fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
     let (mut server, mut out) = connected_server();
@@ -303,11 +348,12 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
     ] {
         let (mut server, mut out) = connected_server();
         receive(&mut server, &requests, &mut out).unwrap();
-        let code = receive(&mut server, &window_settings(values), &mut out).map_err(|error| error.code);
+        let code =
+            receive(&mut server, &window_settings(values), &mut out).map_err(|error| error.code);
         assert_eq!(code.err(), (!is_valid).then_some(error::FLOW_CONTROL_ERROR), "{values:?}");
     }
-    // A closed stream leaves `window_delta_max` too high, so the server must scan the streams to rule out an overflow. A client
-    // that causes too many scans is disconnected.
+    // A closed stream leaves `window_delta_max` too high, so the server must scan the streams to
+    // rule out an overflow. A client that causes too many scans is disconnected.
     let (mut server, mut out) = connected_server();
     let failure = (0..).find_map(|index| {
         let id = 1 + 2 * index;

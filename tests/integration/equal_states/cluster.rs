@@ -11,7 +11,9 @@ use quorate_calls::{Dictionary, RandomClient};
 use serde_json::json;
 use testkit::digests::{assert_equal_digests, assert_equal_states, trailer};
 use testkit::zk::ZkClient;
-use testkit::{Node, Server, TIMEOUT, TempDir, env_or, http, quorate, run, run_ok, temp_dir, wait_for};
+use testkit::{
+    Node, Server, TIMEOUT, TempDir, env_or, http, quorate, run, run_ok, temp_dir, wait_for,
+};
 
 pub const ALL_NODES: [usize; 3] = [1, 2, 3];
 
@@ -33,7 +35,10 @@ impl TestCluster {
         for member in &mut members {
             member.listen("zk").listen("consul");
             member.set("cluster", &cluster_id).set("peer-secret", "secret").set("disk", "200M");
-            member.set("admin-viewers", "anybody").set("admin-operators", "anybody").set("admin-readers", "anybody");
+            member
+                .set("admin-viewers", "anybody")
+                .set("admin-operators", "anybody")
+                .set("admin-readers", "anybody");
         }
         TestCluster { name: name.into(), members, dir, rng: Rng::new(env_or("QUORATE_SEED", 1)) }
     }
@@ -42,17 +47,23 @@ impl TestCluster {
         &mut self.members[id - 1]
     }
 
-    /// Creates each member's data directory by running `quorate` with `args` once per member, and then starts the members.
+    /// Creates each member's data directory by running `quorate` with `args` once per member, and
+    /// then starts the members.
     pub fn bootstrap(&mut self, args: &[&str]) {
         for member in &self.members {
             run_ok(&mut member.command(args));
         }
-        // If the command has created initial snapshots, compare them now. Members with different snapshots would never become
-        // ready, and the test would fail with an unhelpful timeout.
+        // If the command has created initial snapshots, compare them now. Members with different
+        // snapshots would never become ready, and the test would fail with an unhelpful timeout.
         if args != ["format"] {
-            let files = self.members.iter().flat_map(|member| fs::read_dir(&member.data).unwrap().flatten());
-            let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));
-            let snapshots: Vec<_> = files.map(|file| (file.path(), trailer(&file.path()).unwrap())).collect();
+            let files = self
+                .members
+                .iter()
+                .flat_map(|member| fs::read_dir(&member.data).unwrap().flatten());
+            let files =
+                files.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));
+            let snapshots: Vec<_> =
+                files.map(|file| (file.path(), trailer(&file.path()).unwrap())).collect();
             assert_equal_digests(&snapshots, &self.name);
         }
         self.start(&ALL_NODES);
@@ -67,8 +78,8 @@ impl TestCluster {
         ids.iter().for_each(|id| self.member(*id).kill());
     }
 
-    /// Formats the data directory of node `id`, starts the node, and adds it to the cluster as a learner. Node 1 must be a
-    /// member.
+    /// Formats the data directory of node `id`, starts the node, and adds it to the cluster as a
+    /// learner. Node 1 must be a member.
     pub fn join(&mut self, id: usize) {
         let cluster_id = self.member(1).status()["cluster"].as_str().unwrap().to_owned();
         run_ok(&mut self.member(id).set("cluster", cluster_id).command(&["format", "--join"]));
@@ -79,17 +90,23 @@ impl TestCluster {
     }
 
     pub fn change_members(&mut self, args: &[&str]) {
-        let admin_addresses: Vec<String> = self.members.iter().map(|member| member.admin_address()).collect();
+        let admin_addresses: Vec<String> =
+            self.members.iter().map(|member| member.admin_address()).collect();
         let args = [&["member"], args, &["--admin", &admin_addresses.join(",")]].concat().join(" ");
-        self.retry(&args, || run(quorate(&[]).args(args.split(' '))).status.success().then_some(()));
+        self.retry(&args, || {
+            run(quorate(&[]).args(args.split(' '))).status.success().then_some(())
+        });
     }
 
     pub fn has_fetched_a_snapshot(&mut self, id: usize) -> bool {
         let metrics = self.member(id).metrics();
-        metrics.lines().any(|line| line.starts_with("quorate_state_transfers_total") && !line.ends_with(" 0"))
+        metrics
+            .lines()
+            .any(|line| line.starts_with("quorate_state_transfers_total") && !line.ends_with(" 0"))
     }
 
-    /// Calls `attempt` until it returns `Some`. Panics immediately if a member has exited unexpectedly.
+    /// Calls `attempt` until it returns `Some`. Panics immediately if a member has exited
+    /// unexpectedly.
     fn retry<T>(&mut self, description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         wait_for(&format!("{description} after {}", self.name), || {
             self.members.iter_mut().try_for_each(Server::check).expect(&self.name);
@@ -100,15 +117,22 @@ impl TestCluster {
     /// Sends a request to a Consul port until it succeeds. Returns the body of the response.
     pub fn consul(&mut self, id: usize, call: &str, body: &[u8]) -> Vec<u8> {
         let address = self.member(id).address("consul");
-        self.retry(call, || http::request(address, None, call, "Host: localhost\r\n", body)?.ok()).body
+        self.retry(call, || http::request(address, None, call, "Host: localhost\r\n", body)?.ok())
+            .body
     }
 
-    /// Writes to the Consul catalog, the ZooKeeper tree and the key-value store through the member `id`.
+    /// Writes to the Consul catalog, the ZooKeeper tree and the key-value store through the member
+    /// `id`.
     pub fn write(&mut self, id: usize) {
         let name = format!("n{}", self.rng.next_u64());
-        let service = json!({ "Node": name, "Address": "192.0.2.1", "Service": { "Service": "web" } });
+        let service =
+            json!({ "Node": name, "Address": "192.0.2.1", "Service": { "Service": "web" } });
         self.consul(id, "PUT /v1/catalog/register", service.to_string().as_bytes());
-        self.consul(id, "PUT /v1/session/create", json!({ "Node": name, "NodeChecks": [] }).to_string().as_bytes());
+        self.consul(
+            id,
+            "PUT /v1/session/create",
+            json!({ "Node": name, "NodeChecks": [] }).to_string().as_bytes(),
+        );
         self.consul(id, &format!("PUT /v1/kv/{name}"), b"value");
         let [zk, native] = ["zk", "native"].map(|listener| self.member(id).address(listener));
         let mut rng = self.rng.fork();

@@ -61,7 +61,9 @@ fn an_observer_names_no_candidate_that_never_led() {
 
     // After the failover, the observer reads this deletion from the history, in several parts.
     proxy.freeze();
-    client.delete_range(Delete { key: b"chief/".to_vec(), end: b"chief/2999".to_vec(), flags: 0 }).unwrap();
+    client
+        .delete_range(Delete { key: b"chief/".to_vec(), end: b"chief/2999".to_vec(), flags: 0 })
+        .unwrap();
     assert_eq!(next_value(&mut observer).unwrap(), "2999");
 }
 
@@ -69,7 +71,10 @@ fn an_observer_names_no_candidate_that_never_led() {
 fn a_delayed_proclamation_does_not_replace_a_later_one() {
     let node = SingleNode::start();
     let proxy = FreezingProxy::start(node.address());
-    let election = Client::connect(config_of([proxy.address, node.address()])).unwrap().election(b"chief").unwrap();
+    let election = Client::connect(config_of([proxy.address, node.address()]))
+        .unwrap()
+        .election(b"chief")
+        .unwrap();
     let mut leadership = election.campaign(b"first", LONG_TTL).unwrap();
 
     proxy.freeze_before(b"delayed");
@@ -99,9 +104,11 @@ fn clients_of_etcd_take_part_in_an_election() {
     assert_eq!(LeaderResponse::decode(&response[..]).unwrap().kv.unwrap().value, b"native");
 
     let (lease, _) = client.grant(Grant { lease: 0, ttl_s: LONG_TTL.as_secs() }).unwrap();
-    let request = CampaignRequest { name: b"chief".to_vec(), lease, value: b"etcd".to_vec() }.encode_to_vec();
+    let request =
+        CampaignRequest { name: b"chief".to_vec(), lease, value: b"etcd".to_vec() }.encode_to_vec();
     std::thread::scope(|threads| {
-        let candidate = threads.spawn(|| etcd.call("/v3electionpb.Election/Campaign", &request).unwrap());
+        let candidate =
+            threads.spawn(|| etcd.call("/v3electionpb.Election/Campaign", &request).unwrap());
         node.await_contenders("chief", 2);
         assert!(!candidate.is_finished());
         leadership.resign().unwrap();

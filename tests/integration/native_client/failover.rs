@@ -1,4 +1,5 @@
-//! The client leaves a server that has vanished or has lost its peers, and its watches resume without a gap.
+//! The client leaves a server that has vanished or has lost its peers, and its watches resume
+//! without a gap.
 
 use std::time::{Duration, Instant};
 
@@ -7,15 +8,18 @@ use quorate_client::{AsyncClient, Client, Config, Error, HistoryQuery, Pipe, Ses
 use testkit::freezing_proxy::FreezingProxy;
 use testkit::lan::Lan;
 use testkit::node::leader_of;
-use testkit::{Cluster, Node, Server, Signal, TIMEOUT, put_op, signal, temp_dir, wait_for, wait_for_ok};
+use testkit::{
+    Cluster, Node, Server, Signal, TIMEOUT, put_op, signal, temp_dir, wait_for, wait_for_ok,
+};
 
 use super::{SingleNode, config_of, watch_of};
 
 /// The time within which the client must serve again, on an idle machine.
 const FAILOVER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Lets `fail` disable the node `victim` while four clients use it: a reader and a watcher, each blocking and async. Returns the
-/// time until all of them are served again. Checks that the watchers miss no write.
+/// Lets `fail` disable the node `victim` while four clients use it: a reader and a watcher, each
+/// blocking and async. Returns the time until all of them are served again. Checks that the
+/// watchers miss no write.
 fn measure_failover(nodes: &[Node], victim: u64, fail: impl FnOnce()) -> Duration {
     let mut nodes = nodes.to_vec();
     nodes.sort_by_key(|node| node.id != victim);
@@ -28,7 +32,8 @@ fn measure_failover(nodes: &[Node], victim: u64, fail: impl FnOnce()) -> Duratio
     let query = HistoryQuery { revision: first_revision, ..watch_of(b"k") };
 
     let [mut reader, mut watcher] = [(); 2].map(|()| Client::connect(config.clone()).unwrap());
-    let [async_reader, async_watcher] = [(); 2].map(|()| block_on(AsyncClient::connect(config.clone())).unwrap());
+    let [async_reader, async_watcher] =
+        [(); 2].map(|()| block_on(AsyncClient::connect(config.clone())).unwrap());
     let watch = watcher.watch(query.clone()).unwrap();
     let mut async_watch = block_on(async_watcher.watch(query)).unwrap();
     assert_eq!(watcher.next_changes(watch, TIMEOUT).unwrap().unwrap().revision, first_revision);
@@ -44,7 +49,11 @@ fn measure_failover(nodes: &[Node], victim: u64, fail: impl FnOnce()) -> Duratio
         threads.spawn(|| {
             for revision in expected_revisions.clone() {
                 assert_eq!(
-                    watcher.next_changes(watch, TIMEOUT).unwrap().expect("the watch is silent").revision,
+                    watcher
+                        .next_changes(watch, TIMEOUT)
+                        .unwrap()
+                        .expect("the watch is silent")
+                        .revision,
                     revision
                 );
             }
@@ -75,7 +84,8 @@ fn reads_and_watches_leave_a_paused_server() {
 fn reads_and_watches_leave_a_server_without_peers() {
     let dir = temp_dir();
     let mut servers = Server::cluster(&dir, 3);
-    let proxies: Vec<_> = servers.iter().map(|server| FreezingProxy::start(server.address("peer"))).collect();
+    let proxies: Vec<_> =
+        servers.iter().map(|server| FreezingProxy::start(server.address("peer"))).collect();
     Server::set_members(&mut servers, |server| proxies[server.id as usize - 1].address);
     servers.iter_mut().for_each(Server::spawn);
     servers.iter_mut().for_each(Server::await_ready);
@@ -122,7 +132,8 @@ fn failover_takes_at_most_two_seconds() {
         time
     };
     let unplug = |victim| lan.unplug(victim);
-    let isolate = |victim| (1..=3).filter(|id| *id != victim).for_each(|other| lan.partition(victim, other));
+    let isolate =
+        |victim| (1..=3).filter(|id| *id != victim).for_each(|other| lan.partition(victim, other));
     check("an unplugged follower", &|| measure(lan.leader() % 3 + 1, &unplug));
     check("an unplugged leader", &|| measure(lan.leader(), &unplug));
     check("a follower without peers", &|| measure(lan.leader() % 3 + 1, &isolate));
@@ -133,12 +144,14 @@ fn failover_takes_at_most_two_seconds() {
 fn a_silent_server_delays_neither_a_new_client_nor_a_full_pipeline() {
     let node = SingleNode::start();
     let proxy = FreezingProxy::start(node.address());
-    let config = Config { connect_timeout: TIMEOUT * 10, ..config_of([proxy.address, node.address()]) };
+    let config =
+        Config { connect_timeout: TIMEOUT * 10, ..config_of([proxy.address, node.address()]) };
     let mut pipe = Pipe::connect(config.clone().exactly_once(Session::default())).unwrap();
     proxy.freeze();
 
     // These writes exceed the buffers of the sockets.
-    let requests: Vec<_> = (0..24).map(|_| pipe.start_write(&[put_op("k", vec![0; 900_000])]).unwrap()).collect();
+    let requests: Vec<_> =
+        (0..24).map(|_| pipe.start_write(&[put_op("k", vec![0; 900_000])]).unwrap()).collect();
     requests.into_iter().for_each(|request| drop(pipe.finish(request).unwrap()));
 
     assert_eq!(Client::connect(config).unwrap().get(b"k").unwrap().unwrap().version, 24);
@@ -157,7 +170,8 @@ fn a_quiet_watch_resumes_after_a_compaction() {
     writer.put(b"other", b"").unwrap();
     let revision = writer.put(b"other", b"").unwrap();
     writer.compact(revision).unwrap();
-    // In each round, the client sends a ping and then receives the watch's progress before the result of the read.
+    // In each round, the client sends a ping and then receives the watch's progress before the
+    // result of the read.
     for _ in 0..3 {
         assert_eq!(watcher.next_changes(watch, Duration::from_millis(600)), Ok(None));
         watcher.totals().unwrap();
@@ -174,7 +188,8 @@ fn a_watch_reports_changes_that_it_has_lost_to_a_compaction() {
     let [first_proxy, second_proxy] = [(); 2].map(|()| FreezingProxy::start(node.address()));
     second_proxy.freeze();
     let mut writer = node.client();
-    let mut watcher = Client::connect(config_of([first_proxy.address, second_proxy.address])).unwrap();
+    let mut watcher =
+        Client::connect(config_of([first_proxy.address, second_proxy.address])).unwrap();
     let watch = watcher.watch(watch_of(b"k")).unwrap();
 
     first_proxy.freeze();

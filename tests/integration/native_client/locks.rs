@@ -24,7 +24,8 @@ fn is_free(client: &mut Client, name: &[u8]) -> bool {
 fn a_holder_reports_its_loss_before_its_lease_expires() {
     let node = SingleNode::start();
     let proxy = FreezingProxy::start(node.address());
-    let lock = Client::connect(config_of([proxy.address])).unwrap().lock(b"job", SHORT_TTL).unwrap();
+    let lock =
+        Client::connect(config_of([proxy.address])).unwrap().lock(b"job", SHORT_TTL).unwrap();
     assert_eq!(lock.lost(SHORT_TTL + Duration::from_secs(1)), None, "the lease renews itself");
 
     // The server gets one more renewal, but the client does not learn that.
@@ -48,7 +49,8 @@ fn a_holder_reports_its_loss_before_its_lease_expires() {
 fn a_late_acknowledgement_counts_from_its_request() {
     let node = SingleNode::start();
     let proxy = FreezingProxy::start(node.address());
-    let lease = Client::connect(config_of([proxy.address])).unwrap().keep_lease(SHORT_TTL * 2).unwrap();
+    let lease =
+        Client::connect(config_of([proxy.address])).unwrap().keep_lease(SHORT_TTL * 2).unwrap();
 
     proxy.freeze_after(&lease.id().to_le_bytes());
     wait_until("a renewal is sent", || proxy.is_frozen());
@@ -66,7 +68,8 @@ fn a_holder_learns_of_a_revocation_and_is_fenced() {
     let mut client = node.client();
     for deletes_key in [false, true] {
         let lock = client.lock(b"job", LONG_TTL).unwrap();
-        let fenced_txn = Txn { nodes: vec![Node { compares: vec![lock.fence()], ..Node::default() }] };
+        let fenced_txn =
+            Txn { nodes: vec![Node { compares: vec![lock.fence()], ..Node::default() }] };
         assert!(client.txn(fenced_txn.clone()).unwrap().0);
 
         match deletes_key {
@@ -89,12 +92,14 @@ fn delayed_writes_of_an_acquisition_do_no_harm() {
     let mut other_client = node.client();
     let connect = |proxy: &FreezingProxy| {
         let mut client = Client::connect(config_of([proxy.address, node.address()])).unwrap();
-        client.keep_lease(LONG_TTL).unwrap().revoke().unwrap(); // This opens the connection for locks.
+        // This opens the connection for locks.
+        client.keep_lease(LONG_TTL).unwrap().revoke().unwrap();
         client
     };
     let deliver = |proxy: &FreezingProxy| {
         proxy.thaw();
-        // A delayed write that has no effect leaves no trace, so the test can only give it some time.
+        // A delayed write that has no effect leaves no trace, so the test can only give it some
+        // time.
         std::thread::sleep(Duration::from_millis(300));
         node.client().put(b"barrier", b"").unwrap();
     };
@@ -132,7 +137,9 @@ fn a_contender_that_gives_up_leaves_the_queue() {
     let holder = block_on(client.lock(b"job", LONG_TTL)).unwrap();
 
     // The lock is not reentrant.
-    assert!(block_on(client.try_lock(b"job", LONG_TTL, Duration::from_millis(50))).unwrap().is_none());
+    assert!(
+        block_on(client.try_lock(b"job", LONG_TTL, Duration::from_millis(50))).unwrap().is_none()
+    );
 
     // Drop the future after each possible number of responses.
     for poll_count in 1..12 {
@@ -181,9 +188,11 @@ fn locks_work_among_deleted_keys_and_compactions() {
     let mut client = node.client();
     // Deleted keys surround the contenders' keys, so a scan has several pages.
     let keys: Vec<String> = (0..6000).map(|n| format!("job/{:x}-{n}", n % 16)).collect();
-    let delete_op = |key: &String| Op::Delete(Delete { key: key.clone().into(), ..Delete::default() });
+    let delete_op =
+        |key: &String| Op::Delete(Delete { key: key.clone().into(), ..Delete::default() });
     for keys in keys.chunks(500) {
-        let ops: Vec<Op> = keys.iter().flat_map(|key| [put_op(key.clone(), ""), delete_op(key)]).collect();
+        let ops: Vec<Op> =
+            keys.iter().flat_map(|key| [put_op(key.clone(), ""), delete_op(key)]).collect();
         client.batch(&ops).unwrap();
     }
 
@@ -237,7 +246,8 @@ fn a_lock_survives_the_failure_of_its_server() {
     let leader = cluster.leader();
     let mut nodes = cluster.nodes();
     nodes.sort_by_key(|node| node.id != leader);
-    let mut client = Client::connect(config_of(nodes.iter().map(|node| node.address("native")))).unwrap();
+    let mut client =
+        Client::connect(config_of(nodes.iter().map(|node| node.address("native")))).unwrap();
     let lock = client.lock(b"job", Duration::from_secs(16)).unwrap();
 
     signal(nodes[0].pid, Signal::STOP);
@@ -248,7 +258,9 @@ fn a_lock_survives_the_failure_of_its_server() {
     });
 
     lock.release().unwrap();
-    assert!(wait_for_ok("a free lock", || client.try_lock(b"job", LONG_TTL, Duration::ZERO)).is_some());
+    assert!(
+        wait_for_ok("a free lock", || client.try_lock(b"job", LONG_TTL, Duration::ZERO)).is_some()
+    );
 }
 
 #[test]
@@ -260,7 +272,9 @@ fn native_locks_and_those_of_etcd_exclude_each_other() {
     let request = LockRequest { name: b"job".to_vec(), lease }.encode_to_vec();
 
     let holder = client.lock(b"job", LONG_TTL).unwrap();
-    client.put_with(Put { key: b"attached".to_vec(), lease: holder.lease().id(), ..Put::default() }).unwrap();
+    client
+        .put_with(Put { key: b"attached".to_vec(), lease: holder.lease().id(), ..Put::default() })
+        .unwrap();
     let response = std::thread::scope(|threads| {
         let waiter = threads.spawn(|| etcd.call(rpc::LOCK.path, &request).unwrap());
         node.await_contenders("job", 2);

@@ -1,4 +1,5 @@
-//! Tests of periodic backups, which must continue when a member dies, and of point-in-time recovery.
+//! Tests of periodic backups, which must continue when a member dies, and of point-in-time
+//! recovery.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -18,7 +19,8 @@ use super::*;
 /// The backup files in `folder`, oldest first.
 fn backup_files(folder: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|file| file.path());
-    let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|end| end == "snapshot")).collect();
+    let mut files: Vec<_> =
+        files.filter(|file| file.extension().is_some_and(|end| end == "snapshot")).collect();
     files.sort();
     files
 }
@@ -31,27 +33,36 @@ fn backups_fail_over_to_another_member() {
     let queried_id = cluster.follower();
     let admin = cluster.node(queried_id).admin_address();
     let flags = ["--interval", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
-    let _saver = Process::spawn(testkit::quorate(&["snapshot", "save"]).args(flags).stdout(Stdio::null()));
+    let _saver =
+        Process::spawn(testkit::quorate(&["snapshot", "save"]).args(flags).stdout(Stdio::null()));
 
     cluster.set_step("waiting for the first backups");
     let first_backup = wait_for("a backup", || backup_files(&folder).first().cloned());
-    let await_newer_than =
-        |old: &PathBuf| wait_for("a newer backup", || backup_files(&folder).pop().filter(|last| last > old));
+    let await_newer_than = |old: &PathBuf| {
+        wait_for("a newer backup", || backup_files(&folder).pop().filter(|last| last > old))
+    };
     let backup_before_kill = await_newer_than(&first_backup);
     cluster.set_step(format!("killing node {queried_id}, which serves the backups"));
     cluster.kill(&[queried_id]);
     let backup_after_kill = await_newer_than(&await_newer_than(&backup_before_kill));
     assert!(run_ok(&["snapshot", "verify", path_str(&backup_after_kill)]).contains("intact"));
-    wait_until("old backups are removed", || backup_files(&folder).len() <= 2 && !first_backup.exists());
+    wait_until("old backups are removed", || {
+        backup_files(&folder).len() <= 2 && !first_backup.exists()
+    });
 
     cluster.set_step("piping a backup to a command");
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
     let leader_admin = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin_address();
-    let output =
-        retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &leader_admin], "quorate-");
+    let output = retry_until_output(
+        &["snapshot", "save", "--to-command", &command, "--admin", &leader_admin],
+        "quorate-",
+    );
     assert!(run_ok(&["snapshot", "verify", path_str(&copy)]).contains("intact"), "{output}");
-    await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &leader_admin], &["exit status: 5"]);
+    await_failure(
+        &["snapshot", "save", "--to-command", "exit 5", "--admin", &leader_admin],
+        &["exit status: 5"],
+    );
 }
 
 #[test]
@@ -64,7 +75,8 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     let snapshot = cluster.dir.join("saved");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
     put("between");
-    let now_ms = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
+    let now_ms =
+        || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
     let cutoff_ms = now_ms();
     // Wait, so that the next batch gets a later timestamp.
     wait_until("the clock advances", || now_ms() > cutoff_ms + 1);
@@ -77,27 +89,37 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     let log = cluster.node(leader).data;
     let replay_args = |until: &str, to: &Path| {
         let [snapshot, log, to] = [&snapshot, &log, to].map(path_str);
-        ["snapshot", "replay", snapshot, "--log", log, "--until", until, "--to", to].map(str::to_owned)
+        ["snapshot", "replay", snapshot, "--log", log, "--until", until, "--to", to]
+            .map(str::to_owned)
     };
-    let [earlier_snapshot, later_snapshot] = ["earlier", "later"].map(|name| cluster.dir.join(name));
+    let [earlier_snapshot, later_snapshot] =
+        ["earlier", "later"].map(|name| cluster.dir.join(name));
     run_ok(&replay_args(&date::format(cutoff_ms), &earlier_snapshot));
     run_ok(&replay_args(&commit_index.to_string(), &later_snapshot));
-    assert!(run_failing(&replay_args(&date::format(cutoff_ms), &earlier_snapshot)).contains("exists"));
+    assert!(
+        run_failing(&replay_args(&date::format(cutoff_ms), &earlier_snapshot)).contains("exists")
+    );
     let unused_path = cluster.dir.join("nowhere");
-    assert!(run_failing(&replay_args("1", &unused_path)).contains("the snapshot is later than batch 1"));
+    assert!(
+        run_failing(&replay_args("1", &unused_path)).contains("the snapshot is later than batch 1")
+    );
     assert!(run_failing(&replay_args("999999", &unused_path)).contains("its log ends with batch"));
-    assert!(run_failing(&replay_args("yesterday", &unused_path)).contains("neither a batch's number"));
+    assert!(
+        run_failing(&replay_args("yesterday", &unused_path)).contains("neither a batch's number")
+    );
 
-    for (file, keys) in
-        [(&earlier_snapshot, ["before", "between"].as_slice()), (&later_snapshot, &["before", "between", "after"])]
-    {
+    for (file, keys) in [
+        (&earlier_snapshot, ["before", "between"].as_slice()),
+        (&later_snapshot, &["before", "between", "after"]),
+    ] {
         cluster.set_step(format!("restoring {}", file.display()));
         let mut server = Server::new(&file.with_extension("data"));
         testkit::run_ok(&mut server.command(&["snapshot", "restore", path_str(file)]));
         server.start();
         let mut client = server.client();
         let has_key = |key: &&str| client.get(key.as_bytes()).unwrap().is_some();
-        let present_keys: Vec<&str> = ["before", "between", "after"].into_iter().filter(has_key).collect();
+        let present_keys: Vec<&str> =
+            ["before", "between", "after"].into_iter().filter(has_key).collect();
         assert_eq!(present_keys, keys);
     }
 }
@@ -130,7 +152,8 @@ fn a_url_is_not_taken_for_a_local_path() {
 /// Returns the backup of an empty cluster at this feature level.
 fn backup_at_level(level: u16) -> Vec<u8> {
     let mut machine = Machine::new();
-    let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+    let envelope =
+        Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
     let command = Command { envelope, payload: &level.to_le_bytes() };
     _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::new(false)).unwrap();
 
@@ -147,7 +170,8 @@ fn backup_at_level(level: u16) -> Vec<u8> {
 
     let mut disk = TestDisk::default();
     let file = File::Snapshot(base.index);
-    quorate_journal::snapshot::write(&mut disk, ClusterId(1), file, chunks.into_iter(), base).unwrap();
+    quorate_journal::snapshot::write(&mut disk, ClusterId(1), file, chunks.into_iter(), base)
+        .unwrap();
     let (_, length) = disk.files().unwrap()[0];
     let mut bytes = vec![0; length as usize];
     disk.read(file, 0, &mut bytes).unwrap();

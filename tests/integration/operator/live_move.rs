@@ -16,15 +16,17 @@ fn add_role(etcd: &mut EtcdClient, name: &str) {
     etcd.call(rpc::ROLE_ADD.path, &AuthNameRequest { name: name.into() }.encode_to_vec()).unwrap();
 }
 
-/// A leader takes the seal lock before its log records the switch, and releases the lock after the log records the end. A crash
-/// at either point leaves only the lock's role.
+/// A leader takes the seal lock before its log records the switch, and releases the lock after the
+/// log records the end. A crash at either point leaves only the lock's role.
 #[test]
 fn a_seal_lock_that_a_crash_has_left_is_released() {
     let dir = temp_dir();
     let mut source = Server::new(&dir.join("source"));
     source.listen("etcd").start();
     let mut target = Server::new(&dir.join("target"));
-    target.set("cluster", CLUSTER_ID).set("move-servers", format!("http://{}", source.address("etcd")));
+    target
+        .set("cluster", CLUSTER_ID)
+        .set("move-servers", format!("http://{}", source.address("etcd")));
     target.set("move-from", "etcd").listen("etcd").start();
     retry_until_output(&["move", "start", "--admin", &target.admin_address()], "");
 
@@ -38,7 +40,10 @@ fn a_seal_lock_that_a_crash_has_left_is_released() {
     wait_until("the lock is released", || !has_role(&mut etcd, &own_lock));
 
     add_role(&mut etcd, &own_lock);
-    retry_until_output(&["move", "finish", "--detach", "--yes", "--admin", &target.admin_address()], "");
+    retry_until_output(
+        &["move", "finish", "--detach", "--yes", "--admin", &target.admin_address()],
+        "",
+    );
     assert!(!has_role(&mut etcd, &own_lock));
     assert!(has_role(&mut etcd, foreign_lock));
 }

@@ -10,7 +10,8 @@ fn bytes_after_close_notify_do_not_hang_a_listener() {
     node.spawn();
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
     for listener in ["native", "admin"] {
-        let (mut session, mut stream) = handshake(node.address(listener), &authority.client_config(Some(&credentials)));
+        let (mut session, mut stream) =
+            handshake(node.address(listener), &authority.client_config(Some(&credentials)));
         session.send_close_notify();
         let mut bytes = Vec::new();
         session.write_tls(&mut bytes).unwrap();

@@ -12,7 +12,8 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     let native = node.address("native");
     let admin = node.address("admin");
     let config = authority.client_config(Some(&credentials));
-    // A TLS record with the start of a large handshake message. The client never sends the end of the message.
+    // A TLS record with the start of a large handshake message. The client never sends the end of
+    // the message.
     let mut record = vec![22, 3, 1, 0x40, 0, 1, 0, 0xff, 0];
     record.resize(5 + 0x4000, 0);
     let start_handshake = |_| {
@@ -23,7 +24,8 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     };
     let streams = Vec::from_iter((0..100).map(start_handshake));
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
-    // Wait for less than the handshake timeout, so that a closed connection can only be due to the memory limit.
+    // Wait for less than the handshake timeout, so that a closed connection can only be due to the
+    // memory limit.
     let has_closed = |_| {
         std::thread::sleep(Duration::from_millis(100));
         streams.iter().any(is_closed)

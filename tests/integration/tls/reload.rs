@@ -14,17 +14,22 @@ fn overwrite_credentials(target: &Credentials, source: &Credentials) {
 fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     let tmp = temp_dir();
     let authority = Authority::new(tmp.path(), "ours");
-    let [next_cert, ann_cert, bob_cert] =
-        ["next", "ann", "bob"].map(|name| authority.issue(name, &format!("/CN={name}"), &["127.0.0.1"], 10));
+    let [next_cert, ann_cert, bob_cert] = ["next", "ann", "bob"]
+        .map(|name| authority.issue(name, &format!("/CN={name}"), &["127.0.0.1"], 10));
     let crl = authority.revoke(None);
     let (mut node, server_cert) = new_server(tmp.path(), &authority);
     node.set("tls-crl", crl.display()).spawn();
     let config = || authority.client_config(Some(&ann_cert));
-    let fetch_status = || http::request(node.address("admin"), Some(&config()), "GET /status", "", b"").unwrap().text();
-    let connect_as =
-        |credentials: &Credentials| connect(&node, &authority.ca, Some(credentials), Duration::from_secs(2));
-    let mut clients =
-        [&ann_cert, &bob_cert].map(|credentials| connect(&node, &authority.ca, Some(credentials), TIMEOUT).unwrap());
+    let fetch_status = || {
+        http::request(node.address("admin"), Some(&config()), "GET /status", "", b"")
+            .unwrap()
+            .text()
+    };
+    let connect_as = |credentials: &Credentials| {
+        connect(&node, &authority.ca, Some(credentials), Duration::from_secs(2))
+    };
+    let mut clients = [&ann_cert, &bob_cert]
+        .map(|credentials| connect(&node, &authority.ca, Some(credentials), TIMEOUT).unwrap());
     let mut assert_all_served =
         || clients.iter_mut().for_each(|client| client.put(b"key", b"value").map(drop).unwrap());
     assert!(fetch_status().contains("CN=server"));
@@ -34,10 +39,14 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     node.await_log("certificate of \"CN=next\"");
     let response = fetch_status();
     assert!(response.contains("CN=next") && !response.contains("CN=server"), "{response}");
-    assert!(response.contains("revocation list") && response.contains("\"expires_at\":\"20"), "{response}");
+    assert!(
+        response.contains("revocation list") && response.contains("\"expires_at\":\"20"),
+        "{response}"
+    );
     assert_all_served();
 
-    // After the revocation, Bob's new connections are rejected, but his existing connection stays open.
+    // After the revocation, Bob's new connections are rejected, but his existing connection stays
+    // open.
     connect_as(&bob_cert).unwrap();
     authority.revoke(Some(&bob_cert));
     signal(node.pid, Signal::HUP);
@@ -49,13 +58,21 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     // The node logs an error for a truncated revocation list, and keeps using the previous list.
     std::fs::write(&crl, "-----BEGIN X509 CRL-----\nMIIB").unwrap();
     node.await_log("keeps using the previous files");
-    assert!(node.log().lines().any(|line| line.contains("ERROR") && line.contains("crl.pem")), "{}", node.log());
+    assert!(
+        node.log().lines().any(|line| line.contains("ERROR") && line.contains("crl.pem")),
+        "{}",
+        node.log()
+    );
     assert!(connect_as(&bob_cert).is_err(), "the list that was read before is forgotten");
     connect_as(&ann_cert).unwrap();
     assert_all_served();
     let response = fetch_status();
-    let (_, reload_errors) = response.split_once("\"reload_errors\":[\"").expect("the status names the invalid file");
-    assert!(reload_errors.contains("crl.pem") && response.contains("revocation list"), "{response}");
+    let (_, reload_errors) =
+        response.split_once("\"reload_errors\":[\"").expect("the status names the invalid file");
+    assert!(
+        reload_errors.contains("crl.pem") && response.contains("revocation list"),
+        "{response}"
+    );
     authority.revoke(None);
     wait_until("the valid list is loaded", || fetch_status().contains("\"reload_errors\":[]"));
 }
@@ -67,13 +84,15 @@ fn a_member_with_a_revoked_certificate_is_disconnected_until_it_gets_a_new_one()
     let (mut nodes, credentials) = new_cluster(dir, &authority);
     let crl = authority.revoke(None);
     nodes.iter_mut().for_each(|node| node.set("tls-crl", crl.display()).spawn());
-    let mut third_client = connect(&nodes[2], &authority.ca, Some(&credentials[0]), TIMEOUT).unwrap();
+    let mut third_client =
+        connect(&nodes[2], &authority.ca, Some(&credentials[0]), TIMEOUT).unwrap();
     wait_for("a write", || third_client.put(b"before", b"").ok());
 
     authority.revoke(Some(&credentials[2]));
     nodes[0].await_log("closing a link to a peer");
     nodes[1].await_log("closing a link to a peer");
-    let mut first_client = connect(&nodes[0], &authority.ca, Some(&credentials[0]), TIMEOUT).unwrap();
+    let mut first_client =
+        connect(&nodes[0], &authority.ca, Some(&credentials[0]), TIMEOUT).unwrap();
     wait_for("a write without the third node", || first_client.put(b"without", b"").ok());
     assert!(third_client.get(b"without").is_err(), "it still belongs to a majority");
 

@@ -1,5 +1,5 @@
-//! Runs all abusive connections on one thread. Connections that the server closes are replaced at the rate of `--dial-rate`, so
-//! the attack continues even if the server defends itself.
+//! Runs all abusive connections on one thread. Connections that the server closes are replaced at
+//! the rate of `--dial-rate`, so the attack continues even if the server defends itself.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,7 +20,8 @@ use crate::wire::poll::{Poll, ReadyEvent};
 use crate::wire::socket::{BufferedSocket, FillResult};
 
 const BUFFER_BYTES: usize = 1 << 10;
-/// How far the attacker may fall behind its schedule. It skips actions that are overdue by more than this time.
+/// How far the attacker may fall behind its schedule. It skips actions that are overdue by more
+/// than this time.
 const LAG_MAX: u64 = 100 * MILLI;
 /// File descriptors reserved for uses other than connections.
 const RESERVED_FILES: usize = 100;
@@ -47,7 +48,11 @@ impl AttackConfig {
             connections,
             dial_rate,
             seed: plan.seed,
-            settings: ClientSettings { value: b"v".to_vec(), session_ms: 30_000, security: plan.security.clone() },
+            settings: ClientSettings {
+                value: b"v".to_vec(),
+                session_ms: 30_000,
+                security: plan.security.clone(),
+            },
             traffic: AttackTraffic::new(plan),
         }
     }
@@ -86,7 +91,10 @@ pub fn raise_file_limit(connections: usize) -> Result<()> {
     };
     setrlimit(Resource::Nofile, new_limit).map_err(|_| {
         let hard_limit = limit.maximum.unwrap_or(0);
-        anyhow!("the run needs {required_files} open files, but the limit is {hard_limit}; run `ulimit -Hn {required_files}`, or lower --attack-conns")
+        anyhow!(
+            "the run needs {required_files} open files, but the limit is {hard_limit}; run \
+            `ulimit -Hn {required_files}`, or lower --attack-conns"
+        )
     })
 }
 
@@ -117,10 +125,12 @@ pub struct Attacker<T> {
     rng: Rng,
     slots: Vec<Option<Connection<T>>>,
     free_slots: VecDeque<usize>,
-    /// The slot of the connection to close next, in attacks where each new connection replaces the oldest one.
+    /// The slot of the connection to close next, in attacks where each new connection replaces the
+    /// oldest one.
     oldest_slot: usize,
     next_dial_at: u64,
-    /// The slot for which `send_slowly` was last called. The calls go round-robin, and reach each slot once per second.
+    /// The slot for which `send_slowly` was last called. The calls go round-robin, and reach each
+    /// slot once per second.
     slow_send_slot: usize,
     next_slow_send_at: u64,
     dial_count: u64,
@@ -149,9 +159,15 @@ impl<T: ClientProtocol> Attacker<T> {
         let mut ready_events: Vec<ReadyEvent> = Vec::new();
         while !should_stop() {
             attacker.run_timers();
-            let deadline = attacker.next_dial_at.min(attacker.next_slow_send_at).min(attacker.clock.now() + 20 * MILLI);
-            attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready_events)?;
-            // A slot that is freed here is not reused before the next iteration, so no event reaches the wrong connection.
+            let deadline = attacker
+                .next_dial_at
+                .min(attacker.next_slow_send_at)
+                .min(attacker.clock.now() + 20 * MILLI);
+            attacker
+                .poll
+                .wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready_events)?;
+            // A slot that is freed here is not reused before the next iteration, so no event
+            // reaches the wrong connection.
             ready_events.drain(..).for_each(|event| attacker.on_ready(event));
         }
         attacker.stats.final_connections = attacker.open_count();
@@ -194,16 +210,22 @@ impl<T: ClientProtocol> Attacker<T> {
         let sends_handshake = self.dial_count as usize / self.config.servers.len() % 2 == 1;
         self.dial_count += 1;
         let tls = self.config.settings.security.tls.as_ref();
-        let Ok(socket) =
-            BufferedSocket::connect(server, tls, BUFFER_BYTES).and_then(|socket| socket.register(&self.poll, slot))
+        let Ok(socket) = BufferedSocket::connect(server, tls, BUFFER_BYTES)
+            .and_then(|socket| socket.register(&self.poll, slot))
         else {
             self.stats.refused_connections += 1;
             return self.free_slots.push_back(slot);
         };
         let protocol = T::new(&self.config.settings);
         let state = State::Dialling;
-        self.slots[slot] =
-            Some(Connection { protocol, socket, state, sends_handshake, slow_request: Vec::new(), sent_bytes: 0 });
+        self.slots[slot] = Some(Connection {
+            protocol,
+            socket,
+            state,
+            sends_handshake,
+            slow_request: Vec::new(),
+            sent_bytes: 0,
+        });
         self.stats.peak_connections = self.stats.peak_connections.max(self.open_count());
     }
 
@@ -224,7 +246,8 @@ impl<T: ClientProtocol> Attacker<T> {
                 return self.close(slot);
             }
             State::Dialling => return self.on_connected(slot),
-            // A stalled connection is polled only for hang-up, so this event means that the server has closed it.
+            // A stalled connection is polled only for hang-up, so this event means that the server
+            // has closed it.
             State::Stalled => {
                 self.stats.closed_by_server += 1;
                 return self.close(slot);
@@ -242,7 +265,8 @@ impl<T: ClientProtocol> Attacker<T> {
     /// Sends the first bytes of the attack on a newly established connection.
     fn on_connected(&mut self, slot: usize) {
         self.stats.opened_connections += 1;
-        let Some(Connection { protocol, socket, state, sends_handshake, slow_request, .. }) = &mut self.slots[slot]
+        let Some(Connection { protocol, socket, state, sends_handshake, slow_request, .. }) =
+            &mut self.slots[slot]
         else {
             return;
         };
@@ -286,7 +310,9 @@ impl<T: ClientProtocol> Attacker<T> {
     fn receive(&mut self, slot: usize) {
         let Some(conn) = &mut self.slots[slot] else { return };
         match conn.socket.fill() {
-            Ok(FillResult::Data) if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Malformed) => {
+            Ok(FillResult::Data)
+                if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Malformed) =>
+            {
                 let count = conn.socket.buffers().0.len();
                 conn.socket.consume(count);
             }
@@ -301,7 +327,9 @@ impl<T: ClientProtocol> Attacker<T> {
 
     /// Decodes the input and sends the next request that the kind of attack calls for.
     fn handle_input(&mut self, slot: usize) {
-        let Some(Connection { protocol, socket, state, .. }) = &mut self.slots[slot] else { return };
+        let Some(Connection { protocol, socket, state, .. }) = &mut self.slots[slot] else {
+            return;
+        };
         let (input, out) = socket.buffers();
         let Ok(consumed_bytes) = protocol.decode(input, out, &mut self.events) else {
             self.events.clear();
@@ -321,7 +349,11 @@ impl<T: ClientProtocol> Attacker<T> {
                     should_stall = true;
                 }
                 (AbuseKind::Expensive, Event::Ready | Event::Done { .. }) => {
-                    self.config.traffic.send_expensive(protocol, self.rng.next_u64(), &mut socket.out);
+                    self.config.traffic.send_expensive(
+                        protocol,
+                        self.rng.next_u64(),
+                        &mut socket.out,
+                    );
                 }
                 _ => {}
             }
@@ -335,10 +367,12 @@ impl<T: ClientProtocol> Attacker<T> {
         }
     }
 
-    /// Sends one more byte of a slow request, or one more request from a client that never reads. It is called once per second
-    /// for each connection.
+    /// Sends one more byte of a slow request, or one more request from a client that never reads.
+    /// It is called once per second for each connection.
     fn send_slowly(&mut self, slot: usize) {
-        let Some(Connection { protocol, socket, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot] else {
+        let Some(Connection { protocol, socket, state, slow_request, sent_bytes, .. }) =
+            &mut self.slots[slot]
+        else {
             return;
         };
         match (self.config.kind, *state) {

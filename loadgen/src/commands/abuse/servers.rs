@@ -36,8 +36,11 @@ pub struct Report {
 
 impl ServerMonitor {
     pub fn new(plan: &Plan) -> ServerMonitor {
-        let memory =
-            plan.processes.iter().map(|process| MemoryUsage { pid: process.pid(), ..MemoryUsage::default() }).collect();
+        let memory = plan
+            .processes
+            .iter()
+            .map(|process| MemoryUsage { pid: process.pid(), ..MemoryUsage::default() })
+            .collect();
         ServerMonitor {
             target: plan.target,
             nodes: plan.all_nodes(),
@@ -48,7 +51,8 @@ impl ServerMonitor {
         }
     }
 
-    /// Samples each server's memory. The caller does so once per second, and sets `is_baseline` until the attack begins.
+    /// Samples each server's memory. The caller does so once per second, and sets `is_baseline`
+    /// until the attack begins.
     pub fn sample_memory(&mut self, is_baseline: bool) {
         for (memory, process) in self.memory.iter_mut().zip(&self.processes) {
             // Keep the last sample of a server that has died.
@@ -67,8 +71,10 @@ impl ServerMonitor {
     }
 
     pub fn report(self) -> Report {
-        let elections =
-            self.term_before_attack.zip(self.newest_term()).map(|(before, after)| after.saturating_sub(before));
+        let elections = self
+            .term_before_attack
+            .zip(self.newest_term())
+            .map(|(before, after)| after.saturating_sub(before));
         Report { memory: self.memory, elections }
     }
 
@@ -86,7 +92,10 @@ fn fetch_term(target: Protocol, node: &Node, security: &SecurityConfig) -> Optio
         Protocol::Zk => zk_epoch(&exchange(node.address, b"srvr", security)?),
         Protocol::Etcd => etcd_leader_changes(&http_get(node.address, "/metrics", security)?),
         Protocol::Consul => {
-            get_json(node.address, "/v1/agent/self", security)?["Stats"]["raft"]["term"].as_str()?.parse().ok()
+            get_json(node.address, "/v1/agent/self", security)?["Stats"]["raft"]["term"]
+                .as_str()?
+                .parse()
+                .ok()
         }
         _ => None,
     }
@@ -99,7 +108,9 @@ fn zk_epoch(response: &str) -> Option<u64> {
 }
 
 fn etcd_leader_changes(metrics: &str) -> Option<u64> {
-    let line = metrics.lines().find_map(|line| line.strip_prefix("etcd_server_leader_changes_seen_total "))?;
+    let line = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("etcd_server_leader_changes_seen_total "))?;
     line.trim().parse::<f64>().ok().map(|count| count as u64)
 }
 
@@ -110,7 +121,10 @@ mod tests {
     #[test]
     fn election_counts_are_parsed_for_each_system() {
         assert_eq!(zk_epoch("Zookeeper version: 3\nZxid: 0x700000012\nMode: leader\n"), Some(7));
-        assert_eq!(etcd_leader_changes("# HELP x\netcd_server_leader_changes_seen_total 3\n"), Some(3));
+        assert_eq!(
+            etcd_leader_changes("# HELP x\netcd_server_leader_changes_seen_total 3\n"),
+            Some(3)
+        );
         assert_eq!((zk_epoch("srvr is not executed"), etcd_leader_changes("")), (None, None));
     }
 }

@@ -12,8 +12,8 @@ use crate::wire::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
 
 /// All requests share one tag, because responses are only counted.
 const TAG: u32 = 1;
-/// The length of the zero-padded number in a key of a write transaction. With longer keys, the transaction would exceed etcd's
-/// flow-control window of 64 KiB, and loadgen could not send it.
+/// The length of the zero-padded number in a key of a write transaction. With longer keys, the
+/// transaction would exceed etcd's flow-control window of 64 KiB, and loadgen could not send it.
 const LONG_KEY_LEN: usize = 420;
 /// The same for the native protocol, where a request may have almost 1 MiB.
 const NATIVE_LONG_KEY_LEN: usize = 7000;
@@ -30,7 +30,8 @@ pub struct AttackTraffic {
     parent: String,
     /// A key that only the attacker uses.
     key: String,
-    /// The keys of the largest read transaction that the server allows. `write_keys` is the equivalent for writes.
+    /// The keys of the largest read transaction that the server allows. `write_keys` is the
+    /// equivalent for writes.
     read_keys: Vec<String>,
     write_keys: Vec<String>,
 }
@@ -44,13 +45,15 @@ impl AttackTraffic {
             spec.push_key(index % plan.keys, &mut key);
             String::from_utf8(key).expect("a prefix and digits")
         };
-        let key_len = if plan.target == Protocol::Native { NATIVE_LONG_KEY_LEN } else { LONG_KEY_LEN };
+        let key_len =
+            if plan.target == Protocol::Native { NATIVE_LONG_KEY_LEN } else { LONG_KEY_LEN };
         let long_key = |index: u64| format!("{parent}/{index:0>key_len$}");
         let (read_keys, write_keys) = match plan.target {
             // These counts keep a request below ZooKeeper's limit of 1 MiB.
-            Protocol::Zk => {
-                ((0..20_000).map(workload_key).collect(), (0..plan.keys.min(10_000)).map(workload_key).collect())
-            }
+            Protocol::Zk => (
+                (0..20_000).map(workload_key).collect(),
+                (0..plan.keys.min(10_000)).map(workload_key).collect(),
+            ),
             Protocol::Native | Protocol::Etcd => {
                 ((0..128).map(workload_key).collect(), (0..128).map(long_key).collect())
             }
@@ -78,15 +81,28 @@ impl AttackTraffic {
     }
 
     pub fn send_list(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
-        protocol.encode(Request::List { prefix: &self.parent, limit: 1000, is_stale: true }, TAG, out);
+        protocol.encode(
+            Request::List { prefix: &self.parent, limit: 1000, is_stale: true },
+            TAG,
+            out,
+        );
     }
 
-    /// Encodes one of three expensive requests, which `random` selects: a list of all keys, or a transaction with the maximum
-    /// number of reads or of writes.
-    pub fn send_expensive(&self, protocol: &mut impl ClientProtocol, random: u64, out: &mut Vec<u8>) {
+    /// Encodes one of three expensive requests, which `random` selects: a list of all keys, or a
+    /// transaction with the maximum number of reads or of writes.
+    pub fn send_expensive(
+        &self,
+        protocol: &mut impl ClientProtocol,
+        random: u64,
+        out: &mut Vec<u8>,
+    ) {
         let ops: Vec<MultiOp<'_>> = match random % 3 {
             0 => {
-                return protocol.encode(Request::List { prefix: &self.parent, limit: 0, is_stale: false }, TAG, out);
+                return protocol.encode(
+                    Request::List { prefix: &self.parent, limit: 0, is_stale: false },
+                    TAG,
+                    out,
+                );
             }
             1 => self.read_keys.iter().map(|key| MultiOp::Get(key)).collect(),
             _ => self.write_keys.iter().map(|key| MultiOp::Put(key)).collect(),
@@ -95,16 +111,24 @@ impl AttackTraffic {
     }
 
     /// Encodes a corrupted read request. A read changes nothing even if the server accepts it.
-    pub fn send_malformed(&self, protocol: &mut impl ClientProtocol, rng: &mut Rng, out: &mut Vec<u8>) {
+    pub fn send_malformed(
+        &self,
+        protocol: &mut impl ClientProtocol,
+        rng: &mut Rng,
+        out: &mut Vec<u8>,
+    ) {
         let start = out.len();
         self.send_get(protocol, out);
         let length = out.len() - start;
-        let mut corrupt_byte = |rng: &mut Rng| out[start + rng.below(length as u64) as usize] = rng.next_u64() as u8;
+        let mut corrupt_byte =
+            |rng: &mut Rng| out[start + rng.below(length as u64) as usize] = rng.next_u64() as u8;
         match rng.below(4) {
             0 => (0..=rng.below(CORRUPTED_BYTES_MAX)).for_each(|_| corrupt_byte(rng)),
             1 => (0..4 * length).for_each(|_| corrupt_byte(rng)),
             // Most frames start with a length field. Make that length huge or negative.
-            2 => out[start..start + 4.min(length)].fill(if rng.below(2) == 0 { 0x7f } else { 0xff }),
+            2 => {
+                out[start..start + 4.min(length)].fill(if rng.below(2) == 0 { 0x7f } else { 0xff })
+            }
             // Send half a request, followed by a complete request.
             _ => {
                 out.truncate(start + length / 2);

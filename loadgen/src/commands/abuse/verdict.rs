@@ -16,7 +16,8 @@ use crate::types::Exit;
 /// The display names of the run's phases.
 const PHASE_NAMES: [&str; 4] = ["before", "during", "settling", "after"];
 const BASELINE_PHASE: usize = 0;
-/// The indexes of the phases "during" and "after", whose latency is compared with that before the attack.
+/// The indexes of the phases "during" and "after", whose latency is compared with that before the
+/// attack.
 const CHECKED_PHASES: [usize; 2] = [1, 3];
 
 pub struct Findings {
@@ -40,13 +41,18 @@ impl Findings {
             AttackStats::default()
         });
         let mut violations = Vec::new();
-        for (name, phase_stats) in PHASE_NAMES.iter().zip(&measurement.phases).skip(BASELINE_PHASE + 1) {
+        for (name, phase_stats) in
+            PHASE_NAMES.iter().zip(&measurement.phases).skip(BASELINE_PHASE + 1)
+        {
             if phase_stats.errors() > 0 {
-                violations.push(format!("{name}: {} requests of well-behaved clients failed", phase_stats.errors()));
+                violations.push(format!(
+                    "{name}: {} requests of well-behaved clients failed",
+                    phase_stats.errors()
+                ));
             }
         }
-        // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, the latencies do not reflect the
-        // servers.
+        // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, the
+        // latencies do not reflect the servers.
         if problems.invalid_reasons.is_empty() {
             let check = |&phase| check_slowdown(scenario.max_slowdown, &measurement.phases, phase);
             violations.extend(CHECKED_PHASES.iter().filter_map(check));
@@ -59,7 +65,9 @@ impl Findings {
             if growth_mb > scenario.max_growth_mb {
                 let pid = memory.pid;
                 let limit_mb = scenario.max_growth_mb;
-                violations.push(format!("process {pid} grew by {growth_mb} MB; the limit is {limit_mb} MB"));
+                violations.push(format!(
+                    "process {pid} grew by {growth_mb} MB; the limit is {limit_mb} MB"
+                ));
             }
         }
         Findings { stats, servers, violations, problems }
@@ -89,7 +97,8 @@ impl Findings {
         let config = &scenario.config;
         let stats = &self.stats;
         let mut text = format!(
-            "{:?}, {:?}: {} attack connections, opened at {}/s; {} x {} well-behaved clients on {} server(s), {} % reads\n",
+            "{:?}, {:?}: {} attack connections, opened at {}/s; {} x {} well-behaved clients on {} \
+             server(s), {} % reads\n",
             plan.target,
             config.kind,
             config.connections,
@@ -103,14 +112,18 @@ impl Findings {
             format!("{name:<15} {secs:>5} {rate:>10} {errors:>8} {p50:>10} {p99:>10} {max:>10}\n")
         };
         text += &format_row("phase", ["secs", "ops/s", "errors", "p50 us", "p99 us", "max us"]);
-        for (name, phase) in PHASE_NAMES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
-            let cells = output::format_cells(phase, ["secs", "ops_per_s", "errors", "p50_us", "p99_us", "max_us"]);
+        for (name, phase) in PHASE_NAMES.iter().zip(json["phases"].as_array().into_iter().flatten())
+        {
+            let cells = output::format_cells(
+                phase,
+                ["secs", "ops_per_s", "errors", "p50_us", "p99_us", "max_us"],
+            );
             text += &format_row(name, cells.each_ref().map(String::as_str));
         }
         let _ = writeln!(
             text,
-            "attack: {} connections opened, {} open at the peak, {} at the end; {} refused, {} closed by the servers; \
-             {} responses, {} of them errors; {} bytes sent",
+            "attack: {} connections opened, {} open at the peak, {} at the end; {} refused, {} \
+             closed by the servers; {} responses, {} of them errors; {} bytes sent",
             stats.opened_connections,
             stats.peak_connections,
             stats.final_connections,
@@ -121,7 +134,10 @@ impl Findings {
             stats.bytes_out
         );
         for MemoryUsage { pid, before_mb, peak_mb, after_mb } in &self.servers.memory {
-            let _ = writeln!(text, "process {pid}: {before_mb} MB before, {peak_mb} at the peak, {after_mb} after");
+            let _ = writeln!(
+                text,
+                "process {pid}: {before_mb} MB before, {peak_mb} at the peak, {after_mb} after"
+            );
         }
         let elections = self.servers.elections.map_or("unknown".into(), |count| count.to_string());
         let _ = writeln!(text, "elections: {elections}");
@@ -136,9 +152,12 @@ impl Findings {
 }
 
 fn check_slowdown(max_slowdown: f64, phases: &[Stats], phase: usize) -> Option<String> {
-    let p99_us = |phase: usize| Some(phases.get(phase)?.combined().latency.value_at_quantile(0.99) as f64 / 1e3);
+    let p99_us = |phase: usize| {
+        Some(phases.get(phase)?.combined().latency.value_at_quantile(0.99) as f64 / 1e3)
+    };
     let baseline_us = p99_us(BASELINE_PHASE)?;
     let current_us = p99_us(phase)?;
-    (current_us > baseline_us * max_slowdown)
-        .then(|| format!("{}: p99 is {current_us:.0} us, {baseline_us:.0} before", PHASE_NAMES[phase]))
+    (current_us > baseline_us * max_slowdown).then(|| {
+        format!("{}: p99 is {current_us:.0} us, {baseline_us:.0} before", PHASE_NAMES[phase])
+    })
 }

@@ -16,7 +16,10 @@ pub struct StartGate {
 impl StartGate {
     pub fn pair() -> [StartGate; 2] {
         let [first, second] = [channel(), channel()];
-        [StartGate { own: Some(first.0), other: second.1 }, StartGate { own: Some(second.0), other: first.1 }]
+        [
+            StartGate { own: Some(first.0), other: second.1 },
+            StartGate { own: Some(second.0), other: first.1 },
+        ]
     }
 }
 

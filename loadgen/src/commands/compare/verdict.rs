@@ -77,7 +77,9 @@ mod tests {
     fn count(verdict: Verdict, true_ratio: f64, noise: f64) -> usize {
         let mut rng = Rng::new(1);
         let mut run = || 1.0 + noise * (2.0 * rng.next_f64() - 1.0);
-        let mut compare = || Ratio::from_pairs(&[(); 10].map(|()| true_ratio * run() / run())).verdict(true, 0.05);
+        let mut compare = || {
+            Ratio::from_pairs(&[(); 10].map(|()| true_ratio * run() / run())).verdict(true, 0.05)
+        };
         (0..1000).filter(|_| compare() == verdict).count()
     }
 

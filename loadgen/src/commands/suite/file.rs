@@ -1,4 +1,5 @@
-//! Reads a suite file, and finds its mistakes before anything is started. `loadgen/suites/README.md` describes the format.
+//! Reads a suite file, and finds its mistakes before anything is started.
+//! `loadgen/suites/README.md` describes the format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -99,8 +100,8 @@ fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Resul
     let mut seen = BTreeSet::new();
     ensure!(!names.is_empty(), "the suite has no {kind}");
     for name in &names {
-        let is_valid =
-            name.starts_with(char::is_alphanumeric) && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+        let is_valid = name.starts_with(char::is_alphanumeric)
+            && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
         ensure!(is_valid, "{kind} {name:?}: a name consists of letters, digits, '-', '_' and '.'");
         ensure!(seen.insert(*name), "{kind} {name:?} appears twice");
     }
@@ -120,7 +121,9 @@ impl Suite {
         let mut catalogue = Catalogue::built_in();
         for table in std::mem::take(&mut suite.system_tables) {
             let system = catalogue.add(table).with_context(|| path.display().to_string())?;
-            suite.systems.push(System { program: path.with_file_name("").join(&system.program), ..system });
+            suite
+                .systems
+                .push(System { program: path.with_file_name("").join(&system.program), ..system });
         }
         if suite.variants.is_empty() {
             suite.variants.push(Variant::default());
@@ -130,48 +133,73 @@ impl Suite {
 
     /// Combines a workload's flags with those of the suite, the system and the command line.
     pub fn load(&self, system: &System, flags: &str) -> Result<(TargetArgs, MeasureArgs)> {
-        LoadLine::parse_for(system.protocol, &[&self.flags, flags, &system.flags, &self.overrides].join(" "))
+        LoadLine::parse_for(
+            system.protocol,
+            &[&self.flags, flags, &system.flags, &self.overrides].join(" "),
+        )
     }
 
     pub fn rows(&self) -> impl Iterator<Item = (String, &Workload)> {
-        self.workloads
-            .iter()
-            .flat_map(|workload| self.variants.iter().map(move |variant| (variant.row_name(&workload.name), workload)))
+        self.workloads.iter().flat_map(|workload| {
+            self.variants.iter().map(move |variant| (variant.row_name(&workload.name), workload))
+        })
     }
 
     fn validate(&self) -> Result<()> {
         let systems = check_names("system", self.systems.iter().map(|system| &system.name))?;
-        let workloads = check_names("workload", self.workloads.iter().map(|workload| &workload.name))?;
+        let workloads =
+            check_names("workload", self.workloads.iter().map(|workload| &workload.name))?;
         let row_names = Vec::from_iter(self.rows().map(|(name, _)| name));
         let rows = check_names("workload", row_names.iter())?;
         ensure!(self.rounds > 0, "rounds must be at least 1");
         for Variant { name, nodes, rtt_ms, loss_percent, .. } in &self.variants {
-            let is_valid = nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)) && *rtt_ms >= 0.0;
+            let is_valid =
+                nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)) && *rtt_ms >= 0.0;
             ensure!(
                 is_valid && (0.0..100.0).contains(loss_percent),
                 "variant {name:?}: nodes, rtt_ms or loss_percent is out of range"
             );
         }
         for (index, workload) in self.workloads.iter().enumerate() {
-            workload.systems.iter().flatten().try_for_each(|name| position("system", name, &systems).map(drop))?;
-            for (rank, system) in self.systems.iter().enumerate().filter(|(_, system)| workload.runs_on(system)) {
+            workload
+                .systems
+                .iter()
+                .flatten()
+                .try_for_each(|name| position("system", name, &systems).map(drop))?;
+            for (rank, system) in
+                self.systems.iter().enumerate().filter(|(_, system)| workload.runs_on(system))
+            {
                 let context = || format!("workload {:?} on {}", workload.name, system.name);
                 if let Some(rate) = &workload.rate {
-                    let source = position("system", rate.system.as_ref().unwrap_or(&system.name), &systems)?;
-                    let is_earlier = (source, position("workload", &rate.workload, &workloads)?) < (rank, index);
+                    let source =
+                        position("system", rate.system.as_ref().unwrap_or(&system.name), &systems)?;
+                    let is_earlier =
+                        (source, position("workload", &rate.workload, &workloads)?) < (rank, index);
                     ensure!(
                         is_earlier && rate.fraction > 0.0,
                         "{}: its rate must be a fraction of an earlier row",
                         context()
                     );
                 }
-                let flags = workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
-                let steps = self.prepare.iter().chain(&workload.before).filter(|step| !step.starts_with('@'));
+                let flags =
+                    workload.flags.clone() + workload.rate.as_ref().map_or("", |_| " --rate 1");
+                let steps = self
+                    .prepare
+                    .iter()
+                    .chain(&workload.before)
+                    .filter(|step| !step.starts_with('@'));
                 for flags in steps.chain(&workload.beside).chain([&flags]) {
-                    let check = |variant: &Variant| self.check_flags(system, &format!("{} {flags}", variant.flags));
+                    let check = |variant: &Variant| {
+                        self.check_flags(system, &format!("{} {flags}", variant.flags))
+                    };
                     self.variants.iter().try_for_each(check).with_context(context)?;
                 }
-                workload.abuse.as_deref().map(parse_flags::<AttackArgs>).transpose().with_context(context)?;
+                workload
+                    .abuse
+                    .as_deref()
+                    .map(parse_flags::<AttackArgs>)
+                    .transpose()
+                    .with_context(context)?;
             }
         }
         for target in &self.targets {
@@ -202,9 +230,15 @@ impl Suite {
     /// The contents of `series.json`.
     pub fn series(&self) -> Value {
         let workloads = Vec::from_iter(self.rows().map(|(name, Workload { what, flags, .. })| {
-            let base =
-                self.load(&self.systems[0], flags).ok().and_then(|(_, args)| args.load.workload).unwrap_or_default();
-            let what = what.as_deref().or(workload::find(&base).ok().map(|base| base.description)).unwrap_or(flags);
+            let base = self
+                .load(&self.systems[0], flags)
+                .ok()
+                .and_then(|(_, args)| args.load.workload)
+                .unwrap_or_default();
+            let what = what
+                .as_deref()
+                .or(workload::find(&base).ok().map(|base| base.description))
+                .unwrap_or(flags);
             json!({ "name": name, "of": base, "what": what })
         }));
         let systems = Vec::from_iter(self.systems.iter().map(|system| &system.name));
@@ -218,7 +252,9 @@ mod tests {
 
     #[test]
     fn the_published_suites_are_valid() {
-        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/suites")).unwrap().flatten() {
+        for entry in
+            std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/suites")).unwrap().flatten()
+        {
             if entry.path().extension().is_some_and(|extension| extension == "toml") {
                 Suite::read(&entry.path(), String::new()).unwrap();
             }

@@ -1,4 +1,5 @@
-//! Identifies the programs of a suite by their SHA-256 hashes, so that one report never mixes the results of two builds.
+//! Identifies the programs of a suite by their SHA-256 hashes, so that one report never mixes the
+//! results of two builds.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,19 +33,32 @@ impl Programs {
         json!({ "loadgen": self.loadgen, "server": self.servers.get(&system.name) })
     }
 
-    /// Fails unless the same programs have produced `result`. A system that is not installed any more is not compared.
+    /// Fails unless the same programs have produced `result`. A system that is not installed any
+    /// more is not compared.
     pub fn check_result(&self, system: &System, result: &Value) -> Result<()> {
         let recorded = &result["sha256"];
-        ensure!(recorded["loadgen"] == self.loadgen, "it was measured with another build of loadgen");
+        ensure!(
+            recorded["loadgen"] == self.loadgen,
+            "it was measured with another build of loadgen"
+        );
 
-        let is_same_server = self.servers.get(&system.name).is_none_or(|hash| recorded["server"] == *hash);
-        ensure!(is_same_server, "it was measured with another program than {}", system.program.display());
+        let is_same_server =
+            self.servers.get(&system.name).is_none_or(|hash| recorded["server"] == *hash);
+        ensure!(
+            is_same_server,
+            "it was measured with another program than {}",
+            system.program.display()
+        );
         Ok(())
     }
 
     pub fn check_unchanged(&self, system: &System) -> Result<()> {
         let is_unchanged = self.servers.get(&system.name) == Some(&hash(&system.program)?);
-        ensure!(is_unchanged, "{} has changed during the suite; restore it to continue", system.program.display());
+        ensure!(
+            is_unchanged,
+            "{} has changed during the suite; restore it to continue",
+            system.program.display()
+        );
         Ok(())
     }
 }

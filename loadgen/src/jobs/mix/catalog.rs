@@ -1,4 +1,5 @@
-//! A workload in which each client alternately registers and deregisters a service instance in Consul's catalog.
+//! A workload in which each client alternately registers and deregisters a service instance in
+//! Consul's catalog.
 
 use super::{MixedWorkload, TAG_REQUEST};
 use crate::jobs::JobContext;

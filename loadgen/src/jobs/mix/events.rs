@@ -1,5 +1,5 @@
-//! Imitates how Kubernetes stores its Event objects. Each event is a key with a value of 1 kB, is written once, and expires with
-//! a lease. About a thousand events share one lease.
+//! Imitates how Kubernetes stores its Event objects. Each event is a key with a value of 1 kB, is
+//! written once, and expires with a lease. About a thousand events share one lease.
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::clock::{Clock, SECOND, unique_run_id};
@@ -21,13 +21,17 @@ pub struct EventsWorkload {
     lease_index: u64,
     events_on_lease: u64,
     granted_at: u64,
-    /// The client that is requesting the next lease. The other clients keep using the current lease meanwhile.
+    /// The client that is requesting the next lease. The other clients keep using the current lease
+    /// meanwhile.
     granting_client: Option<usize>,
 }
 
 impl EventsWorkload {
     fn create<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
-        let key = format!("{}/registry/events/default/{}.{:08}", self.root, self.run_id, self.event_count);
+        let key = format!(
+            "{}/registry/events/default/{}.{:08}",
+            self.root, self.run_id, self.event_count
+        );
         self.event_count += 1;
         self.events_on_lease += 1;
         let create = EtcdRequest::Create { key: &key, lease: self.run_id + self.lease_index };
@@ -41,7 +45,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<EventsWorkload, RunError> {
         let root = ctx.create_root()?;
         let run_id = unique_run_id();
-        ctx.call(0, Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }), "grant a lease")?;
+        ctx.call(
+            0,
+            Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }),
+            "grant a lease",
+        )?;
         let clock = ctx.clock;
         let granted_at = ctx.clock.now();
         Ok(EventsWorkload {
@@ -57,19 +65,29 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
     }
 
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
-        let needs_new_lease =
-            self.events_on_lease >= EVENTS_PER_LEASE || self.clock.now() > self.granted_at + LEASE_REUSE_TIME;
+        let needs_new_lease = self.events_on_lease >= EVENTS_PER_LEASE
+            || self.clock.now() > self.granted_at + LEASE_REUSE_TIME;
         if needs_new_lease && self.granting_client.is_none() {
             self.granting_client = Some(client);
             let lease = self.run_id + self.lease_index + 1;
-            pool.send(client, Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }), TAG_REQUEST);
+            pool.send(
+                client,
+                Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }),
+                TAG_REQUEST,
+            );
         } else {
             self.create(pool, client);
         }
         0
     }
 
-    fn on_done(&mut self, pool: &mut ClientPool<T>, client: usize, code: i32, _value: i64) -> Outcome {
+    fn on_done(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        client: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
         if self.granting_client != Some(client) {
             return Outcome::from_code(code);
         }

@@ -1,6 +1,7 @@
-//! ClickHouse's keeper-bench, a mix of list, create, set and multi requests. Four out of five create requests are replaced by the
-//! removal of an older znode. The initial tree has ten leaves, and ten directories with ten znodes each. Multi requests create
-//! their znodes in a directory that is never listed.
+//! ClickHouse's keeper-bench, a mix of list, create, set and multi requests. Four out of five
+//! create requests are replaced by the removal of an older znode. The initial tree has ten leaves,
+//! and ten directories with ten znodes each. Multi requests create their znodes in a directory that
+//! is never listed.
 
 use std::collections::VecDeque;
 
@@ -27,8 +28,10 @@ struct Profile {
     has_write_multis: bool,
 }
 
-const READ_HEAVY: Profile = Profile { weights: [20, 2, 2, 75], name_len: 10, has_write_multis: false };
-const WRITE_HEAVY: Profile = Profile { weights: [20, 5, 5, 70], name_len: 50, has_write_multis: true };
+const READ_HEAVY: Profile =
+    Profile { weights: [20, 2, 2, 75], name_len: 10, has_write_multis: false };
+const WRITE_HEAVY: Profile =
+    Profile { weights: [20, 5, 5, 70], name_len: 50, has_write_multis: true };
 
 pub struct KeeperWorkload {
     profile: Profile,
@@ -42,7 +45,12 @@ pub struct KeeperWorkload {
 
 impl KeeperWorkload {
     fn random_node(&mut self) -> String {
-        format!("{}/dir-{}/node-{}", self.root, self.rng.below(TREE_WIDTH), self.rng.below(TREE_WIDTH))
+        format!(
+            "{}/dir-{}/node-{}",
+            self.root,
+            self.rng.below(TREE_WIDTH),
+            self.rng.below(TREE_WIDTH)
+        )
     }
 
     fn next_name(&mut self, dir: &str) -> String {
@@ -81,7 +89,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
         match kind {
             0 => {
                 let dir = format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH));
-                pool.send(client, Request::List { prefix: &dir, limit: 0, is_stale: false }, TAG_REQUEST);
+                pool.send(
+                    client,
+                    Request::List { prefix: &dir, limit: 0, is_stale: false },
+                    TAG_REQUEST,
+                );
             }
             1 => {
                 if self.rng.chance(REMOVE_PROBABILITY)
@@ -91,7 +103,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
                 } else {
                     let dir = format!("dir-{}", self.rng.below(TREE_WIDTH));
                     let key = self.next_name(&dir);
-                    pool.send(client, Request::Create { key: &key, is_ephemeral: false }, TAG_REQUEST);
+                    pool.send(
+                        client,
+                        Request::Create { key: &key, is_ephemeral: false },
+                        TAG_REQUEST,
+                    );
                     self.pending_creates[client] = Some(key);
                 }
             }
@@ -105,7 +121,11 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
                     .collect();
                 let mut ops: Vec<MultiOp<'_>> = writes
                     .iter()
-                    .map(|(is_create, key)| if *is_create { MultiOp::Create(key) } else { MultiOp::Put(key) })
+                    .map(
+                        |(is_create, key)| {
+                            if *is_create { MultiOp::Create(key) } else { MultiOp::Put(key) }
+                        },
+                    )
                     .collect();
                 if writes[0].1 == writes[1].1 {
                     ops.truncate(1); // etcd and Consul reject duplicate keys in a transaction.
@@ -121,7 +141,13 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
         kind
     }
 
-    fn on_done(&mut self, _pool: &mut ClientPool<T>, client: usize, code: i32, _value: i64) -> Outcome {
+    fn on_done(
+        &mut self,
+        _pool: &mut ClientPool<T>,
+        client: usize,
+        code: i32,
+        _value: i64,
+    ) -> Outcome {
         if let Some(key) = self.pending_creates[client].take()
             && matches!(code, 0 | NODE_EXISTS)
         {

@@ -1,7 +1,8 @@
-//! Imitates the requests that Kubernetes sends to etcd, in the proportions of etcd's robustness tests. Writes are conditional on
-//! the last seen revision. Readers send lists, watches, and linearizable, historical and stale reads. A table of revisions that
-//! all clients share stands in for the API server's cache. In the workload `k8s-mix`, half of the clients write and half read. In
-//! `k8s-churn`, all clients write.
+//! Imitates the requests that Kubernetes sends to etcd, in the proportions of etcd's robustness
+//! tests. Writes are conditional on the last seen revision. Readers send lists, watches, and
+//! linearizable, historical and stale reads. A table of revisions that all clients share stands in
+//! for the API server's cache. In the workload `k8s-mix`, half of the clients write and half read.
+//! In `k8s-churn`, all clients write.
 
 use quorate_base::Rng;
 
@@ -39,22 +40,33 @@ impl KubeWorkload {
         format!("{}/pod-{object:06}", self.namespace(object as u64 % NAMESPACE_COUNT))
     }
 
-    /// Returns the index of a random object that, as last seen, exists or does not exist, as `should_exist` demands. If an absent
-    /// object is needed but all objects exist, adds a new one.
+    /// Returns the index of a random object that, as last seen, exists or does not exist, as
+    /// `should_exist` demands. If an absent object is needed but all objects exist, adds a new one.
     fn pick_object(&mut self, should_exist: bool) -> usize {
         let count = self.revisions.len();
         let start = self.rng.below(count as u64) as usize;
-        let matching_object =
-            (start..count).chain(0..start).find(|object| (self.revisions[*object] > 0) == should_exist);
+        let matching_object = (start..count)
+            .chain(0..start)
+            .find(|object| (self.revisions[*object] > 0) == should_exist);
         if matching_object.is_none() && !should_exist {
             self.revisions.push(0);
         }
         matching_object.unwrap_or(if should_exist { start } else { count })
     }
 
-    fn write<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize, object: usize, is_put: bool) {
+    fn write<T: ClientProtocol>(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        client: usize,
+        object: usize,
+        is_put: bool,
+    ) {
         let revision = self.revisions[object] as u64;
-        pool.send(client, Request::CompareAndSwap { key: &self.key(object), revision, is_put }, TAG_REQUEST);
+        pool.send(
+            client,
+            Request::CompareAndSwap { key: &self.key(object), revision, is_put },
+            TAG_REQUEST,
+        );
         self.pending_writes[client] = Some((object, is_put));
     }
 
@@ -68,10 +80,18 @@ impl KubeWorkload {
         let is_stale = matches!(sample, 93..);
         match sample {
             0..80 | 93..98 => {
-                pool.send(client, Request::List { prefix: &prefix, limit: PAGE_SIZE, is_stale }, TAG_REQUEST);
+                pool.send(
+                    client,
+                    Request::List { prefix: &prefix, limit: PAGE_SIZE, is_stale },
+                    TAG_REQUEST,
+                );
                 // After a linearizable list, the client watches the prefix until the first change.
                 if !is_stale && !std::mem::replace(&mut self.is_watching[client], true) {
-                    pool.send(client, Request::WatchPrefix { key: &prefix, is_one_shot: true }, TAG_WATCH);
+                    pool.send(
+                        client,
+                        Request::WatchPrefix { key: &prefix, is_one_shot: true },
+                        TAG_WATCH,
+                    );
                 }
                 3
             }
@@ -103,11 +123,14 @@ impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
             latest_revision: 0,
         };
         ctx.create_keys(object_count, 1, |object| workload.key(object))?;
-        // Learn each object's revision from a conditional write that is meant to fail, because the failure returns the current
-        // revision.
+        // Learn each object's revision from a conditional write that is meant to fail, because the
+        // failure returns the current revision.
         for object in 0..object_count {
-            let request =
-                Request::CompareAndSwap { key: &workload.key(object), revision: u32::MAX.into(), is_put: true };
+            let request = Request::CompareAndSwap {
+                key: &workload.key(object),
+                revision: u32::MAX.into(),
+                is_put: true,
+            };
             workload.revisions[object] = ctx.query_number(0, request)?;
         }
         workload.latest_revision = workload.revisions.iter().copied().max().unwrap_or(0);
@@ -124,8 +147,16 @@ impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
         kind
     }
 
-    fn on_done(&mut self, pool: &mut ClientPool<T>, client: usize, code: i32, value: i64) -> Outcome {
-        let Some((object, is_put)) = self.pending_writes[client].take() else { return Outcome::from_code(code) };
+    fn on_done(
+        &mut self,
+        pool: &mut ClientPool<T>,
+        client: usize,
+        code: i32,
+        value: i64,
+    ) -> Outcome {
+        let Some((object, is_put)) = self.pending_writes[client].take() else {
+            return Outcome::from_code(code);
+        };
         match code {
             0 => {
                 self.revisions[object] = if is_put { value } else { 0 };

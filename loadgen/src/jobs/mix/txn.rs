@@ -1,5 +1,5 @@
-//! etcd's `benchmark txn-mixed`, with the parameters of etcd's `rw-heatmaps` tool. Every request is a transaction that either
-//! reads up to a hundred records or writes one record.
+//! etcd's `benchmark txn-mixed`, with the parameters of etcd's `rw-heatmaps` tool. Every request is
+//! a transaction that either reads up to a hundred records or writes one record.
 
 use quorate_base::Rng;
 
@@ -39,8 +39,12 @@ impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
             _ => 0.5,
         };
         let root = ctx.create_root()?;
-        let workload =
-            TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(SMALL_SCALE_KEYS), read_ratio };
+        let workload = TxnWorkload {
+            root,
+            rng: Rng::new(plan.seed),
+            key_count: plan.scale_up(SMALL_SCALE_KEYS),
+            read_ratio,
+        };
         // Preload the keys only if the workload reads them.
         if read_ratio > 0.0 {
             ctx.create_keys(workload.key_count as usize, 1, |index| workload.key(index as u64))?;

@@ -3,13 +3,15 @@
 use crate::wire::socket::BufferedSocket;
 use crate::wire::{Op, OpKind};
 
-/// Holds one outstanding operation. The slot's index is the tag that the driver returns with the response.
+/// Holds one outstanding operation. The slot's index is the tag that the driver returns with the
+/// response.
 #[derive(Clone, Copy, Debug)]
 pub struct Slot {
     pub op: Op,
     pub intended_at: u64,
     pub sent_at: u64,
-    /// The time of the latest send. It differs from `sent_at` if the operation was rejected and retried.
+    /// The time of the latest send. It differs from `sent_at` if the operation was rejected and
+    /// retried.
     pub last_sent_at: u64,
     pub is_busy: bool,
 }
@@ -38,7 +40,8 @@ pub struct Link<D> {
     pub state: State,
     /// The index of the link's current server in `EngineSettings::servers`.
     pub server_index: usize,
-    /// Incremented on every connection attempt, so that stale events from an earlier socket can be ignored.
+    /// Incremented on every connection attempt, so that stale events from an earlier socket can be
+    /// ignored.
     pub generation: u32,
     pub slots: Vec<Slot>,
     pub free_slots: Vec<u32>,
@@ -73,13 +76,14 @@ impl<D> Link<D> {
         }
     }
 
-    /// Returns whether an outstanding operation has timed out. Scans the slots only if `oldest_sent_at` is older than the
-    /// timeout.
+    /// Returns whether an outstanding operation has timed out. Scans the slots only if
+    /// `oldest_sent_at` is older than the timeout.
     pub fn is_overdue(&mut self, now: u64, timeout: u64) -> bool {
         if self.in_flight == 0 || now.saturating_sub(self.oldest_sent_at) <= timeout {
             return false;
         }
-        let send_times = self.slots.iter().filter(|slot| slot.is_busy).map(|slot| slot.last_sent_at);
+        let send_times =
+            self.slots.iter().filter(|slot| slot.is_busy).map(|slot| slot.last_sent_at);
         self.oldest_sent_at = send_times.min().unwrap_or(now);
         now.saturating_sub(self.oldest_sent_at) > timeout
     }

@@ -44,7 +44,8 @@ impl Source for OverdueSource {
     }
 }
 
-/// The engine writes to at most `CONNS_PER_TURN` connections at once, because writing to hundreds delays the next operations.
+/// The engine writes to at most `CONNS_PER_TURN` connections at once, because writing to hundreds
+/// delays the next operations.
 #[test]
 fn due_requests_rotate_over_groups_of_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -52,34 +53,51 @@ fn due_requests_rotate_over_groups_of_connections() {
     thread::spawn(move || null::serve(Protocol::Native, listener, 8, None));
     engine.connect(60 * SECOND).expect("all handshakes complete");
     engine.set_depth(Some(64));
-    let in_flight = |engine: &Engine<NativeDriver>| engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>();
-    let links_with =
-        |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
+    let in_flight = |engine: &Engine<NativeDriver>| {
+        engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>()
+    };
+    let links_with = |counts: &[usize], expected: usize| {
+        counts.iter().filter(|in_flight| **in_flight == expected).count()
+    };
     let now = engine.clock.now();
     engine.issue(&mut OverdueSource(10 * 64), now);
     let first_counts = in_flight(&engine);
-    assert_eq!((links_with(&first_counts, 10), links_with(&first_counts, 0)), (64, 200 - 64), "{first_counts:?}");
-    // If few operations are due, each gets its own connection, starting with the connection that has been idle longest.
+    assert_eq!(
+        (links_with(&first_counts, 10), links_with(&first_counts, 0)),
+        (64, 200 - 64),
+        "{first_counts:?}"
+    );
+    // If few operations are due, each gets its own connection, starting with the connection that
+    // has been idle longest.
     engine.issue(&mut OverdueSource(5), now);
     let second_counts = in_flight(&engine);
-    assert_eq!((links_with(&second_counts, 10), links_with(&second_counts, 1)), (64, 5), "{second_counts:?}");
-    // If more operations are due than `CONNS_PER_TURN` connections can take, other connections are used as well.
+    assert_eq!(
+        (links_with(&second_counts, 10), links_with(&second_counts, 1)),
+        (64, 5),
+        "{second_counts:?}"
+    );
+    // If more operations are due than `CONNS_PER_TURN` connections can take, other connections are
+    // used as well.
     engine.issue(&mut OverdueSource(70 * 64), now);
     assert_eq!(engine.outstanding_op_count, 80 * 64 + 5);
     assert!(in_flight(&engine).iter().all(|in_flight| *in_flight <= 64));
-    engine.run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND).expect("the engine runs");
+    engine
+        .run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND)
+        .expect("the engine runs");
     assert_eq!((engine.outstanding_op_count, engine.finished_op_count()), (0, 80 * 64 + 5));
 }
 
-/// A Consul without a leader rejects requests immediately. Without retries, a closed loop would count thousands of errors per
-/// second.
+/// A Consul without a leader rejects requests immediately. Without retries, a closed loop would
+/// count thousands of errors per second.
 #[test]
 fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut engine = engine::<ConsulDriver>(&listener, Protocol::Consul, 1);
     let server = thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("a connection");
-        for (status, body) in [(200, "\"\""), (500, "No cluster leader"), (500, "No cluster leader"), (200, "true")] {
+        for (status, body) in
+            [(200, "\"\""), (500, "No cluster leader"), (500, "No cluster leader"), (200, "true")]
+        {
             let mut request = Vec::new();
             while !request.windows(4).any(|window| window == b"\r\n\r\n") {
                 let mut buf = [0; 1024];
@@ -88,7 +106,8 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
                 request.extend_from_slice(&buf[..count]);
             }
             let length = body.len();
-            write!(stream, "HTTP/1.1 {status} OK\r\nContent-Length: {length}\r\n\r\n{body}").expect("sent");
+            write!(stream, "HTTP/1.1 {status} OK\r\nContent-Length: {length}\r\n\r\n{body}")
+                .expect("sent");
         }
         stream
     });
@@ -98,7 +117,11 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     let mut source = OpList([Op { kind: OpKind::Write, key: 1, stamp: 1 }].into_iter());
     engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("the engine runs");
     assert_eq!((engine.outstanding_op_count, engine.finished_op_count()), (0, 1));
-    assert!(engine.recorder.failures.as_ref().is_some_and(Vec::is_empty), "{:?}", engine.recorder.failures);
+    assert!(
+        engine.recorder.failures.as_ref().is_some_and(Vec::is_empty),
+        "{:?}",
+        engine.recorder.failures
+    );
     assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "the engine pauses before each retry");
     assert!(engine.last_error().is_some_and(|error| error.contains("500")));
     drop(server);

@@ -1,24 +1,26 @@
-//! The pool's etcd client. Each connection carries unary calls, one watch stream and one lease keep-alive stream.
+//! The pool's etcd client. Each connection carries unary calls, one watch stream and one lease
+//! keep-alive stream.
 
 pub mod requests;
 
 use std::collections::{HashMap, VecDeque};
 
 use quorate_wire::etcd::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, PutRequest,
-    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest,
-    WatchRequest, WatchResponse, header_revision,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse,
+    PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
+    WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, header_revision,
 };
 
 use super::{
-    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
+    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
+    prefix_range,
 };
 use crate::wire::etcd::connection::{GrpcConnection, StreamEvent};
 use crate::wire::etcd::txn::{self, ExpectedRevision};
 use crate::wire::headers::HeaderField;
 use crate::wire::protobuf::{
-    Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number, put_number_always,
-    repeated_field,
+    Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number,
+    put_number_always, repeated_field,
 };
 use crate::wire::{DecodeError, DecodeResult};
 
@@ -43,7 +45,8 @@ enum ResponseKind {
 struct Call {
     tag: u32,
     kind: ResponseKind,
-    /// The response bytes received so far. For `ResponseKind::Records`, complete messages are removed once they are counted.
+    /// The response bytes received so far. For `ResponseKind::Records`, complete messages are
+    /// removed once they are counted.
     response: Vec<u8>,
     record_count: u64,
 }
@@ -79,7 +82,8 @@ pub struct EtcdClient {
     watches: HashMap<u64, WatchMode>,
     keep_alive_stream: BidiStream,
     lease: u64,
-    /// The revision that the previous page of a paginated listing reported. The next page is read at this revision.
+    /// The revision that the previous page of a paginated listing reported. The next page is read
+    /// at this revision.
     page_revision: u64,
 }
 
@@ -110,7 +114,11 @@ impl ClientProtocol for EtcdClient {
         let mut message = Vec::new();
         let (method, kind) = match request {
             Request::OpenSession => {
-                put_number(&mut message, LeaseGrantRequest::TTL, u64::from(self.settings.session_ms).div_ceil(1000));
+                put_number(
+                    &mut message,
+                    LeaseGrantRequest::TTL,
+                    u64::from(self.settings.session_ms).div_ceil(1000),
+                );
                 (HeaderField::Grant, ResponseKind::Grant)
             }
             Request::KeepAlive => return self.renew(self.lease, tag, out),
@@ -124,7 +132,13 @@ impl ClientProtocol for EtcdClient {
             }
             Request::Acquire(key) => {
                 let on_success = self.encode_put_op(key, self.lease);
-                txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Created(0), &on_success, &[]);
+                txn::encode_cas(
+                    &mut message,
+                    key.as_bytes(),
+                    ExpectedRevision::Created(0),
+                    &on_success,
+                    &[],
+                );
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             Request::Delete(key) => {
@@ -141,11 +155,14 @@ impl ClientProtocol for EtcdClient {
                     put_field(&mut create_request, WatchCreateRequest::KEY, key.as_bytes());
                 }
                 put_field(&mut message, WatchRequest::CREATE, &create_request);
-                let is_one_shot =
-                    matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. });
-                self.watch_stream
-                    .pending_requests
-                    .push_back((tag, if is_one_shot { WatchMode::Once } else { WatchMode::Continuous }));
+                let is_one_shot = matches!(
+                    request,
+                    Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. }
+                );
+                self.watch_stream.pending_requests.push_back((
+                    tag,
+                    if is_one_shot { WatchMode::Once } else { WatchMode::Continuous },
+                ));
                 return self.send_on_stream(HeaderField::Watch, &message, out);
             }
             Request::Get { key, revision, is_stale } => {
@@ -158,7 +175,9 @@ impl ClientProtocol for EtcdClient {
                 (HeaderField::Range, ResponseKind::Plain)
             }
             Request::Multi(ops) => {
-                ops.iter().for_each(|op| put_field(&mut message, TxnRequest::SUCCESS, &self.encode_txn_op(op)));
+                ops.iter().for_each(|op| {
+                    put_field(&mut message, TxnRequest::SUCCESS, &self.encode_txn_op(op))
+                });
                 (HeaderField::Txn, ResponseKind::Plain)
             }
             Request::CompareAndSwap { key, revision, is_put } => {
@@ -179,25 +198,36 @@ impl ClientProtocol for EtcdClient {
                 );
                 (HeaderField::Txn, ResponseKind::CompareAndSwap)
             }
-            Request::Etcd(request) => match self.encode_etcd_request(request, tag, &mut message, out) {
-                Some(call) => call,
-                None => return,
-            },
-            // This client does not support these requests. The validation of the plan rejects jobs that need them.
+            Request::Etcd(request) => {
+                match self.encode_etcd_request(request, tag, &mut message, out) {
+                    Some(call) => call,
+                    None => return,
+                }
+            }
+            // This client does not support these requests. The validation of the plan rejects jobs
+            // that need them.
             Request::Consul(_) | Request::Count(_) | Request::CloseSession => return,
         };
         let stream = self.connection.call(method, &message, true, out);
-        self.pending_calls.insert(stream, Call { tag, kind, response: Vec::new(), record_count: 0 });
+        self.pending_calls
+            .insert(stream, Call { tag, kind, response: Vec::new(), record_count: 0 });
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
         let mut rest = input;
         let was_ready = self.connection.is_ready;
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
                 StreamEvent::Data(stream, bytes) => self.on_data(stream, bytes, out, events)?,
                 StreamEvent::Ended(stream, code) => self.on_stream_end(stream, code, events)?,
-                StreamEvent::Reset(..) => return Err(DecodeError("the server ended a stream".into())),
+                StreamEvent::Reset(..) => {
+                    return Err(DecodeError("the server ended a stream".into()));
+                }
             }
         }
         if !was_ready && self.connection.is_ready {
@@ -211,7 +241,10 @@ impl ClientProtocol for EtcdClient {
             return self.encode(Request::KeepAlive, NO_TAG, out);
         }
         // gRPC servers close a connection whose client sends pings while no stream is open.
-        if !self.pending_calls.is_empty() || self.watch_stream.stream_id > 0 || self.keep_alive_stream.stream_id > 0 {
+        if !self.pending_calls.is_empty()
+            || self.watch_stream.stream_id > 0
+            || self.keep_alive_stream.stream_id > 0
+        {
             self.connection.ping(out);
         }
     }
@@ -220,8 +253,11 @@ impl ClientProtocol for EtcdClient {
 impl EtcdClient {
     /// Sends a message on the watch or keep-alive stream, and opens the stream if necessary.
     fn send_on_stream(&mut self, method: HeaderField, message: &[u8], out: &mut Vec<u8>) {
-        let stream =
-            if matches!(method, HeaderField::Watch) { &mut self.watch_stream } else { &mut self.keep_alive_stream };
+        let stream = if matches!(method, HeaderField::Watch) {
+            &mut self.watch_stream
+        } else {
+            &mut self.keep_alive_stream
+        };
         if stream.stream_id > 0 {
             return self.connection.send_message(stream.stream_id, message, out);
         }
@@ -240,7 +276,9 @@ impl EtcdClient {
         let mut range = Vec::new();
         match *op {
             MultiOp::Get(key) => put_range(&mut range, key.as_bytes(), &[], 0, 0, false),
-            MultiOp::Page(key, limit) => put_range(&mut range, key.as_bytes(), &[0], limit, 0, false),
+            MultiOp::Page(key, limit) => {
+                put_range(&mut range, key.as_bytes(), &[0], limit, 0, false)
+            }
             MultiOp::Create(key) | MultiOp::Put(key) => return self.encode_put_op(key, 0),
         }
         txn::encode_op(RequestOp::RANGE, &range)
@@ -259,7 +297,13 @@ impl EtcdClient {
         put_number(message, PutRequest::LEASE, lease);
     }
 
-    fn on_data(&mut self, stream: u32, content: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
+    fn on_data(
+        &mut self,
+        stream: u32,
+        content: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> DecodeResult<()> {
         if stream == self.watch_stream.stream_id {
             self.watch_stream.partial_message.extend_from_slice(content);
             while let Some(message) = take_message(&mut self.watch_stream.partial_message) {
@@ -271,7 +315,11 @@ impl EtcdClient {
                 let lease = number_in(&message, LeaseKeepAliveResponse::ID) as i64;
                 let ttl = number_in(&message, LeaseKeepAliveResponse::TTL);
                 if let Some((tag, _)) = self.keep_alive_stream.pending_requests.pop_front() {
-                    events.push(Event::Done { tag, code: if ttl > 0 { 0 } else { NOT_FOUND }, value: lease });
+                    events.push(Event::Done {
+                        tag,
+                        code: if ttl > 0 { 0 } else { NOT_FOUND },
+                        value: lease,
+                    });
                 }
             }
         } else if let Some(call) = self.pending_calls.get_mut(&stream)
@@ -280,8 +328,11 @@ impl EtcdClient {
             call.response.extend_from_slice(content);
             if let ResponseKind::Records { is_streamed } = call.kind {
                 while let Some(message) = take_message(&mut call.response) {
-                    let range =
-                        if is_streamed { bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE) } else { &message };
+                    let range = if is_streamed {
+                        bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE)
+                    } else {
+                        &message
+                    };
                     if !is_streamed {
                         self.page_revision = header_revision(range);
                     }
@@ -293,7 +344,12 @@ impl EtcdClient {
     }
 
     /// Completes the call on `stream` with the gRPC status `code`.
-    fn on_stream_end(&mut self, stream: u32, mut code: i32, events: &mut Vec<Event>) -> Result<(), DecodeError> {
+    fn on_stream_end(
+        &mut self,
+        stream: u32,
+        mut code: i32,
+        events: &mut Vec<Event>,
+    ) -> Result<(), DecodeError> {
         if stream == self.watch_stream.stream_id || stream == self.keep_alive_stream.stream_id {
             return Err(DecodeError("the server ended a stream of watches or leases".into()));
         }
@@ -316,7 +372,12 @@ impl EtcdClient {
         Ok(())
     }
 
-    fn on_watch_response(&mut self, message: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
+    fn on_watch_response(
+        &mut self,
+        message: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> DecodeResult<()> {
         let mut watch_id = 0;
         let mut is_created = false;
         let mut is_cancelled = false;
@@ -351,10 +412,11 @@ impl EtcdClient {
                 self.connection.send_message(self.watch_stream.stream_id, &message, out);
                 events.push(Event::WatchFired);
             }
-            Some(WatchMode::Continuous) => events.extend((0..event_count).map(|_| Event::WatchFired)),
-            Some(WatchMode::Detailed) => {
-                events.extend(repeated_field(message, WatchResponse::EVENTS).map(requests::parse_event))
+            Some(WatchMode::Continuous) => {
+                events.extend((0..event_count).map(|_| Event::WatchFired))
             }
+            Some(WatchMode::Detailed) => events
+                .extend(repeated_field(message, WatchResponse::EVENTS).map(requests::parse_event)),
             None => {} // The server sent these events before it saw the cancellation.
         }
         Ok(())

@@ -1,17 +1,18 @@
-//! The pool's client for quorate's native protocol. Watches persist until they are cancelled. A lock is a leased key that is
-//! created only if it is absent.
+//! The pool's client for quorate's native protocol. Watches persist until they are cancelled. A
+//! lock is a leased key that is created only if it is absent.
 
 use std::collections::HashMap;
 
 use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Step, Target, Txn,
-    reply_flag as flags,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Step, Target,
+    Txn, reply_flag as flags,
 };
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, RequestKind as Kind, ResponseKind};
 
 use super::{
-    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
+    ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
+    prefix_range,
 };
 use crate::wire::DecodeError;
 use crate::wire::native::read_kind;
@@ -27,7 +28,8 @@ pub struct NativeClient {
     /// The active watches by request id, each with its tag and whether it is one-shot.
     watches: HashMap<u64, (u32, bool)>,
     lease: u64,
-    /// The tags of pending lease grants, lock attempts and compare-and-swaps, whose replies need further parsing.
+    /// The tags of pending lease grants, lock attempts and compare-and-swaps, whose replies need
+    /// further parsing.
     grant_tags: Vec<u32>,
     lock_tags: Vec<u32>,
     cas_tags: Vec<u32>,
@@ -59,11 +61,20 @@ impl ClientProtocol for NativeClient {
     }
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
-        let put = |key: &str, lease| Put { key: key.into(), value: self.settings.value.clone(), lease, flags: 0 };
+        let put = |key: &str, lease| Put {
+            key: key.into(),
+            value: self.settings.value.clone(),
+            lease,
+            flags: 0,
+        };
         let get = |key: &str| Step::Range(Range { key: key.into(), ..Range::default() });
         let delete = |key: &str| Delete { key: key.into(), ..Delete::default() };
-        let compare_equal =
-            |key: &str, target| Compare { key: key.into(), end: Vec::new(), op: CompareOp::Equal, target };
+        let compare_equal = |key: &str, target| Compare {
+            key: key.into(),
+            end: Vec::new(),
+            op: CompareOp::Equal,
+            target,
+        };
         let txn = |compares, then, otherwise| {
             (Kind::Write, Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] }).encode())
         };
@@ -75,20 +86,28 @@ impl ClientProtocol for NativeClient {
                 (Kind::Write, Op::Grant(Grant { lease: 0, ttl_s }).encode())
             }
             Request::KeepAlive => (Kind::KeepAlive, self.lease.to_le_bytes().to_vec()),
-            Request::Create { key, is_ephemeral: true } => (Kind::Write, Op::Put(put(key, self.lease)).encode()),
+            Request::Create { key, is_ephemeral: true } => {
+                (Kind::Write, Op::Put(put(key, self.lease)).encode())
+            }
             Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
                 (Kind::Write, Op::Put(put(key, 0)).encode())
             }
             Request::Acquire(key) => {
                 self.lock_tags.push(tag);
-                txn(vec![compare_equal(key, Target::Create(0))], vec![Step::Put(put(key, self.lease))], Vec::new())
+                txn(
+                    vec![compare_equal(key, Target::Create(0))],
+                    vec![Step::Put(put(key, self.lease))],
+                    Vec::new(),
+                )
             }
             Request::Delete(key) => (Kind::Write, Op::Delete(delete(key)).encode()),
             Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
                 request_id = self.next_watch_id;
                 self.next_watch_id += 1;
-                let is_one_shot =
-                    matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. });
+                let is_one_shot = matches!(
+                    request,
+                    Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. }
+                );
                 self.watches.insert(request_id, (tag, is_one_shot));
                 let (key, end) = match request {
                     Request::WatchPrefix { .. } => prefix_range(key),
@@ -102,14 +121,20 @@ impl ClientProtocol for NativeClient {
             }
             Request::List { prefix: key, limit, is_stale } => {
                 let (key, end) = prefix_range(key);
-                (read_kind(is_stale), Query::Range(Range { key, end, limit, ..Range::default() }).encode())
+                (
+                    read_kind(is_stale),
+                    Query::Range(Range { key, end, limit, ..Range::default() }).encode(),
+                )
             }
             Request::Multi(ops) => {
                 let to_step = |op: &MultiOp<'_>| match *op {
                     MultiOp::Get(key) => get(key),
-                    MultiOp::Page(key, limit) => {
-                        Step::Range(Range { key: key.into(), end: vec![0], limit, ..Range::default() })
-                    }
+                    MultiOp::Page(key, limit) => Step::Range(Range {
+                        key: key.into(),
+                        end: vec![0],
+                        limit,
+                        ..Range::default()
+                    }),
                     MultiOp::Create(key) | MultiOp::Put(key) => Step::Put(put(key, 0)),
                 };
                 txn(Vec::new(), ops.iter().map(to_step).collect(), Vec::new())
@@ -119,14 +144,20 @@ impl ClientProtocol for NativeClient {
                 let write = if is_put { Step::Put(put(key, 0)) } else { Step::Delete(delete(key)) };
                 txn(vec![compare_equal(key, Target::Mod(revision))], vec![write], vec![get(key)])
             }
-            // This client does not support these requests. The validation of the plan rejects jobs that need them.
+            // This client does not support these requests. The validation of the plan rejects jobs
+            // that need them.
             Request::Consul(_) | Request::Etcd(_) => return,
             Request::Count(_) | Request::CloseSession => (Kind::Ping, Vec::new()),
         };
         wire::put_frame(out, kind as u8, request_id, &body);
     }
 
-    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
         let mut rest = input;
         let was_ready = self.connection.is_ready;
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
@@ -134,12 +165,14 @@ impl ClientProtocol for NativeClient {
             let tag = watch.map_or(header.request_id as u32, |(tag, _)| tag);
             match ResponseKind::from_byte(header.kind) {
                 Some(ResponseKind::Reply) => {
-                    let reply = Reply::decode(&mut { body }).ok_or_else(|| DecodeError("malformed reply".into()))?;
+                    let reply = Reply::decode(&mut { body })
+                        .ok_or_else(|| DecodeError("malformed reply".into()))?;
                     let (code, value) = self.on_reply(tag, &reply);
                     events.push(Event::Done { tag, code, value });
                 }
                 Some(ResponseKind::Error) => {
-                    let code = body.first_chunk().map_or(-1, |code| i32::from(u16::from_le_bytes(*code)));
+                    let code =
+                        body.first_chunk().map_or(-1, |code| i32::from(u16::from_le_bytes(*code)));
                     events.push(Event::Done { tag, code, value: 0 });
                 }
                 Some(ResponseKind::Event) => match watch {
@@ -153,9 +186,15 @@ impl ClientProtocol for NativeClient {
                     None => {} // The server sent this event before it saw the cancellation.
                 },
                 Some(ResponseKind::WatchEnded) if watch.is_none() => {}
-                Some(ResponseKind::WatchEnded) => return Err(DecodeError("the server ended a watch".into())),
+                Some(ResponseKind::WatchEnded) => {
+                    return Err(DecodeError("the server ended a watch".into()));
+                }
                 Some(ResponseKind::LeaseExpired) => {}
-                _ => return Err(DecodeError("the response is not in quorate's native protocol".into())),
+                _ => {
+                    return Err(DecodeError(
+                        "the response is not in quorate's native protocol".into(),
+                    ));
+                }
             }
         }
         if !was_ready && self.connection.is_ready {
@@ -173,7 +212,8 @@ impl ClientProtocol for NativeClient {
 }
 
 impl NativeClient {
-    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, it returns the key's current revision.
+    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, it
+    /// returns the key's current revision.
     fn on_reply(&mut self, tag: u32, reply: &Reply<'_>) -> (i32, i64) {
         let is_grant = remove_tag(&mut self.grant_tags, tag);
         let is_lock = remove_tag(&mut self.lock_tags, tag);
@@ -205,7 +245,10 @@ mod tests {
     use crate::wire::native::tests::{conflict_body, reply_frame};
 
     fn connected_client() -> NativeClient {
-        NativeClient { connection: Connection { is_ready: true }, ..NativeClient::new(&ClientSettings::for_test()) }
+        NativeClient {
+            connection: Connection { is_ready: true },
+            ..NativeClient::new(&ClientSettings::for_test())
+        }
     }
 
     fn reply(request_id: u64, flags: u16, body: &[u8]) -> Vec<u8> {
@@ -224,7 +267,9 @@ mod tests {
         native.encode(Request::Acquire("lock"), 2, &mut out);
         let write = Write::open(&out[wire::HEADER_BYTES..]).expect("an archive");
         let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
-        let quorate_protocol::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else { panic!("no put") };
+        let quorate_protocol::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else {
+            panic!("no put")
+        };
         assert_eq!((put.lease.to_native(), txn.nodes[0].compares.len()), (7, 1));
         native.encode(Request::Acquire("lock"), 3, &mut out);
         let responses = [reply(2, flags::SUCCEEDED, &[]), reply(3, 0, &[])];
@@ -239,7 +284,10 @@ mod tests {
         let watch_ended = reply_frame(ResponseKind::WatchEnded, FIRST_WATCH_ID, 0, 5, &[]);
         native.decode(&watch_ended, &mut out, &mut events).expect("valid");
         let done = |tag, code| Event::Done { tag, code, value: 5 };
-        assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired]);
+        assert_eq!(
+            events,
+            [done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired]
+        );
     }
 
     #[test]
@@ -248,11 +296,17 @@ mod tests {
         let mut out = Vec::new();
         let mut events = Vec::new();
         native.encode(Request::CompareAndSwap { key: "k", revision: 3, is_put: true }, 1, &mut out);
-        native.encode(Request::CompareAndSwap { key: "k", revision: 0, is_put: false }, 2, &mut out);
+        native.encode(
+            Request::CompareAndSwap { key: "k", revision: 0, is_put: false },
+            2,
+            &mut out,
+        );
         let responses = [reply(1, 0, &conflict_body(9)), reply(2, flags::SUCCEEDED, &[])];
         native.decode(&responses.concat(), &mut out, &mut events).expect("valid");
-        let expected =
-            [Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 }, Event::Done { tag: 2, code: 0, value: 5 }];
+        let expected = [
+            Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 },
+            Event::Done { tag: 2, code: 0, value: 5 },
+        ];
         assert_eq!(events, expected);
     }
 }

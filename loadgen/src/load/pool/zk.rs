@@ -1,12 +1,14 @@
-//! The pool's ZooKeeper client, with sessions, ephemeral znodes and one-shot watches. Replies arrive in request order.
+//! The pool's ZooKeeper client, with sessions, ephemeral znodes and one-shot watches. Replies
+//! arrive in request order.
 
 use std::collections::VecDeque;
 
 use super::{ClientProtocol, ClientSettings, Event, MultiOp, Request};
 use crate::wire::DecodeError;
 use crate::wire::zk::session::{
-    CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ, PERSISTENT, PING, Reply,
-    SET_DATA, Session, XID_NOTIFICATION, XID_PING, begin_frame, end_frame, i32_at, put_acl, put_bytes, put_i32,
+    CLOSE, CREATE, DELETE, EPHEMERAL, EXISTS, GET_CHILDREN, GET_DATA, MULTI, MULTI_READ,
+    PERSISTENT, PING, Reply, SET_DATA, Session, XID_NOTIFICATION, XID_PING, begin_frame, end_frame,
+    i32_at, put_acl, put_bytes, put_i32,
 };
 
 /// The byte offset of `numChildren` within a Stat.
@@ -53,7 +55,8 @@ impl ClientProtocol for ZkClient {
             Request::WatchPrefix { .. } | Request::List { .. } => GET_CHILDREN,
             Request::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Get(_))) => MULTI_READ,
             Request::Multi(_) => MULTI,
-            // This client does not support these requests. The validation of the plan rejects jobs that need them.
+            // This client does not support these requests. The validation of the plan rejects jobs
+            // that need them.
             Request::CompareAndSwap { .. } | Request::Consul(_) | Request::Etcd(_) => return,
             Request::Count(_) | Request::WatchOnce(_) => EXISTS,
             Request::CloseSession => CLOSE,
@@ -85,7 +88,12 @@ impl ClientProtocol for ZkClient {
         end_frame(out, frame);
     }
 
-    fn decode(&mut self, input: &[u8], _out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
+    fn decode(
+        &mut self,
+        input: &[u8],
+        _out: &mut Vec<u8>,
+        events: &mut Vec<Event>,
+    ) -> Result<usize, DecodeError> {
         let mut rest = input;
         let was_ready = self.session.is_ready;
         while let Some(Reply { xid, err: mut code, body }) = self.session.next_reply(&mut rest)? {
@@ -98,12 +106,14 @@ impl ClientProtocol for ZkClient {
                 XID_NOTIFICATION => events.push(Event::WatchFired),
                 _ => {
                     let unexpected_reply = || DecodeError("an unexpected reply".into());
-                    let (tag, kind) = self.pending_requests.pop_front().ok_or_else(unexpected_reply)?;
+                    let (tag, kind) =
+                        self.pending_requests.pop_front().ok_or_else(unexpected_reply)?;
                     if code == 0 && kind == MULTI {
                         code = first_error(body);
                     }
                     let has_stat = kind == EXISTS && body.len() >= NUM_CHILDREN_OFFSET + 4;
-                    let value = if has_stat { i64::from(i32_at(body, NUM_CHILDREN_OFFSET)) } else { 0 };
+                    let value =
+                        if has_stat { i64::from(i32_at(body, NUM_CHILDREN_OFFSET)) } else { 0 };
                     events.push(Event::Done { tag, code, value });
                 }
             }
@@ -132,8 +142,9 @@ fn put_multi_header(kind: i32, is_last: bool, out: &mut Vec<u8>) {
     put_i32(out, -1);
 }
 
-/// Returns the error code in the response to a multi request, or 0 if it succeeded. If one operation fails, every operation gets
-/// an error result, and those before the failed operation have code 0.
+/// Returns the error code in the response to a multi request, or 0 if it succeeded. If one
+/// operation fails, every operation gets an error result, and those before the failed operation
+/// have code 0.
 fn first_error(body: &[u8]) -> i32 {
     const RESULT_LEN: usize = 4 + 1 + 4 + 4;
     let errors = body.chunks_exact(RESULT_LEN).take_while(|op| i32_at(op, 0) == -1);
@@ -190,7 +201,10 @@ mod tests {
         let mut terminator = Vec::new();
         put_multi_header(-1, true, &mut terminator);
         assert_eq!(
-            first_error(&[error_result(0), error_result(-110), error_result(-2), terminator.clone()].concat()),
+            first_error(
+                &[error_result(0), error_result(-110), error_result(-2), terminator.clone()]
+                    .concat()
+            ),
             -110
         );
         let mut success_result = Vec::new();
@@ -215,7 +229,8 @@ mod tests {
         zk.encode(Request::Count("/a"), 8, &mut out);
         let mut stat = [0; 68];
         stat[NUM_CHILDREN_OFFSET + 3] = 5;
-        let input = [reply(XID_NOTIFICATION, 0, &[0; 8]), reply(7, -101, &[]), reply(8, 0, &stat)].concat();
+        let input =
+            [reply(XID_NOTIFICATION, 0, &[0; 8]), reply(7, -101, &[]), reply(8, 0, &stat)].concat();
         zk.decode(&input, &mut out, &mut events).expect("valid");
         let expected = [
             Event::Ready,

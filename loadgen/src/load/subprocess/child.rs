@@ -23,7 +23,8 @@ use crate::load::shared::SharedState;
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
 use crate::wire::security::{Credentials, SecurityConfig};
 
-/// How often the main thread looks for an interrupt. Its delays also show pauses of the whole process.
+/// How often the main thread looks for an interrupt. Its delays also show pauses of the whole
+/// process.
 const POLL_INTERVAL: u64 = 50 * MILLI;
 const HISTORY_ENTRIES_PER_MESSAGE: usize = 100;
 
@@ -55,18 +56,24 @@ pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
             }
             ParentMessage::Configure(mut config) => {
                 let credentials = config.credentials.as_ref().unwrap_or(own_credentials);
-                config.plan.security = SecurityConfig::load(credentials, config.plan.target, &config.server_names)?;
-                let dir =
-                    config.records_history.then(tempfile::tempdir).transpose().context("cannot store the history")?;
+                config.plan.security =
+                    SecurityConfig::load(credentials, config.plan.target, &config.server_names)?;
+                let dir = config
+                    .records_history
+                    .then(tempfile::tempdir)
+                    .transpose()
+                    .context("cannot store the history")?;
                 let path = dir.as_ref().map(|dir| dir.path().join("history"));
-                let threads = config.index * config.plan.threads..(config.index + 1) * config.plan.threads;
+                let threads =
+                    config.index * config.plan.threads..(config.index + 1) * config.plan.threads;
                 run_threads(&config, threads.clone(), path.as_deref(), &mut link);
                 history = path.map(|path| (dir, path, threads));
             }
             ParentMessage::SendHistory => {
                 let (_dir, path, threads) = history.take().context("no history was recorded")?;
                 for thread in threads {
-                    for entries in verify::load(&history_part_path(&path, thread))?.chunks(HISTORY_ENTRIES_PER_MESSAGE)
+                    for entries in verify::load(&history_part_path(&path, thread))?
+                        .chunks(HISTORY_ENTRIES_PER_MESSAGE)
                     {
                         link.send(&ChildMessage::History(entries.to_vec()));
                     }
@@ -79,7 +86,12 @@ pub fn serve(link: Link, own_credentials: &Credentials) -> Result<()> {
     Ok(())
 }
 
-fn run_threads(config: &ChildConfig, threads: Range<usize>, history_path: Option<&Path>, link: &mut Link) {
+fn run_threads(
+    config: &ChildConfig,
+    threads: Range<usize>,
+    history_path: Option<&Path>,
+    link: &mut Link,
+) {
     let plan = &config.plan;
     let clock = Clock::from_epoch(config.epoch);
     let shared = &SharedState::new(plan.threads + 1, link.has_ended.clone());
@@ -92,19 +104,28 @@ fn run_threads(config: &ChildConfig, threads: Range<usize>, history_path: Option
         drop(sender);
         let is_set_up = (0..SETUP_STEPS).all(|_| {
             shared.finish_step_with(Ok(()), |_| {
-                link.send(&shared.take_error().map_or(ChildMessage::StepDone, ChildMessage::Failed));
+                link.send(
+                    &shared.take_error().map_or(ChildMessage::StepDone, ChildMessage::Failed),
+                );
                 link.receive::<ParentMessage>().map(drop).map_err(|_| cancelled())
             })
         });
         match is_set_up.then(|| link.receive()) {
-            Some(Ok(ParentMessage::Begin { warmup_start })) => measure(run, warmup_start, &seconds, link),
+            Some(Ok(ParentMessage::Begin { warmup_start })) => {
+                measure(run, warmup_start, &seconds, link)
+            }
             Some(_) => _ = shared.finish_step(Err(cancelled())),
             None => {}
         }
     });
 }
 
-fn measure(run: RunContext<'_>, warmup_start: u64, seconds: &Receiver<SecondReport>, link: &mut Link) {
+fn measure(
+    run: RunContext<'_>,
+    warmup_start: u64,
+    seconds: &Receiver<SecondReport>,
+    link: &mut Link,
+) {
     let RunContext { plan, clock, gap_tracker, shared, .. } = run;
     let start = warmup_start + plan.warmup * SECOND;
     let end = warmup_start + (plan.warmup + plan.secs) * SECOND;

@@ -25,8 +25,14 @@ pub struct Axis {
 }
 
 impl Axis {
-    pub fn fit(scale: Scale, values: impl Iterator<Item = f64>, start: f64, end: f64) -> Option<Axis> {
-        let is_plottable = |value: &f64| value.is_finite() && (scale == Scale::Linear || *value > 0.0);
+    pub fn fit(
+        scale: Scale,
+        values: impl Iterator<Item = f64>,
+        start: f64,
+        end: f64,
+    ) -> Option<Axis> {
+        let is_plottable =
+            |value: &f64| value.is_finite() && (scale == Scale::Linear || *value > 0.0);
         let (low, high) = values
             .filter(is_plottable)
             .fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
@@ -64,26 +70,42 @@ impl Axis {
             Scale::Linear => {
                 let raw_step = (self.high - self.low) / 5.0;
                 let unit = 10f64.powf(raw_step.log10().floor());
-                let step = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * unit).into_iter().find(|step| *step >= raw_step);
+                let step = [1.0, 2.0, 5.0, 10.0]
+                    .map(|factor| factor * unit)
+                    .into_iter()
+                    .find(|step| *step >= raw_step);
                 let step = step.unwrap_or(raw_step);
                 let first_index = (self.low / step).ceil() as i64;
-                (first_index..).map(|index| index as f64 * step).take_while(|tick| *tick <= self.high).collect()
+                (first_index..)
+                    .map(|index| index as f64 * step)
+                    .take_while(|tick| *tick <= self.high)
+                    .collect()
             }
         }
     }
 
-    /// Draws a horizontal axis at the y coordinate `bottom`, with grid lines up to `top`. `ticks` holds the value and label of
-    /// each tick. If it is empty, the ticks are chosen automatically.
-    pub fn draw_horizontal(&self, name: &str, ticks: &[(f64, String)], (top, bottom): (f64, f64), svg: &mut String) {
-        let numeric_ticks: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
+    /// Draws a horizontal axis at the y coordinate `bottom`, with grid lines up to `top`. `ticks`
+    /// holds the value and label of each tick. If it is empty, the ticks are chosen automatically.
+    pub fn draw_horizontal(
+        &self,
+        name: &str,
+        ticks: &[(f64, String)],
+        (top, bottom): (f64, f64),
+        svg: &mut String,
+    ) {
+        let numeric_ticks: Vec<_> =
+            self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
         let ticks = if ticks.is_empty() { &numeric_ticks[..] } else { ticks };
         let mut previous_label_end = f64::MIN;
-        for (tick, text) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
+        for (tick, text) in
+            ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick))
+        {
             let position = self.position(*tick);
             let half_width = text.chars().count() as f64 * CHAR_WIDTH / 2.0;
             let _ = writeln!(
                 svg,
-                "<line x1=\"{position:.1}\" x2=\"{position:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
+                "<line x1=\"{position:.1}\" x2=\"{position:.1}\" y1=\"{top}\" y2=\"{bottom}\" \
+                 class=\"grid\"/>"
             );
             // Omit a label that would overlap the previous label.
             if position - half_width >= previous_label_end {
@@ -96,11 +118,17 @@ impl Axis {
 
     /// Draws the outline of a horizontal band, with a vertical grid line at each tick.
     pub fn draw_band(&self, (top, bottom): (f64, f64), svg: &mut String) {
-        let ticks: String =
-            self.ticks().iter().map(|tick| format!("M{:.1} {top}V{bottom}", self.position(*tick))).collect();
+        let ticks: String = self
+            .ticks()
+            .iter()
+            .map(|tick| format!("M{:.1} {top}V{bottom}", self.position(*tick)))
+            .collect();
         let start = self.start;
         let end = self.end;
-        let _ = writeln!(svg, "<path d=\"M{start} {top}H{end}M{start} {bottom}H{end}{ticks}\" class=\"grid\"/>");
+        let _ = writeln!(
+            svg,
+            "<path d=\"M{start} {top}H{end}M{start} {bottom}H{end}{ticks}\" class=\"grid\"/>"
+        );
     }
 
     /// Draws a vertical axis at `left`, with grid lines to `right`, and its name above it.
@@ -109,7 +137,8 @@ impl Axis {
             let position = self.position(tick);
             let _ = writeln!(
                 svg,
-                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{position:.1}\" y2=\"{position:.1}\" class=\"grid\"/>"
+                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{position:.1}\" y2=\"{position:.1}\" \
+                 class=\"grid\"/>"
             );
             draw_label((left - 6.0, position + 4.0), "end", &format_short(tick), svg);
         }
@@ -118,7 +147,11 @@ impl Axis {
 }
 
 fn draw_label((x, y): (f64, f64), anchor: &str, text: &str, svg: &mut String) {
-    let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>", escape(text));
+    let _ = writeln!(
+        svg,
+        "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>",
+        escape(text)
+    );
 }
 
 /// Formats a tick value compactly, such as 0.1, 1,000, 20k or 1.5M.
@@ -129,7 +162,8 @@ pub fn format_short(value: f64) -> String {
         _ => (value, ""),
     };
     let text = format_number(value);
-    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+    let text =
+        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
     format!("{text}{unit}")
 }
 
@@ -143,16 +177,21 @@ mod tests {
 
     #[test]
     fn axes_cover_all_plotted_values() {
-        let axis = Axis::fit(Scale::Log, [3.0, 0.0, 4000.0].into_iter(), 0.0, 100.0).expect("values");
+        let axis =
+            Axis::fit(Scale::Log, [3.0, 0.0, 4000.0].into_iter(), 0.0, 100.0).expect("values");
         assert_eq!(axis.ticks(), [1.0, 10.0, 100.0, 1000.0, 10_000.0]);
         assert!((axis.position(100.0) - 50.0).abs() < 1e-9);
-        let axis = Axis::fit(Scale::Linear, [0.0, 87_000.0].into_iter(), 0.0, 100.0).expect("values");
+        let axis =
+            Axis::fit(Scale::Linear, [0.0, 87_000.0].into_iter(), 0.0, 100.0).expect("values");
         assert_eq!(axis.ticks(), [0.0, 20_000.0, 40_000.0, 60_000.0, 80_000.0]);
         assert!(Axis::fit(Scale::Log, [0.0].into_iter(), 0.0, 1.0).is_none());
     }
 
     #[test]
     fn labels_are_short() {
-        assert_eq!([0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(format_short), ["0", "0.1", "100", "1,000", "20k", "1.5M"]);
+        assert_eq!(
+            [0.0, 0.1, 100.0, 1e3, 2e4, 1.5e6].map(format_short),
+            ["0", "0.1", "100", "1,000", "20k", "1.5M"]
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Reads a results folder. `series.json` lists the planned measurements and the performance targets (claims), and
-//! `runs/WORKLOAD/SYSTEM/ROUND/result.json` holds the results. The `runs` directory may be archived as `runs.tar.gz`.
+//! Reads a results folder. `series.json` lists the planned measurements and the performance targets
+//! (claims), and `runs/WORKLOAD/SYSTEM/ROUND/result.json` holds the results. The `runs` directory
+//! may be archived as `runs.tar.gz`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ pub struct Claim {
     #[serde(rename = "figure")]
     pub metric: String,
     pub system: String,
-    /// The system with which `system` is compared. Without one, the target applies to the metric's value instead of a ratio.
+    /// The system with which `system` is compared. Without one, the target applies to the metric's
+    /// value instead of a ratio.
     #[serde(rename = "over")]
     pub baseline_system: Option<String>,
     #[serde(rename = "over_workload")]
@@ -69,7 +71,8 @@ pub struct Claim {
 pub struct Run {
     /// The path of the run's `result.json`, relative to the results folder.
     pub path: String,
-    /// The name of the round. A round is one repetition of the measurement, in which all systems run back to back.
+    /// The name of the round. A round is one repetition of the measurement, in which all systems
+    /// run back to back.
     pub round: String,
     pub result: Value,
 }
@@ -102,19 +105,24 @@ impl ResultsFolder {
     pub fn read(path: &Path) -> Result<ResultsFolder> {
         if path.join("result.json").exists() && !path.join("series.json").exists() {
             bail!(
-                "{} contains a single run; a report needs a folder with series.json, from `loadgen compare --results` or `loadgen suite`",
+                "{} contains a single run; a report needs a folder with series.json, from `loadgen \
+                 compare --results` or `loadgen suite`",
                 path.display()
             );
         }
         let series = read_json(&path.join("series.json"))?;
-        let series: Series =
-            serde_json::from_value(series).with_context(|| path.join("series.json").display().to_string())?;
+        let series: Series = serde_json::from_value(series)
+            .with_context(|| path.join("series.json").display().to_string())?;
         let mut folder = ResultsFolder {
             path: path.to_path_buf(),
             env: read_json(&path.join("env.json"))?,
             versions: read_json(&path.join("versions.json"))?,
             cells: Vec::new(),
-            verdicts: path.join(VERDICTS_FILE).exists().then(|| read_json(&path.join(VERDICTS_FILE))).transpose()?,
+            verdicts: path
+                .join(VERDICTS_FILE)
+                .exists()
+                .then(|| read_json(&path.join(VERDICTS_FILE)))
+                .transpose()?,
             read_errors: Vec::new(),
             unpacked_archive: UnpackedArchive::open(path)?.map(Rc::new),
             series,
@@ -125,17 +133,26 @@ impl ResultsFolder {
                 let relative_path = format!("runs/{}/{system}", workload.name);
                 let workload = workload.name.clone();
                 let system = system.clone();
-                let mut cell = Cell { workload, system, runs: Vec::new(), failed_rounds: Vec::new() };
+                let mut cell =
+                    Cell { workload, system, runs: Vec::new(), failed_rounds: Vec::new() };
                 for round in list_dir(&path.join(&relative_path)) {
                     let file = format!("{relative_path}/{round}/result.json");
                     match read_json(&path.join(&file)) {
                         Ok(result) => cell.runs.push(Run { path: file, round, result }),
-                        Err(error) if path.join(&file).exists() => folder.read_errors.push(format!("{error:#}")),
-                        // The run started but never finished. It counts as failed only if it left a `failed.txt`.
+                        Err(error) if path.join(&file).exists() => {
+                            folder.read_errors.push(format!("{error:#}"))
+                        }
+                        // The run started but never finished. It counts as failed only if it left a
+                        // `failed.txt`.
                         Err(_) => {
-                            let log = fs::read_to_string(path.join(&relative_path).join(&round).join("failed.txt"));
-                            let last_line = log.ok().and_then(|log| Some(log.trim().lines().last()?.to_string()));
-                            cell.failed_rounds.extend(last_line.map(|last_line| (round, last_line)));
+                            let log = fs::read_to_string(
+                                path.join(&relative_path).join(&round).join("failed.txt"),
+                            );
+                            let last_line = log
+                                .ok()
+                                .and_then(|log| Some(log.trim().lines().last()?.to_string()));
+                            cell.failed_rounds
+                                .extend(last_line.map(|last_line| (round, last_line)));
                         }
                     }
                 }
@@ -145,19 +162,25 @@ impl ResultsFolder {
         Ok(folder)
     }
 
-    /// Resolves a path that is relative to the results folder. If `runs` is archived, the result points into the unpacked copy.
+    /// Resolves a path that is relative to the results folder. If `runs` is archived, the result
+    /// points into the unpacked copy.
     pub fn file_path(&self, relative_path: &str) -> PathBuf {
-        self.unpacked_archive.as_ref().map_or(&self.path, |unpacked_archive| &unpacked_archive.0).join(relative_path)
+        self.unpacked_archive
+            .as_ref()
+            .map_or(&self.path, |unpacked_archive| &unpacked_archive.0)
+            .join(relative_path)
     }
 
-    /// Reads the latency percentiles (the spectrum) of a run's `op_name` operations. A point (x, y) means that one in x
-    /// operations took at least y milliseconds.
+    /// Reads the latency percentiles (the spectrum) of a run's `op_name` operations. A point (x, y)
+    /// means that one in x operations took at least y milliseconds.
     pub fn spectrum(&self, run: &Run, op_name: &str) -> Vec<(f64, f64)> {
-        let text = fs::read_to_string(self.file_path(&run.spectrum_path(op_name))).unwrap_or_default();
+        let text =
+            fs::read_to_string(self.file_path(&run.spectrum_path(op_name))).unwrap_or_default();
         text.lines()
             .filter(|line| !line.starts_with('#'))
             .filter_map(|line| {
-                let fields: Vec<f64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+                let fields: Vec<f64> =
+                    line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
                 let [value, _, _, inverse_tail_fraction] = fields[..] else { return None };
                 inverse_tail_fraction.is_finite().then_some((inverse_tail_fraction.max(1.0), value))
             })
@@ -171,8 +194,8 @@ impl ResultsFolder {
 
 /// The name of the file in which `loadgen compare` stores its result.
 pub const VERDICTS_FILE: &str = "compare.json";
-/// The names of the rounds that measure the same system twice to estimate noise. They are excluded from medians. If only the
-/// first noise round exists, it is paired with round 1.
+/// The names of the rounds that measure the same system twice to estimate noise. They are excluded
+/// from medians. If only the first noise round exists, it is paired with round 1.
 pub const NOISE_ROUNDS: [&str; 2] = ["noise-1", "noise-2"];
 
 impl Cell {
@@ -208,12 +231,19 @@ impl UnpackedArchive {
         }
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let index = COUNT.fetch_add(1, Ordering::Relaxed);
-        let unpacked_archive =
-            UnpackedArchive(std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())));
+        let unpacked_archive = UnpackedArchive(
+            std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())),
+        );
         fs::create_dir_all(&unpacked_archive.0)
             .with_context(|| format!("cannot create {}", unpacked_archive.0.display()))?;
-        let tar_result = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked_archive.0).status();
-        let status = tar_result.with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
+        let tar_result = Command::new("tar")
+            .arg("-xzf")
+            .arg(&archive)
+            .arg("-C")
+            .arg(&unpacked_archive.0)
+            .status();
+        let status = tar_result
+            .with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
         ensure!(status.success(), "tar cannot unpack {} ({status})", archive.display());
         Ok(Some(unpacked_archive))
     }
@@ -237,8 +267,9 @@ pub fn list_dir(dir: &Path) -> Vec<String> {
 pub fn read_json(path: &Path) -> Result<Value> {
     let file_name = path.display();
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {file_name}"))?;
-    serde_json::from_str(&text)
-        .map_err(|error| anyhow!("{file_name} is corrupt: {error}; move it away and measure that row again"))
+    serde_json::from_str(&text).map_err(|error| {
+        anyhow!("{file_name} is corrupt: {error}; move it away and measure that row again")
+    })
 }
 
 /// The median, minimum and maximum of a set of values.

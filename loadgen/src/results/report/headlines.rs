@@ -1,5 +1,5 @@
-//! The table of headline results in the project's README.md. `headlines.json`, in the parent of all results folders, selects its
-//! rows.
+//! The table of headline results in the project's README.md. `headlines.json`, in the parent of all
+//! results folders, selects its rows.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -43,7 +43,8 @@ impl Headlines {
         if !path.exists() {
             return Ok(Headlines::default());
         }
-        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text =
+            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
     }
 
@@ -53,12 +54,17 @@ impl Headlines {
         let mut machines = BTreeSet::new();
         for row in &self.rows {
             let folder = folders.iter().find(|folder| folder.path.ends_with(&row.folder));
-            let folder =
-                folder.with_context(|| format!("headlines.json names {}, which does not exist", row.folder))?;
+            let folder = folder.with_context(|| {
+                format!("headlines.json names {}, which does not exist", row.folder)
+            })?;
             let quorate_median = row.median(folder, true)?;
             let rival_median = row.median(folder, false)?;
             let link = format!("results/{}/README.md#{}", row.folder, row.workload);
-            writeln!(text, "| [{}]({link}) | {quorate_median} | {rival_median} | {} |", row.description, row.rival)?;
+            writeln!(
+                text,
+                "| [{}]({link}) | {quorate_median} | {rival_median} | {} |",
+                row.description, row.rival
+            )?;
             machines.insert(describe_hardware(&folder.env));
         }
         for machine in machines {
@@ -71,12 +77,19 @@ impl Headlines {
 impl Row {
     /// Formats the median over all rounds, of quorate or of its rival.
     fn median(&self, folder: &ResultsFolder, is_quorate: bool) -> Result<String> {
-        let mut systems = folder.series.systems.iter().filter(|system| system.starts_with("quorate") == is_quorate);
-        let summary = systems
-            .find_map(|system| Summary::from_values(&folder.cell(&self.workload, system)?.metric_values(&self.metric)));
+        let mut systems = folder
+            .series
+            .systems
+            .iter()
+            .filter(|system| system.starts_with("quorate") == is_quorate);
+        let summary = systems.find_map(|system| {
+            Summary::from_values(&folder.cell(&self.workload, system)?.metric_values(&self.metric))
+        });
         let summary = summary.with_context(|| {
             let Row { folder, metric, workload, .. } = self;
-            format!("{folder} has no `{metric}` of `{workload}` for two systems; correct headlines.json")
+            format!(
+                "{folder} has no `{metric}` of `{workload}` for two systems; correct headlines.json"
+            )
         })?;
         Ok(format!("{} {}", format_number(summary.median / self.divisor.unwrap_or(1.0)), self.unit))
     }

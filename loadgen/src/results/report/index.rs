@@ -1,4 +1,5 @@
-//! Generates `results/README.md`, and the table in the project's README.md, from the raw files of all folders.
+//! Generates `results/README.md`, and the table in the project's README.md, from the raw files of
+//! all folders.
 
 use std::fmt::Write;
 use std::fs;
@@ -21,7 +22,8 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     paths.sort();
     let (series_paths, other_paths): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.join("series.json").exists());
-    let folders = series_paths.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
+    let folders =
+        series_paths.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
     let headlines = Headlines::read(dir)?;
     let mut files = Vec::new();
     let mut intro = String::new();
@@ -32,11 +34,17 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     if !headlines.notes.is_empty() {
         writeln!(intro, "\n{}", headlines.notes.join("\n"))?;
     }
-    files.push((dir.join("README.md"), overview(&intro, &folders) + &list_other_folders(&other_paths)));
-    let parent_readme = fs::canonicalize(dir).ok().and_then(|dir| Some(dir.parent()?.join("README.md")));
+    files.push((
+        dir.join("README.md"),
+        overview(&intro, &folders) + &list_other_folders(&other_paths),
+    ));
+    let parent_readme =
+        fs::canonicalize(dir).ok().and_then(|dir| Some(dir.parent()?.join("README.md")));
     if let Some(readme) = parent_readme.filter(|readme| readme.exists()) {
-        let text = fs::read_to_string(&readme).with_context(|| format!("cannot read {}", readme.display()))?;
-        files.extend(replace_figures(&text, &headlines.table(&folders)?).map(|text| (readme, text)));
+        let text = fs::read_to_string(&readme)
+            .with_context(|| format!("cannot read {}", readme.display()))?;
+        files
+            .extend(replace_figures(&text, &headlines.table(&folders)?).map(|text| (readme, text)));
     }
     for folder in &folders {
         files.extend(super::folder_files(folder));
@@ -53,9 +61,10 @@ fn provenance(folder: &ResultsFolder) -> String {
 
 fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
     let mut text = format!(
-        "# Results\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, `versions.json`, \
-        `suite.toml`, and in `runs.tar.gz` each run's `result.json`, percentile spectra (`*.hgrm`) and time series. \
-        `loadgen report --claims results` generates the tables from them, and a test fails if a table is stale.\n"
+        "# Results\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, \
+         `versions.json`, `suite.toml`, and in `runs.tar.gz` each run's `result.json`, percentile \
+         spectra (`*.hgrm`) and time series. `loadgen report --claims results` generates the \
+         tables from them, and a test fails if a table is stale.\n"
     );
     if folders.is_empty() {
         text.push_str("\nNothing is published yet.\n");
@@ -67,7 +76,11 @@ fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
         let command = &folder.series.command;
         let date = &folder.series.date;
         let separator = if date.is_empty() { "" } else { ", " };
-        let _ = writeln!(text, "`{command}`, {date}{separator}{run_count} runs.\n\n{}", provenance(folder));
+        let _ = writeln!(
+            text,
+            "`{command}`, {date}{separator}{run_count} runs.\n\n{}",
+            provenance(folder)
+        );
         if !folder.series.claims.is_empty() {
             let _ = writeln!(text, "\n{}", tables::claims_table(folder).trim_end());
         }
@@ -75,7 +88,8 @@ fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
     text
 }
 
-/// Returns a Markdown list of the folders that have a README.md of their own, with the title of that file.
+/// Returns a Markdown list of the folders that have a README.md of their own, with the title of
+/// that file.
 fn list_other_folders(paths: &[PathBuf]) -> String {
     let list_item = |path: &PathBuf| {
         let page = fs::read_to_string(path.join("README.md")).ok()?;
@@ -87,7 +101,8 @@ fn list_other_folders(paths: &[PathBuf]) -> String {
     if lines.is_empty() { lines } else { format!("\n## Other measurements\n\n{lines}") }
 }
 
-/// Replaces the generated part of the project's README.md. Returns `None` if the file has no such part.
+/// Replaces the generated part of the project's README.md. Returns `None` if the file has no such
+/// part.
 fn replace_figures(text: &str, table: &str) -> Option<String> {
     let from = text.find(FIGURES_BEGIN)? + FIGURES_BEGIN.len();
     let to = from + text[from..].find(FIGURES_END)?;

@@ -45,20 +45,35 @@ pub struct Drawing {
 }
 
 impl Chart {
-    /// Draws the chart. The legend is added at the bottom, so the drawing is taller than `height`. Returns `None` if the chart
-    /// has no data.
+    /// Draws the chart. The legend is added at the bottom, so the drawing is taller than `height`.
+    /// Returns `None` if the chart has no data.
     pub fn draw(&self, width: f64, height: f64) -> Option<Drawing> {
         let all_points = || self.lines.iter().flat_map(|line| &line.points);
-        let x_axis = Axis::fit(self.x_axis.1, all_points().map(|point| point.0), MARGIN_LEFT, width - MARGIN_RIGHT)?;
-        let y_axis = Axis::fit(self.y_axis.1, all_points().map(|point| point.1), height - MARGIN_BOTTOM, MARGIN_TOP)?;
+        let x_axis = Axis::fit(
+            self.x_axis.1,
+            all_points().map(|point| point.0),
+            MARGIN_LEFT,
+            width - MARGIN_RIGHT,
+        )?;
+        let y_axis = Axis::fit(
+            self.y_axis.1,
+            all_points().map(|point| point.1),
+            height - MARGIN_BOTTOM,
+            MARGIN_TOP,
+        )?;
         let mut body = String::new();
         x_axis.draw_horizontal(self.x_axis.0, &self.ticks, (y_axis.end, y_axis.start), &mut body);
         y_axis.draw_vertical(self.y_axis.0, (x_axis.start, x_axis.end), &mut body);
         for line in &self.lines {
-            let points: Vec<_> =
-                line.points.iter().map(|point| (x_axis.position(point.0), y_axis.position(point.1))).collect();
+            let points: Vec<_> = line
+                .points
+                .iter()
+                .map(|point| (x_axis.position(point.0), y_axis.position(point.1)))
+                .collect();
             line.stroke(&points, &mut body);
-            if line.line_style == LineStyle::Points || (line.line_style != LineStyle::Faint && points.len() < 24) {
+            if line.line_style == LineStyle::Points
+                || (line.line_style != LineStyle::Faint && points.len() < 24)
+            {
                 points.iter().for_each(|point| line.dot(*point, &mut body));
             }
         }
@@ -66,7 +81,8 @@ impl Chart {
         Some(Drawing { body, height })
     }
 
-    /// Draws the legend from the y coordinate `top` downwards, and returns the y coordinate of its bottom edge.
+    /// Draws the legend from the y coordinate `top` downwards, and returns the y coordinate of its
+    /// bottom edge.
     fn legend(&self, width: f64, mut top: f64, svg: &mut String) -> f64 {
         let mut left = MARGIN;
         for line in self.lines.iter().filter(|line| line.line_style != LineStyle::Faint) {
@@ -79,8 +95,13 @@ impl Chart {
             if line.line_style == LineStyle::Points {
                 line.dot((left + 10.0, top + 6.0), svg);
             }
-            let _ =
-                writeln!(svg, "<text x=\"{:.1}\" y=\"{:.1}\">{}</text>", left + 25.0, top + 10.0, escape(&line.name));
+            let _ = writeln!(
+                svg,
+                "<text x=\"{:.1}\" y=\"{:.1}\">{}</text>",
+                left + 25.0,
+                top + 10.0,
+                escape(&line.name)
+            );
             left += entry_width;
         }
         top + LEGEND_ROW_HEIGHT
@@ -95,19 +116,28 @@ impl Line {
             LineStyle::Dashed => "stroke-width=\"2\" stroke-dasharray=\"8 3\"",
             LineStyle::Faint => "stroke-width=\"1.2\" opacity=\".45\"",
         };
-        let coordinates: Vec<String> = points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+        let coordinates: Vec<String> =
+            points.iter().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let colour = self.colour;
         let coordinates = coordinates.join(" ");
-        let _ = writeln!(svg, "<polyline fill=\"none\" stroke=\"{colour}\" {style} points=\"{coordinates}\"/>");
+        let _ = writeln!(
+            svg,
+            "<polyline fill=\"none\" stroke=\"{colour}\" {style} points=\"{coordinates}\"/>"
+        );
     }
 
     fn dot(&self, (x, y): (f64, f64), svg: &mut String) {
         let radius = if self.line_style == LineStyle::Points { 5 } else { 3 };
-        let _ = writeln!(svg, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"{radius}\" fill=\"{}\"/>", self.colour);
+        let _ = writeln!(
+            svg,
+            "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"{radius}\" fill=\"{}\"/>",
+            self.colour
+        );
     }
 }
 
-/// The tick labels of a percentile axis, where position x stands for the percentile 100 * (1 - 1/x).
+/// The tick labels of a percentile axis, where position x stands for the percentile 100 * (1 -
+/// 1/x).
 pub fn percentile_ticks() -> Vec<(f64, String)> {
     let labels = ["0", "90", "99", "99.9", "99.99", "99.999", "99.9999"];
     (0..).zip(labels).map(|(power, label)| (10f64.powi(power), label.to_string())).collect()
@@ -127,7 +157,12 @@ mod tests {
         };
         assert!(chart.draw(380.0, 260.0).is_none());
         let points = vec![(0.0, 1.0), (1.0, 2.0)];
-        chart.lines.push(Line { name: "a<b".into(), colour: "#000", points, line_style: LineStyle::Solid });
+        chart.lines.push(Line {
+            name: "a<b".into(),
+            colour: "#000",
+            points,
+            line_style: LineStyle::Solid,
+        });
         let svg = chart.draw(380.0, 260.0).expect("the chart has data").body;
         assert!(svg.contains("<polyline") && svg.contains("a&lt;b"), "{svg}");
     }

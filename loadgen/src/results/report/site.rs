@@ -1,6 +1,6 @@
-//! Generates the static site, which consists of pages with inline SVG charts and copies of their raw files. It uses no scripts or
-//! external resources. The module `runs` builds the charts, `figure` adds titles and notes, and `html` arranges the
-//! charts in pages.
+//! Generates the static site, which consists of pages with inline SVG charts and copies of their
+//! raw files. It uses no scripts or external resources. The module `runs` builds the charts,
+//! `figure` adds titles and notes, and `html` arranges the charts in pages.
 
 mod figure;
 mod html;
@@ -35,7 +35,13 @@ impl Section {
         let name = folder_name(&folder.path);
         let title = folder.series.title.clone();
         let description = folder.series.description.clone();
-        Section { figures: runs::figures(folder, &name), name, path: folder.path.clone(), title, description }
+        Section {
+            figures: runs::figures(folder, &name),
+            name,
+            path: folder.path.clone(),
+            title,
+            description,
+        }
     }
 
     fn figures(&self, topic: Topic) -> impl Iterator<Item = &Figure> {
@@ -52,11 +58,16 @@ pub fn folder_name(path: &Path) -> String {
     path.file_name().map_or("results".into(), |name| name.to_string_lossy().into_owned())
 }
 
-/// Selects the chart that the overview shows for a topic. This is the newest chart with `is_representative`, or the newest chart
-/// if there is none. The measured values do not affect the choice.
+/// Selects the chart that the overview shows for a topic. This is the newest chart with
+/// `is_representative`, or the newest chart if there is none. The measured values do not affect the
+/// choice.
 fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Figure)> {
-    let candidates =
-        || sections.iter().rev().flat_map(|section| section.figures(topic).map(move |figure| (section, figure)));
+    let candidates = || {
+        sections
+            .iter()
+            .rev()
+            .flat_map(|section| section.figures(topic).map(move |figure| (section, figure)))
+    };
     candidates().find(|(_, figure)| figure.is_representative).or_else(|| candidates().next())
 }
 
@@ -76,7 +87,9 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
     if absolute(out)?.starts_with(absolute(dir)?) {
         let out = out.display();
         let dir = dir.display();
-        bail!("--site {out} would write into the results in {dir}; name another folder for the site");
+        bail!(
+            "--site {out} would write into the results in {dir}; name another folder for the site"
+        );
     }
     let mut paths = vec![dir.to_path_buf()];
     paths.extend(folder::list_dir(dir).iter().map(|name| dir.join(name)));
@@ -93,24 +106,36 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
     }
     if sections.iter().all(|section| section.figures.is_empty()) {
         bail!(
-            "{} has no results to draw; name the folder of `loadgen compare --results`, or one that contains such folders",
+            "{} has no results to draw; name the folder of `loadgen compare --results`, or one \
+             that contains such folders",
             dir.display()
         );
     }
-    output.files.extend(html::pages(&sections).into_iter().map(|(name, page)| (out.join(name), page.into())));
+    output.files.extend(
+        html::pages(&sections).into_iter().map(|(name, page)| (out.join(name), page.into())),
+    );
     Ok(output)
 }
 
 /// Adds copies of the raw files that a section links to.
-fn copy_raw_files(section: &Section, folder: &ResultsFolder, out: &Path, output: &mut ReportFiles) -> Result<()> {
+fn copy_raw_files(
+    section: &Section,
+    folder: &ResultsFolder,
+    out: &Path,
+    output: &mut ReportFiles,
+) -> Result<()> {
     if section.figures.is_empty() {
         return Ok(());
     }
     let rows = section.figures.iter().flat_map(|figure| &figure.rows);
-    let chart_files: BTreeSet<&str> = rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
+    let chart_files: BTreeSet<&str> =
+        rows.flat_map(|row| &row.files).map(|(_, file)| file.as_str()).collect();
     let metadata = section.metadata_files().map(|file| (file, section.path.join(file)));
-    for (file, source) in chart_files.into_iter().map(|file| (file, folder.file_path(file))).chain(metadata) {
-        let bytes = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
+    for (file, source) in
+        chart_files.into_iter().map(|file| (file, folder.file_path(file))).chain(metadata)
+    {
+        let bytes =
+            fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
         output.files.push((out.join(html::raw_path(section, file)), bytes));
     }
     Ok(())
@@ -118,7 +143,9 @@ fn copy_raw_files(section: &Section, folder: &ResultsFolder, out: &Path, output:
 
 /// Returns the title and the SVG text of each chart of latency over throughput.
 pub fn ladder_charts(folder: &ResultsFolder) -> Vec<(String, String)> {
-    let figures = runs::figures(folder, &folder.path.file_name().unwrap_or_default().to_string_lossy()).into_iter();
+    let figures =
+        runs::figures(folder, &folder.path.file_name().unwrap_or_default().to_string_lossy())
+            .into_iter();
     figures
         .filter(|figure| figure.topic == Topic::Load)
         .map(|figure| (figure.title.clone(), figure.standalone_svg()))

@@ -1,4 +1,5 @@
-//! Writes the README.md of a results folder. It shows whether each performance target was met, followed by a table per workload.
+//! Writes the README.md of a results folder. It shows whether each performance target was met,
+//! followed by a table per workload.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -8,8 +9,8 @@ use serde_json::Value;
 use super::folder::{Cell, Claim, NOISE_ROUNDS, ResultsFolder, Summary};
 use crate::plan::workload;
 
-/// The table columns, as (field in `result.json`, heading, divisor that converts the value to the heading's unit). A column is
-/// shown only if some run has that field.
+/// The table columns, as (field in `result.json`, heading, divisor that converts the value to the
+/// heading's unit). A column is shown only if some run has that field.
 const COLUMNS: [(&str, &str, f64); 36] = [
     ("closed_ops_per_s", "highest ops/s", 1.0),
     ("within_per_s", "ops/s within the objective", 1.0),
@@ -52,15 +53,20 @@ const COLUMNS: [(&str, &str, f64); 36] = [
 pub fn readme(folder: &ResultsFolder) -> String {
     let series = &folder.series;
     let mut text = format!("# {}\n\n", series.title);
-    for paragraph in [series.description.as_str(), &describe_machine(&folder.env), &format_versions(&folder.versions)] {
+    for paragraph in [
+        series.description.as_str(),
+        &describe_machine(&folder.env),
+        &format_versions(&folder.versions),
+    ] {
         if !paragraph.is_empty() {
             let _ = writeln!(text, "{paragraph}\n");
         }
     }
     let _ = writeln!(
         text,
-        "Made by `{}`{}{}; every figure is the median of its rounds with the least and the greatest beside it, from \
-         the raw files in `runs` or `runs.tar.gz`. `loadgen report` regenerates this page.\n",
+        "Made by `{}`{}{}; every figure is the median of its rounds with the least and the \
+         greatest beside it, from the raw files in `runs` or `runs.tar.gz`. `loadgen report` \
+         regenerates this page.\n",
         series.command,
         if series.date.is_empty() { "" } else { " on " },
         series.date,
@@ -75,10 +81,15 @@ pub fn readme(folder: &ResultsFolder) -> String {
     text.push_str(LEGEND);
     if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_RATE_SHORTFALL)) {
         text.push_str(
-            "Mark `b`: an open loop whose servers did less than it asked for; latencies are of a queue that grows.\n",
+            "Mark `b`: an open loop whose servers did less than it asked for; latencies are of a \
+             queue that grows.\n",
         );
     }
-    if folder.cells.iter().any(|cell| cell.rounds().any(|run| run.result["stolen_percent"].is_number())) {
+    if folder
+        .cells
+        .iter()
+        .any(|cell| cell.rounds().any(|run| run.result["stolen_percent"].is_number()))
+    {
         text.push_str(STEAL_NOTE);
     }
     let mut unmeasured_workloads = Vec::new();
@@ -89,54 +100,75 @@ pub fn readme(folder: &ResultsFolder) -> String {
             continue;
         }
         let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.description);
-        if let Ok(workload::Workload { published_results: Some(results), source, .. }) = workload::find(&workload.base)
+        if let Ok(workload::Workload { published_results: Some(results), source, .. }) =
+            workload::find(&workload.base)
         {
             let _ = writeln!(text, "Published: {results} ({source}).");
         }
         let _ = write!(text, "\n{}", format_table(&cells));
         for cell in cells {
             for (round, last_line) in &cell.failed_rounds {
-                let _ = writeln!(text, "\n{}, round {round}: failed, `{}`.", cell.system, last_line.replace('`', "'"));
+                let _ = writeln!(
+                    text,
+                    "\n{}, round {round}: failed, `{}`.",
+                    cell.system,
+                    last_line.replace('`', "'")
+                );
             }
         }
     }
     if !unmeasured_workloads.is_empty() {
-        let _ = writeln!(text, "\nNot measured in this folder: {}.", unmeasured_workloads.join(", "));
+        let _ =
+            writeln!(text, "\nNot measured in this folder: {}.", unmeasured_workloads.join(", "));
     }
     if !folder.read_errors.is_empty() {
         text.push_str("\n## Files that could not be read\n\n");
         for error in &folder.read_errors {
-            let _ = writeln!(text, "- {}", error.replace(&format!("{}/", folder.path.display()), ""));
+            let _ =
+                writeln!(text, "- {}", error.replace(&format!("{}/", folder.path.display()), ""));
         }
     }
     text
 }
 
-/// Returns a workload's cells that have at least one run, successful or failed. A cell holds the runs of one system.
-fn cells_with_runs<'a>(folder: &'a ResultsFolder, workload: &str) -> impl Iterator<Item = &'a Cell> {
-    let cells = folder.series.systems.iter().filter_map(move |system| folder.cell(workload, system));
+/// Returns a workload's cells that have at least one run, successful or failed. A cell holds the
+/// runs of one system.
+fn cells_with_runs<'a>(
+    folder: &'a ResultsFolder,
+    workload: &str,
+) -> impl Iterator<Item = &'a Cell> {
+    let cells =
+        folder.series.systems.iter().filter_map(move |system| folder.cell(workload, system));
     cells.filter(|cell| !cell.runs.is_empty() || !cell.failed_rounds.is_empty())
 }
 
-const LEGEND: &str = "Closed loops measure capacity: their latencies are service times. Open loops count from the \
-intended start. Marks: `c` the client was the limit (more than half of what it does against a null server), `!` an \
-invalid run is among them (late sends, or the client used its whole core), `p` a partial one, `x` one whose history \
-failed its check. A/A: two runs of one system, one right behind the other, and their ratio. CPU is that of all servers. Flushes, disk and loopback are those of their whole machines.\n";
+const LEGEND: &str = "Closed loops measure capacity: their latencies are service times. Open loops \
+    count from the intended start. Marks: `c` the client was the limit (more than half of what it \
+    does against a null server), `!` an invalid run is among them (late sends, or the client used \
+    its whole core), `p` a partial one, `x` one whose history failed its check. A/A: two runs of \
+    one system, one right behind the other, and their ratio. CPU is that of all servers. Flushes, \
+    disk and loopback are those of their whole machines.\n";
 
-const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that its host withheld while programs had work to do. Nothing \
-runs in such a moment, neither servers nor client, so in a row with more than a few percent the tails are the host's.\n";
+const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that its host withheld \
+    while programs had work to do. Nothing runs in such a moment, neither servers nor client, so \
+    in a row with more than a few percent the tails are the host's.\n";
 
 const FLAG_RATE_SHORTFALL: char = 'b';
 
 /// Returns the one-character warning flags that apply to any round of a cell.
 pub fn cell_flags(cell: &Cell) -> String {
-    let any_round = |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
-    let has_entries =
-        |field: &'static str| move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty());
-    // The ceiling is loadgen's rate against a null server. Only one round measures it, so compare all rounds with that value.
+    let any_round =
+        |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
+    let has_entries = |field: &'static str| {
+        move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty())
+    };
+    // The ceiling is loadgen's rate against a null server. Only one round measures it, so compare
+    // all rounds with that value.
     let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
     let is_client_bound = ceiling.is_some_and(|ceiling| {
-        cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
+        cell.metric_values("ops_per_s")
+            .iter()
+            .any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
     });
     let conditions = [
         ('c', is_client_bound),
@@ -155,16 +187,23 @@ fn format_table(cells: &[&Cell]) -> String {
     };
     let columns: Vec<_> = COLUMNS.iter().filter(|(field, ..)| is_shown(field)).collect();
     let headings: String = columns.iter().map(|(_, heading, _)| format!(" {heading} |")).collect();
-    let mut text =
-        format!("| system | marks | rounds x s |{headings}\n|---|---|---|{}\n", "---:|".repeat(columns.len()));
+    let mut text = format!(
+        "| system | marks | rounds x s |{headings}\n|---|---|---|{}\n",
+        "---:|".repeat(columns.len())
+    );
     for cell in cells {
         let secs = cell.runs.first().and_then(|run| run.metric("plan/secs").or(run.metric("secs")));
         let rounds = cell.rounds().count();
         let secs = secs.map_or("-".into(), format_number);
         let _ = write!(text, "| {} | {} | {rounds} x {secs} |", cell.system, cell_flags(cell));
         for (field, _, divisor) in &columns {
-            let values: Vec<f64> = cell.metric_values(field).iter().map(|value| value / divisor).collect();
-            let _ = write!(text, " {} |", Summary::from_values(&values).map_or("-".into(), format_summary));
+            let values: Vec<f64> =
+                cell.metric_values(field).iter().map(|value| value / divisor).collect();
+            let _ = write!(
+                text,
+                " {} |",
+                Summary::from_values(&values).map_or("-".into(), format_summary)
+            );
         }
         text.push('\n');
         if let Some(noise) = format_noise(cell) {
@@ -177,16 +216,21 @@ fn format_table(cells: &[&Cell]) -> String {
 /// Formats the verdicts of `loadgen compare` as a Markdown table.
 pub fn verdicts_table(comparison: &Value) -> String {
     let format_row = |[metric, a, b, ratio, interval, verdict]: [&str; 6]| {
-        format!("| {metric:<20} | {a:>10} | {b:>10} | {ratio:>6} | {interval:>16} | {verdict:<13} |\n")
+        format!(
+            "| {metric:<20} | {a:>10} | {b:>10} | {ratio:>6} | {interval:>16} | {verdict:<13} |\n"
+        )
     };
-    let mut text = format_row(["figure", "A median", "B median", "A/B", "99 % interval", "verdict"]);
+    let mut text =
+        format_row(["figure", "A median", "B median", "A/B", "99 % interval", "verdict"]);
     text += &format_row(["---", "--:", "--:", "--:", "--:", "---"]);
     for row in comparison["figures"].as_array().into_iter().flatten() {
         let [a, b, ratio, low, high] =
             ["a", "b", "ratio", "low", "high"].map(|field| row[field].as_f64().map(format_number));
         let interval = low.zip(high).map(|(low, high)| format!("{low} to {high}"));
-        let [a, b, ratio, interval] = [&a, &b, &ratio, &interval].map(|cell| cell.as_deref().unwrap_or("-"));
-        let [metric, verdict] = ["figure", "verdict"].map(|field| row[field].as_str().unwrap_or_default());
+        let [a, b, ratio, interval] =
+            [&a, &b, &ratio, &interval].map(|cell| cell.as_deref().unwrap_or("-"));
+        let [metric, verdict] =
+            ["figure", "verdict"].map(|field| row[field].as_str().unwrap_or_default());
         text += &format_row([metric, a, b, ratio, interval, verdict]);
     }
     for note in comparison["notes"].as_array().into_iter().flatten().filter_map(Value::as_str) {
@@ -198,14 +242,20 @@ pub fn verdicts_table(comparison: &Value) -> String {
     text
 }
 
-/// Formats the throughput ratio of two consecutive runs of the same system, which indicates the measurement noise.
+/// Formats the throughput ratio of two consecutive runs of the same system, which indicates the
+/// measurement noise.
 fn format_noise(cell: &Cell) -> Option<String> {
     let rate = |round: &str| cell.runs.iter().find(|run| run.round == round)?.metric("ops_per_s");
     let (first_rate, second_rate) = match rate(NOISE_ROUNDS[1]) {
         Some(second_rate) => (rate(NOISE_ROUNDS[0])?, second_rate),
         None => (rate("1")?, rate(NOISE_ROUNDS[0])?),
     };
-    Some(format!("{} / {} = {:.3}", format_number(first_rate), format_number(second_rate), first_rate / second_rate))
+    Some(format!(
+        "{} / {} = {:.3}",
+        format_number(first_rate),
+        format_number(second_rate),
+        first_rate / second_rate
+    ))
 }
 
 /// The measured value for a performance target, and whether it meets that target.
@@ -218,7 +268,8 @@ struct ClaimOutcome {
 fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
     let cell = folder.cell(&claim.workload, &claim.system);
     let baseline_workload = claim.baseline_workload.as_ref().unwrap_or(&claim.workload);
-    let baseline = claim.baseline_system.as_ref().and_then(|system| folder.cell(baseline_workload, system));
+    let baseline =
+        claim.baseline_system.as_ref().and_then(|system| folder.cell(baseline_workload, system));
     let baseline_metric = claim.baseline_metric.as_ref().unwrap_or(&claim.metric);
     let values: Vec<f64> = match (&claim.baseline_system, cell, baseline) {
         (None, Some(cell), _) => cell.metric_values(&claim.metric),
@@ -227,14 +278,16 @@ fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
             .rounds()
             .filter_map(|run| {
                 let baseline_run = baseline.rounds().find(|other| other.round == run.round)?;
-                let denominator = baseline_run.metric(baseline_metric).filter(|value| *value > 0.0)?;
+                let denominator =
+                    baseline_run.metric(baseline_metric).filter(|value| *value > 0.0)?;
                 Some(run.metric(&claim.metric)? / denominator)
             })
             .collect(),
         _ => Vec::new(),
     };
     let ratio = Summary::from_values(&values);
-    let has_target = claim.min_median.is_some() || claim.max_median.is_some() || claim.max_per_round.is_some();
+    let has_target =
+        claim.min_median.is_some() || claim.max_median.is_some() || claim.max_per_round.is_some();
     let is_met = ratio.filter(|_| has_target).map(|ratio| {
         claim.min_median.is_none_or(|min| ratio.median >= min)
             && claim.max_median.is_none_or(|max| ratio.median <= max)
@@ -249,7 +302,8 @@ fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
 /// Whether a target is missed, or names a figure that its runs do not have.
 pub fn misses_target(folder: &ResultsFolder) -> bool {
     folder.series.claims.iter().any(|claim| {
-        let lacks_figure = |cell: &Cell| !cell.runs.is_empty() && cell.metric_values(&claim.metric).is_empty();
+        let lacks_figure =
+            |cell: &Cell| !cell.runs.is_empty() && cell.metric_values(&claim.metric).is_empty();
         evaluate_claim(folder, claim).is_met == Some(false)
             || folder.cell(&claim.workload, &claim.system).is_some_and(lacks_figure)
     })
@@ -257,13 +311,21 @@ pub fn misses_target(folder: &ResultsFolder) -> bool {
 
 /// Formats a table of the performance targets whose workloads were measured in this folder.
 pub fn claims_table(folder: &ResultsFolder) -> String {
-    let mut text = "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
-    for claim in folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some()) {
+    let mut text =
+        "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n"
+            .to_string();
+    for claim in folder
+        .series
+        .claims
+        .iter()
+        .filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some())
+    {
         let ClaimOutcome { ratio, is_met, flags } = evaluate_claim(folder, claim);
         let target = format_target(claim);
         let ratio = ratio.map_or("not measured".into(), format_ratio);
         let verdict = is_met.map_or("-", |is_met| if is_met { "reached" } else { "**missed**" });
-        let _ = writeln!(text, "| {} | {target} | {ratio} | {verdict} | {flags} |", claim.description);
+        let _ =
+            writeln!(text, "| {} | {target} | {ratio} | {verdict} | {flags} |", claim.description);
     }
     text
 }
@@ -275,30 +337,47 @@ fn format_target(claim: &Claim) -> String {
         ("worst <=", claim.max_per_round),
         ("aim", claim.stretch_goal),
     ];
-    let parts = bounds.into_iter().filter_map(|(label, bound)| Some(format!("{label} {}", format_number(bound?))));
+    let parts = bounds
+        .into_iter()
+        .filter_map(|(label, bound)| Some(format!("{label} {}", format_number(bound?))));
     parts.collect::<Vec<_>>().join(", ")
 }
 
 fn format_ratio(summary: Summary) -> String {
-    format!("{} ({} to {})", format_number(summary.median), format_number(summary.min), format_number(summary.max))
+    format!(
+        "{} ({} to {})",
+        format_number(summary.median),
+        format_number(summary.min),
+        format_number(summary.max)
+    )
 }
 
 pub fn format_summary(summary: Summary) -> String {
     if summary.min == summary.max {
         format_number(summary.median)
     } else {
-        format!("{} ({}-{})", format_number(summary.median), format_number(summary.min), format_number(summary.max))
+        format!(
+            "{} ({}-{})",
+            format_number(summary.median),
+            format_number(summary.min),
+            format_number(summary.max)
+        )
     }
 }
 
-/// Formats a number with about three significant digits, or as an integer with thousands separators from 1,000 up.
+/// Formats a number with about three significant digits, or as an integer with thousands separators
+/// from 1,000 up.
 pub fn format_number(value: f64) -> String {
     let magnitude = value.abs();
     if magnitude >= 1000.0 {
         let digits = format!("{value:.0}");
         let mut text = String::new();
         for (index, digit) in digits.chars().enumerate() {
-            if index > 0 && digit.is_ascii_digit() && (digits.len() - index) % 3 == 0 && !text.ends_with('-') {
+            if index > 0
+                && digit.is_ascii_digit()
+                && (digits.len() - index) % 3 == 0
+                && !text.ends_with('-')
+            {
                 text.push(',');
             }
             text.push(digit);
@@ -320,7 +399,10 @@ fn describe_machine(env: &Value) -> String {
     if let Some(count @ 2..) = env["machines"].as_u64() {
         return format!("{count} machines. The first server has {hardware}.");
     }
-    format!("One machine for servers and clients: {hardware}. Absolute figures are not those of a cluster.")
+    format!(
+        "One machine for servers and clients: {hardware}. Absolute figures are not those of a \
+         cluster."
+    )
 }
 
 /// Summarizes the hardware and the kernel that the contents of an `env.json` describe.
@@ -335,8 +417,11 @@ pub fn describe_hardware(env: &Value) -> String {
         "{} cores of {}{}{}, {memory_gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
         field("/cpu/online"),
         field("/cpu/model"),
-        // Include the frequency, because a hypervisor may report the same model name for several CPU generations.
-        field("/cpu/mhz").parse::<f64>().map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0)),
+        // Include the frequency, because a hypervisor may report the same model name for several
+        // CPU generations.
+        field("/cpu/mhz")
+            .parse::<f64>()
+            .map_or(String::new(), |mhz| format!(" at {:.2} GHz", mhz / 1000.0)),
         if env["cpu"]["virtual"] == true { " (virtual)" } else { "" },
         field("/kernel"),
         field("/disk/file_system/type"),
@@ -350,8 +435,15 @@ fn format_versions(versions: &Value) -> String {
     let format_entry = |(name, value): (&String, &Value)| match value {
         Value::String(version) => Some(format!("{name} {version}")),
         Value::Object(fields) => {
-            let runtime = fields.get("runtime").and_then(Value::as_str).map(|runtime| format!(" ({runtime})"));
-            Some(format!("{name} {}{}", fields.get("version")?.as_str()?, runtime.unwrap_or_default()))
+            let runtime = fields
+                .get("runtime")
+                .and_then(Value::as_str)
+                .map(|runtime| format!(" ({runtime})"));
+            Some(format!(
+                "{name} {}{}",
+                fields.get("version")?.as_str()?,
+                runtime.unwrap_or_default()
+            ))
         }
         _ => None,
     };
@@ -382,12 +474,12 @@ mod tests {
         let claim = json!({ "what": "throughput", "workload": "w", "figure": "ops_per_s", "system": "a",
             "over": "b", "least": 12 });
         let workload = json!({ "name": "w", "what": "writes", "of": "etcd-put-1" });
-        let series =
-            json!({ "title": "T", "command": "c", "systems": ["a", "b"], "workloads": [workload], "claims": [claim] });
+        let series = json!({ "title": "T", "command": "c", "systems": ["a", "b"], "workloads": [workload], "claims": [claim] });
         write(path, "series.json", &series);
         for (round, a, b) in [("1", 1000, 100), ("2", 1300, 100), ("3", 1200, 80)] {
             let ceiling = if round == "1" { json!({ "ops_per_s": 2500 }) } else { Value::Null };
-            let result = json!({ "ops_per_s": a, "ceiling": ceiling, "invalid": [], "plan": { "secs": 5 } });
+            let result =
+                json!({ "ops_per_s": a, "ceiling": ceiling, "invalid": [], "plan": { "secs": 5 } });
             write(path, &format!("runs/w/a/{round}/result.json"), &result);
             let lagging_result = json!({ "ops_per_s": b, "behind": ["80 of 100"] });
             write(path, &format!("runs/w/b/{round}/result.json"), &lagging_result);
@@ -405,7 +497,10 @@ mod tests {
         let text = readme(&folder);
         assert!(text.contains("| throughput | >= 12 | 13 (10 to 15) | reached | cb |"), "{text}");
         assert!(text.contains("| a | c | 3 x 5 | 1,200 (1,000-1,300) |"), "{text}");
-        assert!(text.contains("| b | b | 3 x - |") && text.contains("Mark `b`: an open loop"), "{text}");
+        assert!(
+            text.contains("| b | b | 3 x - |") && text.contains("Mark `b`: an open loop"),
+            "{text}"
+        );
         assert!(text.contains("Published: 583/s, 1.6 ms"), "{text}");
     }
 
@@ -433,9 +528,14 @@ mod tests {
 
     #[test]
     fn numbers_keep_three_digits() {
-        for (value, text) in
-            [(1_234_567.0, "1,234,567"), (999.4, "999"), (12.34, "12.3"), (1.5, "1.50"), (0.0833, "0.083"), (3.0, "3")]
-        {
+        for (value, text) in [
+            (1_234_567.0, "1,234,567"),
+            (999.4, "999"),
+            (12.34, "12.3"),
+            (1.5, "1.50"),
+            (0.0833, "0.083"),
+            (3.0, "3"),
+        ] {
             assert_eq!(format_number(value), text);
         }
     }

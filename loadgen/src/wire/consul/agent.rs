@@ -10,9 +10,11 @@ use crate::wire::security::SecurityConfig;
 
 const BODY_MAX: usize = 16 << 20;
 
-/// A pipelined connection to a Consul agent. `T` is the caller's per-request context, which is returned with the response.
+/// A pipelined connection to a Consul agent. `T` is the caller's per-request context, which is
+/// returned with the response.
 pub struct AgentConnection<T> {
-    /// The HTTP version and the headers that all requests share. They follow the request's method and path.
+    /// The HTTP version and the headers that all requests share. They follow the request's method
+    /// and path.
     common_headers: Vec<u8>,
     pending_requests: VecDeque<T>,
     /// Whether the handshake has confirmed that the server is a Consul agent.
@@ -25,7 +27,8 @@ pub fn token_header(security: &SecurityConfig) -> String {
 
 impl<T> AgentConnection<T> {
     pub fn new(security: &SecurityConfig) -> AgentConnection<T> {
-        let common_headers = format!(" HTTP/1.1\r\nHost: loadgen\r\n{}", token_header(security)).into_bytes();
+        let common_headers =
+            format!(" HTTP/1.1\r\nHost: loadgen\r\n{}", token_header(security)).into_bytes();
         AgentConnection { common_headers, pending_requests: VecDeque::new(), is_ready: false }
     }
 
@@ -38,8 +41,8 @@ impl<T> AgentConnection<T> {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Completes a request's head, whose method and path the caller has written. If `body_len` is given, the caller must then
-    /// append a body of that many bytes.
+    /// Completes a request's head, whose method and path the caller has written. If `body_len` is
+    /// given, the caller must then append a body of that many bytes.
     pub fn finish_request(&mut self, context: T, body_len: Option<usize>, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.common_headers);
         if let Some(body_len) = body_len {
@@ -50,11 +53,17 @@ impl<T> AgentConnection<T> {
     }
 
     /// Takes the next complete response from `input` and returns it with its request's context.
-    pub fn next_response<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(T, Response<'a>)>, DecodeError> {
+    pub fn next_response<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<(T, Response<'a>)>, DecodeError> {
         while let Some(response) = take_response(input, BODY_MAX)? {
             if self.is_ready {
                 let unexpected_response_error = || DecodeError("an unexpected response".into());
-                return Ok(Some((self.pending_requests.pop_front().ok_or_else(unexpected_response_error)?, response)));
+                return Ok(Some((
+                    self.pending_requests.pop_front().ok_or_else(unexpected_response_error)?,
+                    response,
+                )));
             }
             if response.status != 200 {
                 let status = response.status;

@@ -1,6 +1,8 @@
-//! A gRPC client connection to etcd over HTTP/2. Requests wait in a queue while the server's flow-control window is exhausted.
+//! A gRPC client connection to etcd over HTTP/2. Requests wait in a queue while the server's
+//! flow-control window is exhausted.
 //!
-//! The client advertises an HPACK table size of 0, so that each response header block can be decoded independently.
+//! The client advertises an HPACK table size of 0, so that each response header block can be
+//! decoded independently.
 
 use std::collections::VecDeque;
 
@@ -10,8 +12,8 @@ use crate::types::Protocol;
 use crate::wire::grpc::grpc_status;
 use crate::wire::headers::{HeaderEncoder, HeaderField};
 use crate::wire::http2::{
-    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings, put_window_update,
-    setting,
+    Frame, INITIAL_WINDOW, PREFACE, WINDOW_MAX, frame, parse_frame, put_frame_header, put_settings,
+    put_window_update, setting,
 };
 use crate::wire::protobuf::{Message, Value, fields};
 use crate::wire::security::SecurityConfig;
@@ -22,7 +24,8 @@ const WINDOW_REFILL_BYTES: u32 = 1 << 29;
 
 pub struct GrpcConnection {
     security: SecurityConfig,
-    /// The length of the longest request message. It must fit into the server's initial flow-control window for a stream.
+    /// The length of the longest request message. It must fit into the server's initial
+    /// flow-control window for a stream.
     max_message_len: usize,
     header_encoder: HeaderEncoder,
     /// The stream id for the next call.
@@ -30,21 +33,24 @@ pub struct GrpcConnection {
     pub is_ready: bool,
     /// The stream id and the partial response of the pending Authenticate call.
     auth_call: Option<(u32, Vec<u8>)>,
-    /// The number of bytes that the client may still send under the connection's flow-control window.
+    /// The number of bytes that the client may still send under the connection's flow-control
+    /// window.
     send_window: i64,
     received_bytes: u32,
-    /// The messages that wait for the flow-control window, each with its encoded frames and the number of bytes that count
-    /// against the window.
+    /// The messages that wait for the flow-control window, each with its encoded frames and the
+    /// number of bytes that count against the window.
     blocked_messages: VecDeque<(Vec<u8>, usize)>,
     message: Vec<u8>,
-    /// The encoded trailers of the first successful call. Identical trailers need not be parsed again.
+    /// The encoded trailers of the first successful call. Identical trailers need not be parsed
+    /// again.
     success_trailers: Vec<u8>,
 }
 
 /// An event of a call. The first field of each variant is the stream id.
 #[derive(Debug, PartialEq, Eq)]
 pub enum StreamEvent<'a> {
-    /// A part of the response body. The body consists of messages, each of which begins with gRPC's five-byte prefix.
+    /// A part of the response body. The body consists of messages, each of which begins with gRPC's
+    /// five-byte prefix.
     Data(u32, &'a [u8]),
     /// The call ended with this gRPC status code.
     Ended(u32, i32),
@@ -73,14 +79,24 @@ impl GrpcConnection {
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
         *self = GrpcConnection::new(&self.security, self.max_message_len);
         out.extend_from_slice(PREFACE);
-        let settings =
-            [(setting::HEADER_TABLE_SIZE, 0), (setting::ENABLE_PUSH, 0), (setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)];
+        let settings = [
+            (setting::HEADER_TABLE_SIZE, 0),
+            (setting::ENABLE_PUSH, 0),
+            (setting::INITIAL_WINDOW_SIZE, WINDOW_MAX),
+        ];
         put_settings(out, &settings);
         put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
     }
 
-    /// Starts a call with `message` and returns its stream id. If `is_last` is set, no more messages can be sent on the stream.
-    pub fn call(&mut self, method: HeaderField, message: &[u8], is_last: bool, out: &mut Vec<u8>) -> u32 {
+    /// Starts a call with `message` and returns its stream id. If `is_last` is set, no more
+    /// messages can be sent on the stream.
+    pub fn call(
+        &mut self,
+        method: HeaderField,
+        message: &[u8],
+        is_last: bool,
+        out: &mut Vec<u8>,
+    ) -> u32 {
         let stream = self.next_stream_id;
         self.next_stream_id += 2;
         self.header_encoder.write(method);
@@ -93,13 +109,21 @@ impl GrpcConnection {
         self.send(stream, false, message, false, out);
     }
 
-    fn send(&mut self, stream: u32, opens_stream: bool, message: &[u8], is_last: bool, out: &mut Vec<u8>) {
+    fn send(
+        &mut self,
+        stream: u32,
+        opens_stream: bool,
+        message: &[u8],
+        is_last: bool,
+        out: &mut Vec<u8>,
+    ) {
         self.message.clear();
         self.message.push(0);
         self.message.extend_from_slice(&(message.len() as u32).to_be_bytes());
         self.message.extend_from_slice(message);
         let flow_bytes = self.message.len();
-        // HPACK blocks must reach the server in encoding order, so a blocked message also blocks all later messages.
+        // HPACK blocks must reach the server in encoding order, so a blocked message also blocks
+        // all later messages.
         let must_wait = !self.blocked_messages.is_empty() || self.send_window < flow_bytes as i64;
         let mut deferred_frames = Vec::new();
         let out = if must_wait { &mut deferred_frames } else { out };
@@ -126,7 +150,8 @@ impl GrpcConnection {
         out.extend_from_slice(b"loadgen.");
     }
 
-    /// Takes the next stream event from `input`. Replies to connection-level frames are written to `out`.
+    /// Takes the next stream event from `input`. Replies to connection-level frames are written to
+    /// `out`.
     pub fn next_event<'a>(
         &mut self,
         input: &mut &'a [u8],
@@ -142,8 +167,13 @@ impl GrpcConnection {
         Ok(None)
     }
 
-    fn on_frame<'a>(&mut self, frame: &Frame<'a>, out: &mut Vec<u8>) -> Result<Option<StreamEvent<'a>>, DecodeError> {
-        let continuation_error = || DecodeError("header blocks that span several frames are not supported".into());
+    fn on_frame<'a>(
+        &mut self,
+        frame: &Frame<'a>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<StreamEvent<'a>>, DecodeError> {
+        let continuation_error =
+            || DecodeError("header blocks that span several frames are not supported".into());
         match frame.kind {
             frame::DATA => {
                 self.received_bytes += frame.body.len() as u32;
@@ -152,12 +182,17 @@ impl GrpcConnection {
                     self.received_bytes = 0;
                 }
                 match &mut self.auth_call {
-                    Some((stream, token)) if *stream == frame.stream => token.extend_from_slice(frame.content()?),
+                    Some((stream, token)) if *stream == frame.stream => {
+                        token.extend_from_slice(frame.content()?)
+                    }
                     _ => return Ok(Some(StreamEvent::Data(frame.stream, frame.content()?))),
                 }
             }
-            frame::HEADERS if frame.flags & frame::END_HEADERS == 0 => return Err(continuation_error()),
-            // Only the trailers, which have END_STREAM, carry the status. The initial headers are ignored.
+            frame::HEADERS if frame.flags & frame::END_HEADERS == 0 => {
+                return Err(continuation_error());
+            }
+            // Only the trailers, which have END_STREAM, carry the status. The initial headers are
+            // ignored.
             frame::HEADERS if frame.flags & frame::END_STREAM != 0 => {
                 let block = frame.content()?;
                 let code = if block == self.success_trailers { 0 } else { grpc_status(block)? };
@@ -169,7 +204,9 @@ impl GrpcConnection {
                     None => return Ok(Some(StreamEvent::Ended(frame.stream, code))),
                 }
             }
-            frame::RST_STREAM => return Ok(Some(StreamEvent::Reset(frame.stream, frame.read_u32(0)? as i32))),
+            frame::RST_STREAM => {
+                return Ok(Some(StreamEvent::Reset(frame.stream, frame.read_u32(0)? as i32)));
+            }
             frame::SETTINGS if frame.flags & frame::ACK == 0 => self.on_settings(frame, out)?,
             frame::PING if frame.flags & frame::ACK == 0 => {
                 put_frame_header(out, frame.body.len(), frame::PING, frame::ACK, 0);
@@ -178,7 +215,9 @@ impl GrpcConnection {
             frame::GOAWAY => {
                 let code = frame.read_u32(4)?;
                 let text = String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default());
-                return Err(DecodeError(format!("the server closed the connection with code {code} {text}")));
+                return Err(DecodeError(format!(
+                    "the server closed the connection with code {code} {text}"
+                )));
             }
             frame::WINDOW_UPDATE if frame.stream == 0 => {
                 self.send_window += i64::from(frame.read_u32(0)?);
@@ -203,7 +242,8 @@ impl GrpcConnection {
                 setting::INITIAL_WINDOW_SIZE if self.max_message_len > value as usize => {
                     let max_message_len = self.max_message_len;
                     return Err(DecodeError(format!(
-                        "a request of {max_message_len} bytes does not fit the server's stream window of {value}; lower --value-size"
+                        "a request of {max_message_len} bytes does not fit the server's stream \
+                         window of {value}; lower --value-size"
                     )));
                 }
                 setting::HEADER_TABLE_SIZE => self.header_encoder.on_table_size(value),
@@ -212,10 +252,15 @@ impl GrpcConnection {
         }
         put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
         match self.security.user.clone() {
-            // Authenticate first. The connection becomes ready only when the response delivers the token.
+            // Authenticate first. The connection becomes ready only when the response delivers the
+            // token.
             Some((name, password)) if !self.is_ready && self.auth_call.is_none() => {
-                let request = AuthenticateRequest { name: name.as_str().into(), password: password.as_str().into() };
-                let stream = self.call(HeaderField::Authenticate, &request.encode_to_vec(), true, out);
+                let request = AuthenticateRequest {
+                    name: name.as_str().into(),
+                    password: password.as_str().into(),
+                };
+                let stream =
+                    self.call(HeaderField::Authenticate, &request.encode_to_vec(), true, out);
                 self.auth_call = Some((stream, Vec::new()));
             }
             Some(_) => {}
@@ -227,7 +272,9 @@ impl GrpcConnection {
     fn on_authenticated(&mut self, code: i32, response: &[u8]) -> Result<(), DecodeError> {
         if code != 0 {
             let description = codes::describe(Protocol::Etcd, code).unwrap_or_default();
-            return Err(DecodeError(format!("the server refuses --user with code {code} ({description})")));
+            return Err(DecodeError(format!(
+                "the server refuses --user with code {code} ({description})"
+            )));
         }
         let token = parse_token(response).ok_or_else(|| DecodeError("malformed token".into()))?;
         self.header_encoder.set_token(token);
@@ -256,7 +303,8 @@ mod tests {
         connection.call(HeaderField::Put, &long_message, true, &mut out);
         out.clear();
         assert_eq!(connection.call(HeaderField::Put, &long_message, true, &mut out), 3);
-        // This message would fit, but it must wait because its header block depends on the earlier blocks.
+        // This message would fit, but it must wait because its header block depends on the earlier
+        // blocks.
         assert_eq!(connection.call(HeaderField::Put, b"short", true, &mut out), 5);
         assert!(out.is_empty());
         let mut window_update = Vec::new();

@@ -5,10 +5,13 @@ use std::sync::atomic::AtomicU64;
 use super::*;
 use crate::types::Protocol;
 use crate::wire::grpc::GRPC_STATUS_HUFFMAN;
-use crate::wire::http2::{INITIAL_WINDOW, frame, parse_frame, put_frame_header, put_settings, setting};
+use crate::wire::http2::{
+    INITIAL_WINDOW, frame, parse_frame, put_frame_header, put_settings, setting,
+};
 use crate::wire::tests::outcomes;
 
-/// The encoded response to a failed transaction at revision 20. It contains one record, with mod revision 9.
+/// The encoded response to a failed transaction at revision 20. It contains one record, with mod
+/// revision 9.
 pub const CAS_FAILED: &[u8] = &[0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];
 /// The encoded response to a successful transaction at revision 21.
 pub const CAS_SUCCEEDED: &[u8] = &[0x0a, 2, 0x18, 21, 0x10, 1];
@@ -35,7 +38,13 @@ fn connected_driver(spec: RequestSpec) -> EtcdDriver {
 /// Builds the HEADERS frame that ends a call. `block` is its HPACK-encoded content.
 fn trailers(stream: u32, block: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream);
+    put_frame_header(
+        &mut out,
+        block.len(),
+        frame::HEADERS,
+        frame::END_HEADERS | frame::END_STREAM,
+        stream,
+    );
     out.extend_from_slice(block);
     out
 }
@@ -60,13 +69,20 @@ fn later_requests_use_indexed_headers() {
     let mut second_request = Vec::new();
     etcd.encode(&put, 1, &mut second_request);
     let header_frame = parse_frame(&second_request).unwrap().unwrap();
-    // The indexes in HPACK's dynamic table are, newest first: `te` 62, `content-type` 63, `:authority` 64, `:path` 65.
-    assert_eq!((header_frame.stream, header_frame.body), (3, &[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe][..]));
+    // The indexes in HPACK's dynamic table are, newest first: `te` 62, `content-type` 63,
+    // `:authority` 64, `:path` 65.
+    assert_eq!(
+        (header_frame.stream, header_frame.body),
+        (3, &[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe][..])
+    );
     let mut later_requests = Vec::new();
     etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 2, &mut later_requests);
     etcd.encode(&put, 3, &mut later_requests);
     let header_frame = parse_frame(&later_requests).unwrap().unwrap();
-    assert!(header_frame.body.ends_with(&[0xc1, 0xc0, 0xbf]), "the range's path pushed them down by one");
+    assert!(
+        header_frame.body.ends_with(&[0xc1, 0xc0, 0xbf]),
+        "the range's path pushed them down by one"
+    );
 }
 
 #[test]
@@ -96,19 +112,26 @@ fn response_completes_with_its_revision() {
 
 #[test]
 fn wrong_protocol_is_rejected_with_a_reason() {
-    let error = driver().decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new()).unwrap_err();
+    let error = driver()
+        .decode(b"HTTP/1.1 400 Bad Request\r\n", &mut Vec::new(), &mut Vec::new())
+        .unwrap_err();
     assert!(error.0.contains("not HTTP/2"), "{error}");
 }
 
 #[test]
 fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
-    let spec = RequestSpec { records_history: false, seen_revisions: (0..3).map(AtomicU64::new).collect(), ..spec() };
+    let spec = RequestSpec {
+        records_history: false,
+        seen_revisions: (0..3).map(AtomicU64::new).collect(),
+        ..spec()
+    };
     let mut etcd = connected_driver(spec);
     let mut out = Vec::new();
     let mut completions = Vec::new();
     etcd.encode(&Op { kind: OpKind::CompareAndSwap, key: 2, stamp: 9 }, 1, &mut out);
-    let has_revision =
-        |out: &[u8], revision: u8| out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat());
+    let has_revision = |out: &[u8], revision: u8| {
+        out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat())
+    };
     assert!(has_revision(&out, 2), "{out:?}");
     out.clear();
     for (stream, message) in [(1, CAS_FAILED), (3, CAS_SUCCEEDED)] {

@@ -1,4 +1,5 @@
-//! ZooKeeper's framing, and a session that can resume on a new connection. Both the driver and the client pool use them.
+//! ZooKeeper's framing, and a session that can resume on a new connection. Both the driver and the
+//! client pool use them.
 
 use crate::wire::DecodeError;
 use crate::wire::security::SecurityConfig;
@@ -60,7 +61,8 @@ impl Session {
         }
     }
 
-    /// Writes the connect request of a new connection. The request resumes the previous session, if any.
+    /// Writes the connect request of a new connection. The request resumes the previous session, if
+    /// any.
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
         self.is_handshake_done = false;
         self.is_ready = false;
@@ -74,7 +76,10 @@ impl Session {
         put_auth(out, &self.security);
     }
 
-    pub fn next_reply<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Reply<'a>>, DecodeError> {
+    pub fn next_reply<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<Reply<'a>>, DecodeError> {
         while let Some(frame) = take_frame(input)? {
             *input = &input[4 + frame.len()..];
             if !self.is_handshake_done {
@@ -83,14 +88,20 @@ impl Session {
             }
             if frame.len() < REPLY_HEADER_LEN {
                 let length = frame.len();
-                return Err(DecodeError(format!("a reply of {length} bytes, the header alone has {REPLY_HEADER_LEN}")));
+                return Err(DecodeError(format!(
+                    "a reply of {length} bytes, the header alone has {REPLY_HEADER_LEN}"
+                )));
             }
             let xid = i32_at(frame, 0);
             let err = i32_at(frame, 12);
             self.last_zxid = self.last_zxid.max(i64_at(frame, 4));
             match xid {
                 XID_AUTH if err == 0 => self.is_ready = true,
-                XID_AUTH => return Err(DecodeError("the server refuses --user: authentication failed".into())),
+                XID_AUTH => {
+                    return Err(DecodeError(
+                        "the server refuses --user: authentication failed".into(),
+                    ));
+                }
                 _ => return Ok(Some(Reply { xid, err, body: &frame[REPLY_HEADER_LEN..] })),
             }
         }
@@ -102,8 +113,8 @@ impl Session {
             return Err(DecodeError("the response is not in ZooKeeper's protocol".into()));
         }
         if i32_at(frame, 4) <= 0 {
-            // A timeout of 0 or less means that the session has expired. Forget the session, so that the next `handshake`
-            // requests a new session.
+            // A timeout of 0 or less means that the session has expired. Forget the session, so
+            // that the next `handshake` requests a new session.
             self.id = 0;
             self.password = [0; 16];
             return Err(DecodeError("the session has expired".into()));
@@ -121,12 +132,15 @@ pub fn take_frame(input: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
     let Some((header, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*header) as usize;
     if length > FRAME_MAX {
-        return Err(DecodeError(format!("a frame of {length} bytes: this is not ZooKeeper's protocol")));
+        return Err(DecodeError(format!(
+            "a frame of {length} bytes: this is not ZooKeeper's protocol"
+        )));
     }
     Ok(rest.get(..length))
 }
 
-/// Writes the header of a request and returns its offset, which `end_frame` needs to fill in the length.
+/// Writes the header of a request and returns its offset, which `end_frame` needs to fill in the
+/// length.
 pub fn begin_frame(out: &mut Vec<u8>, xid: i32, kind: i32) -> usize {
     let start = out.len();
     put_i32(out, 0);
@@ -140,7 +154,8 @@ pub fn end_frame(out: &mut [u8], start: usize) {
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Writes a digest authentication request, if a user was given. It may follow the connect request without waiting for a reply.
+/// Writes a digest authentication request, if a user was given. It may follow the connect request
+/// without waiting for a reply.
 fn put_auth(out: &mut Vec<u8>, security: &SecurityConfig) {
     let Some((name, password)) = &security.user else { return };
     let frame = begin_frame(out, XID_AUTH, AUTH);
@@ -150,10 +165,11 @@ fn put_auth(out: &mut Vec<u8>, security: &SecurityConfig) {
     end_frame(out, frame);
 }
 
-/// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user. Without a user, it admits
-/// everyone.
+/// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user.
+/// Without a user, it admits everyone.
 pub fn put_acl(out: &mut Vec<u8>, security: &SecurityConfig, flags: i32) {
-    let (scheme, id): (&[u8], &[u8]) = if security.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
+    let (scheme, id): (&[u8], &[u8]) =
+        if security.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
     put_i32(out, 1);
     put_i32(out, 31);
     put_bytes(out, scheme);

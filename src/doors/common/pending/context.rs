@@ -30,8 +30,8 @@ impl<'a> Cx<'a> {
         Cx { now, conn, is_serving, user: 0, link, pending }
     }
 
-    /// Whether the edge can accept another write or read from this connection. Call this method before each frame that issues a
-    /// request.
+    /// Whether the edge can accept another write or read from this connection. Call this method
+    /// before each frame that issues a request.
     pub fn can_admit(&self) -> bool {
         self.pending.can_admit_from(self.link)
     }
@@ -55,14 +55,22 @@ impl<'a> Cx<'a> {
         self.pending.applied
     }
 
-    /// Submits a command to the log and returns its sequence number. `payload` must only append to the vector. `token` is
-    /// returned with the outcome. If the log cannot hold the payload, the outcome is the realm's error reply.
-    pub fn write(&mut self, header: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) -> u64 {
-        self.link.last_write_sequence = self.pending.write(self.now, header, self.conn, token, payload);
+    /// Submits a command to the log and returns its sequence number. `payload` must only append to
+    /// the vector. `token` is returned with the outcome. If the log cannot hold the payload, the
+    /// outcome is the realm's error reply.
+    pub fn write(
+        &mut self,
+        header: &WriteHeader,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        self.link.last_write_sequence =
+            self.pending.write(self.now, header, self.conn, token, payload);
         self.link.last_write_sequence
     }
 
-    /// Like `write`, but the outcome goes to `Door::on_internal_outcome`, so it arrives even if the connection has closed.
+    /// Like `write`, but the outcome goes to `Door::on_internal_outcome`, so it arrives even if the
+    /// connection has closed.
     pub fn write_for_door<S: HasDoorId>(
         &mut self,
         header: &WriteHeader,
@@ -70,38 +78,65 @@ impl<'a> Cx<'a> {
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         let door_conn = ConnId { slot: INTERNAL_SLOT, generation: S::DOOR_ID };
-        self.link.last_write_sequence = self.pending.write(self.now, header, door_conn, token, payload);
+        self.link.last_write_sequence =
+            self.pending.write(self.now, header, door_conn, token, payload);
         self.link.last_write_sequence
     }
 
-    /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with the result.
-    pub fn read(&mut self, realm: RealmId, consistency: Consistency, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+    /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with
+    /// the result.
+    pub fn read(
+        &mut self,
+        realm: RealmId,
+        consistency: Consistency,
+        token: u64,
+        query: impl FnOnce(&mut Vec<u8>),
+    ) {
         let requester = Requester::new(self.conn, token, self.now, consistency);
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
     }
 
-    /// Like `read`, for an encoded `Query::Range`. If it succeeds, the result is `ReadResult::Found`.
+    /// Like `read`, for an encoded `Query::Range`. If it succeeds, the result is
+    /// `ReadResult::Found`.
     pub fn read_range(&mut self, consistency: Consistency, token: u64, query: &[u8]) {
-        let requester = Requester { wants_found: true, ..Requester::new(self.conn, token, self.now, consistency) };
-        let size_bytes = self.pending.read(RealmId::Kv, requester, self.user, 0, |out| out.extend_from_slice(query));
+        let requester = Requester {
+            wants_found: true,
+            ..Requester::new(self.conn, token, self.now, consistency)
+        };
+        let size_bytes = self
+            .pending
+            .read(RealmId::Kv, requester, self.user, 0, |out| out.extend_from_slice(query));
         self.link.read_window.on_read(size_bytes);
     }
 
-    /// Issues a local read that runs between the write with sequence number `write_sequence` and the connection's next write.
-    /// If `write_sequence` is 0, the read runs on the current state.
-    pub fn read_after(&mut self, realm: RealmId, write_sequence: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+    /// Issues a local read that runs between the write with sequence number `write_sequence` and
+    /// the connection's next write. If `write_sequence` is 0, the read runs on the current state.
+    pub fn read_after(
+        &mut self,
+        realm: RealmId,
+        write_sequence: u64,
+        token: u64,
+        query: impl FnOnce(&mut Vec<u8>),
+    ) {
         let requester = Requester::new(self.conn, token, self.now, Consistency::Local);
-        self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write_sequence, query));
+        self.link.read_window.on_read(self.pending.read(
+            realm,
+            requester,
+            self.user,
+            write_sequence,
+            query,
+        ));
     }
 
-    /// Requests a membership change or a leadership transfer from the leader. The result arrives as `ReadResult::MemberChange`.
+    /// Requests a membership change or a leadership transfer from the leader. The result arrives as
+    /// `ReadResult::MemberChange`.
     pub fn change_members(&mut self, change: MemberChange, token: u64) {
         let tag = self.allocate_leader_request(token);
         self.pending.member_changes.push((tag, change));
     }
 
-    /// Sends one of `kv::lease_requests` to the leader. The result is a `ReadResult::Reply`, which is empty after a timeout. Requires
-    /// feature level 5.
+    /// Sends one of `kv::lease_requests` to the leader. The result is a `ReadResult::Reply`, which
+    /// is empty after a timeout. Requires feature level 5.
     pub fn request_lease(&mut self, token: u64, request: Vec<u8>) {
         let tag = self.allocate_leader_request(token);
         self.pending.lease_requests.push((tag, request));
@@ -109,7 +144,12 @@ impl<'a> Cx<'a> {
 
     fn allocate_leader_request(&mut self, token: u64) -> u64 {
         self.link.read_window.on_read(0);
-        self.pending.allocate_read(Requester::new(self.conn, token, self.now, Consistency::Linearizable))
+        self.pending.allocate_read(Requester::new(
+            self.conn,
+            token,
+            self.now,
+            Consistency::Linearizable,
+        ))
     }
 
     /// Makes this node start returning its unused disk space.
@@ -117,8 +157,8 @@ impl<'a> Cx<'a> {
         self.pending.wants_defragment = true;
     }
 
-    /// Sends a keep-alive for this session or lease to the leader. The keep-alive may be lost, and the leader responds only to
-    /// reject it (see `Door::on_expired`).
+    /// Sends a keep-alive for this session or lease to the leader. The keep-alive may be lost, and
+    /// the leader responds only to reject it (see `Door::on_expired`).
     pub fn keep_alive(&mut self, realm: RealmId, id: u64) {
         if self.pending.keep_alives.len() < self.pending.limits.keep_alives {
             self.pending.keep_alives.push((realm as u8, id));
@@ -137,7 +177,8 @@ impl<'a> Cx<'a> {
         self.link.out(|| self.pending.take_buffer())
     }
 
-    /// Returns the results of `out` and `cluster_view` together, so that both can be borrowed at once.
+    /// Returns the results of `out` and `cluster_view` together, so that both can be borrowed at
+    /// once.
     pub fn out_and_cluster_view(&mut self) -> (&mut Vec<u8>, &ClusterView) {
         let PendingRequests { buffer_pool, cluster_view, .. } = &mut *self.pending;
         (&mut self.link.out(|| buffer_pool.pop().unwrap_or_default()).owned, cluster_view)
@@ -149,12 +190,18 @@ impl<'a> Cx<'a> {
     }
 
     /// Sends a datagram at the end of the turn. `write` must only append to the vector.
-    pub fn send_datagram(&mut self, listener: Listener, to: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn send_datagram(
+        &mut self,
+        listener: Listener,
+        to: impl Into<Endpoints>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let batches = &mut self.pending.datagrams;
-        let index = batches.iter().position(|(candidate, _)| *candidate == listener).unwrap_or_else(|| {
-            batches.push((listener, Datagrams::default()));
-            batches.len() - 1
-        });
+        let index =
+            batches.iter().position(|(candidate, _)| *candidate == listener).unwrap_or_else(|| {
+                batches.push((listener, Datagrams::default()));
+                batches.len() - 1
+            });
         batches[index].1.push(to, write);
     }
 
@@ -163,8 +210,8 @@ impl<'a> Cx<'a> {
         self.link.close_reason.get_or_insert(reason);
     }
 
-    /// Records that the client has presented valid credentials. When the connection table is full, unauthenticated clients are
-    /// evicted first.
+    /// Records that the client has presented valid credentials. When the connection table is full,
+    /// unauthenticated clients are evicted first.
     pub fn mark_authenticated(&mut self) {
         if !std::mem::replace(&mut self.link.is_authenticated, true) {
             self.pending.authenticated.push(self.conn);
@@ -184,8 +231,8 @@ impl<'a> Cx<'a> {
         self.pending.work_spent += bytes;
     }
 
-    /// Whether the work charged through `spend` has used up the work budget of this turn. If so, the session should treat this
-    /// like a false result of `can_admit`.
+    /// Whether the work charged through `spend` has used up the work budget of this turn. If so,
+    /// the session should treat this like a false result of `can_admit`.
     pub fn has_spent_turn(&self) -> bool {
         self.pending.work_spent >= quorate_base::work::TURN_BUDGET
     }
@@ -195,13 +242,14 @@ impl<'a> Cx<'a> {
         self.pending.evicted.push((conn, reason));
     }
 
-    /// Logs that a request of this client has timed out. `reason` describes what the request was waiting for.
+    /// Logs that a request of this client has timed out. `reason` describes what the request was
+    /// waiting for.
     pub fn log_timeout(&mut self, reason: &'static str) {
         self.pending.timed_out.push((self.conn, reason));
     }
 
-    /// Schedules `Door::on_alarm`, replacing the previous alarm. `Nanos::MAX` cancels it. A time in the past is moved to just
-    /// after now, so that a session cannot trap its edge in a loop.
+    /// Schedules `Door::on_alarm`, replacing the previous alarm. `Nanos::MAX` cancels it. A time in
+    /// the past is moved to just after now, so that a session cannot trap its edge in a loop.
     pub fn set_alarm(&mut self, deadline: Nanos) {
         self.link.alarm = deadline.max(Nanos(self.now.0 + 1));
     }

@@ -6,13 +6,14 @@ use quorate_realms::reply::{Reply, Status};
 
 use super::Handle;
 
-/// A match of one event with one watch. Hits sort by connection first, so that each connection's events are sent together.
+/// A match of one event with one watch. Hits sort by connection first, so that each connection's
+/// events are sent together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Hit {
     pub conn: ConnId,
     pub handle: Handle,
-    /// Three offsets in the buffer of encoded events: the start of the event, its end without the previous value, and its end
-    /// with the previous value.
+    /// Three offsets in the buffer of encoded events: the start of the event, its end without the
+    /// previous value, and its end with the previous value.
     pub offsets: [u32; 3],
     pub is_deletion: bool,
 }
@@ -44,7 +45,10 @@ impl<'a> Events<'a> {
     pub fn iter(self) -> impl Iterator<Item = Event<'a>> + Clone {
         self.hits.iter().map(move |hit| {
             let [start, end, end_with_previous] = hit.offsets.map(|offset| offset as usize);
-            (hit.is_deletion, &self.bytes[start..if self.with_previous { end_with_previous } else { end }])
+            (
+                hit.is_deletion,
+                &self.bytes[start..if self.with_previous { end_with_previous } else { end }],
+            )
         })
     }
 }

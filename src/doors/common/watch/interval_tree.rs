@@ -1,8 +1,10 @@
-//! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n + matches).
+//! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n +
+//! matches).
 //!
-//! The structure is an AVL tree ordered by range start, so no choice of keys can make it deep. Each node records the range with
-//! the greatest end in its subtree, so a search can skip subtrees that end before the key. The nodes are stored in one vector,
-//! and the order of visits is deterministic.
+//! The structure is an AVL tree ordered by range start, so no choice of keys can make it deep. Each
+//! node records the range with the greatest end in its subtree, so a search can skip subtrees that
+//! end before the key. The nodes are stored in one vector, and the order of visits is
+//! deterministic.
 
 /// Identifies a range in an `IntervalTree`. The handle may be reused after the range is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,7 +125,10 @@ impl<T> IntervalTree<T> {
         self.find_in_subtree(node.left, key, visitor);
         if *node.start <= *key {
             if ends_after(&node.end, key) {
-                visitor(Handle(index), node.value.as_ref().expect("a node of the tree has its value"));
+                visitor(
+                    Handle(index),
+                    node.value.as_ref().expect("a node of the tree has its value"),
+                );
             }
             self.find_in_subtree(node.right, key, visitor);
         }
@@ -141,7 +146,10 @@ impl<T> IntervalTree<T> {
         for child in [node.left, node.right] {
             if child != NO_NODE {
                 let candidate = self.nodes[child as usize].max_end_node;
-                if ends_later(&self.nodes[candidate as usize].end, &self.nodes[max_end_node as usize].end) {
+                if ends_later(
+                    &self.nodes[candidate as usize].end,
+                    &self.nodes[max_end_node as usize].end,
+                ) {
                     max_end_node = candidate;
                 }
             }
@@ -165,7 +173,8 @@ impl<T> IntervalTree<T> {
         if is_left { &mut node.left } else { &mut node.right }
     }
 
-    /// Rotates the left or right child of node `index` into that node's place, and returns the child's index.
+    /// Rotates the left or right child of node `index` into that node's place, and returns the
+    /// child's index.
     fn rotate(&mut self, index: u32, is_left: bool) -> u32 {
         let child = *self.child(index, is_left);
         *self.child(index, is_left) = std::mem::replace(self.child(child, !is_left), index);
@@ -249,11 +258,13 @@ mod tests {
             for step in 0..300 {
                 if model.is_empty() || rng.chance(0.6) {
                     let start = random_key(&mut rng);
-                    let end = rng.chance(0.8).then(|| random_key(&mut rng)); // Some ranges are empty.
+                    // Some ranges are empty.
+                    let end = rng.chance(0.8).then(|| random_key(&mut rng));
                     let handle = ranges.insert(&start, end.as_deref(), step);
                     model.push((handle, start, end, step));
                 } else {
-                    let (handle, _, _, value) = model.swap_remove(rng.below(model.len() as u64) as usize);
+                    let (handle, _, _, value) =
+                        model.swap_remove(rng.below(model.len() as u64) as usize);
                     assert_eq!(ranges.remove(handle), Some(value));
                     assert_eq!(ranges.remove(handle), None);
                 }
@@ -265,7 +276,8 @@ mod tests {
                 let matches = model.iter().filter(|(_, start, end, _)| {
                     *start <= search_key && end.as_ref().is_none_or(|end| search_key < *end)
                 });
-                let mut expected: Vec<_> = matches.map(|(handle, _, _, value)| (*handle, *value)).collect();
+                let mut expected: Vec<_> =
+                    matches.map(|(handle, _, _, value)| (*handle, *value)).collect();
                 expected.sort();
                 assert_eq!(actual, expected, "seed {seed} step {step} key {search_key:?}");
             }
@@ -282,14 +294,18 @@ mod tests {
             let node = ranges.nodes.get(index as usize);
             node.map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
         }
-        // Regression test: an earlier implementation was a treap that drew its priorities from this random generator, so these
-        // keys degraded it to a linked list.
+        // Regression test: an earlier implementation was a treap that drew its priorities from this
+        // random generator, so these keys degraded it to a linked list.
         let mut rng = Rng::new(0);
         let mut ranges = IntervalTree::default();
         let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);
-        let handles: Vec<Handle> = keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();
+        let handles: Vec<Handle> =
+            keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();
         assert!(depth(&ranges, ranges.root) <= 15);
-        handles.chunks(100).flat_map(|chunk| &chunk[1..]).for_each(|handle| ranges.remove(*handle).unwrap());
+        handles
+            .chunks(100)
+            .flat_map(|chunk| &chunk[1..])
+            .for_each(|handle| ranges.remove(*handle).unwrap());
         assert!(depth(&ranges, ranges.root) <= 6);
     }
 }

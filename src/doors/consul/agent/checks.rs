@@ -31,7 +31,8 @@ pub struct CheckRegistration<'a> {
 }
 
 impl CheckRegistration<'_> {
-    /// Appends the operation that registers the check to `ops`. A check that already exists keeps its status and output.
+    /// Appends the operation that registers the check to `ops`. A check that already exists keeps
+    /// its status and output.
     pub fn push(
         self,
         request: &Request,
@@ -47,7 +48,8 @@ impl CheckRegistration<'_> {
         let status = text("Status")?;
         let definition = definition.registered_by(context.registrant(request).for_host(host));
         let CheckDefinition { kind, interval, timeout, ttl, deregister_after, .. } = definition;
-        // A client agent runs its own probes, so the catalog stores no probe settings for its checks.
+        // A client agent runs its own probes, so the catalog stores no probe settings for its
+        // checks.
         let is_agent_probe = matches!(request.via, Via::Agent(_)) && definition.is_probe();
         if !is_agent_probe {
             require_supported_kind(kind, request, context, host)?;
@@ -58,27 +60,47 @@ impl CheckRegistration<'_> {
         let fields = json!({"Name": name, "Notes": notes, "Type": kind, "Interval": interval, "Timeout": timeout});
         let body = &schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
         let status = if status.is_empty() { "critical" } else { status };
-        let (status, output) = state.check(&host.name, id).map_or((status, ""), |old| (old.status, old.output));
-        let check = Check { id, status, output, service, ttl, deregister_after, probe, body, ..Check::default() };
+        let (status, output) =
+            state.check(&host.name, id).map_or((status, ""), |old| (old.status, old.output));
+        let check = Check {
+            id,
+            status,
+            output,
+            service,
+            ttl,
+            deregister_after,
+            probe,
+            body,
+            ..Check::default()
+        };
         ops.push(&Op::Check(Verb::Set, &host.name, check));
         Ok(())
     }
 }
 
 /// Fails if this server cannot or may not run checks of this type for the host.
-fn require_supported_kind(kind: &str, request: &Request, context: &Context<'_>, host: &Host) -> Result<(), ApiError> {
+fn require_supported_kind(
+    kind: &str,
+    request: &Request,
+    context: &Context<'_>,
+    host: &Host,
+) -> Result<(), ApiError> {
     let error = match kind {
         "docker" => {
-            "Docker checks are not supported, because servers probe hosts remotely; use an HTTP, TCP, UDP or gRPC check"
+            "Docker checks are not supported, because servers probe hosts remotely; use an HTTP, \
+             TCP, UDP or gRPC check"
         }
         "os_service" => {
-            "checks of OS services are not supported, because servers probe hosts remotely; use an HTTP, TCP, UDP or gRPC check"
+            "checks of OS services are not supported, because servers probe hosts remotely; use an \
+             HTTP, TCP, UDP or gRPC check"
         }
         "script" if !context.config.enable_scripts => {
-            "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
+            "Scripts are disabled on this agent from remote calls; to enable, configure \
+             'enable_script_checks' to true"
         }
         "script" if !host.is_local => {
-            "scripts run only on a server's own host: register this check there, or let the host refresh one with a TTL"
+            "scripts run only on a server's own host: register this check there, or let the host \
+             refresh one with a TTL"
         }
         "script" => return super::require_operator(request, context, "a script check"),
         _ => return Ok(()),
@@ -86,10 +108,11 @@ fn require_supported_kind(kind: &str, request: &Request, context: &Context<'_>, 
     Err(server_error(error))
 }
 
-/// Returns the id of a check that is registered without a service definition: the first of `ID`, `CheckID` and `Name` that is not
-/// empty.
+/// Returns the id of a check that is registered without a service definition: the first of `ID`,
+/// `CheckID` and `Name` that is not empty.
 pub fn check_id(check: &JsonObject) -> Result<&str, String> {
-    let ids = [schema::text(check, "ID")?, schema::text(check, "CheckID")?, schema::text(check, "Name")?];
+    let ids =
+        [schema::text(check, "ID")?, schema::text(check, "CheckID")?, schema::text(check, "Name")?];
     Ok(ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default())
 }
 
@@ -107,7 +130,12 @@ pub fn parse_definition(check: &JsonObject) -> Result<CheckDefinition, ApiError>
     CheckDefinition::parse(check).map_err(|error| bad_request(format!("Invalid check: {error}")))
 }
 
-pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn register(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     // As in Consul, a field of the wrong type is reported before any other error.
@@ -121,7 +149,8 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     }
     host.register(ops);
     let id = check_id(&object).map_err(decode_error)?;
-    let registration = CheckRegistration { id, service, object: &object, definition, format_duration };
+    let registration =
+        CheckRegistration { id, service, object: &object, definition, format_duration };
     registration.push(request, context, &host, state, ops)?;
     Ok(WritePlan::Commit(respond_empty))
 }
@@ -131,20 +160,32 @@ fn find_check<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Ch
     let id = request.key_text();
     let check = state.check(&host.name, &id).filter(|check| check.id != SERF_CHECK_ID);
     check.ok_or_else(|| {
-        let text = format!("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.");
+        let text = format!(
+            "Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name."
+        );
         ApiError::new(404, text)
     })
 }
 
 /// Requires write permission on the check's service, or on the node for a node check.
-fn require_write(check: &Check<'_>, context: &Context<'_>, host: &Host, state: &State) -> Result<(), ApiError> {
+fn require_write(
+    check: &Check<'_>,
+    context: &Context<'_>,
+    host: &Host,
+    state: &State,
+) -> Result<(), ApiError> {
     match state.service(&host.name, check.service) {
         Some(service) => context.require(Resource::Service, Access::ToWrite, service.name),
         None => context.require(Resource::Node, Access::ToWrite, &host.name),
     }
 }
 
-pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn deregister(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let host = context.agent_host(request, state)?;
     let check = find_check(request, &host, state)?;
     require_write(&check, context, &host, state)?;
@@ -152,7 +193,8 @@ pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: 
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// If a check's output exceeds `OUTPUT_MAX` bytes, truncates it and appends a note with the original size.
+/// If a check's output exceeds `OUTPUT_MAX` bytes, truncates it and appends a note with the
+/// original size.
 fn truncate_output(output: &str) -> String {
     if output.len() <= OUTPUT_MAX {
         return output.into();
@@ -161,8 +203,8 @@ fn truncate_output(output: &str) -> String {
     format!("{} ... (captured {OUTPUT_MAX} of {} bytes)", &output[..end], output.len())
 }
 
-/// Updates a TTL check. If neither the status nor the output changes, the update only resets the check's timer on the leader and
-/// is not logged.
+/// Updates a TTL check. If neither the status nor the output changes, the update only resets the
+/// check's timer on the leader and is not logged.
 fn update_ttl_check(
     request: &Request,
     context: &Context<'_>,
@@ -174,11 +216,15 @@ fn update_ttl_check(
     let host = context.agent_host(request, state)?;
     let old_check = find_check(request, &host, state)?;
     let output = truncate_output(output);
-    // A timer reset is not logged, so the realm never checks its permission. The handler must do so.
+    // A timer reset is not logged, so the realm never checks its permission. The handler must do
+    // so.
     require_write(&old_check, context, &host, state)?;
     // A client agent may update checks without a TTL, to report the results of its probes.
     if old_check.ttl == 0 && !matches!(request.via, Via::Agent(_)) {
-        return Err(server_error(format!("CheckID {:?} does not have associated TTL", old_check.id)));
+        return Err(server_error(format!(
+            "CheckID {:?} does not have associated TTL",
+            old_check.id
+        )));
     }
     let check = Check { id: old_check.id, status, output: &output, ..Check::default() };
     ops.push(&Op::CheckStatus(&host.name, check));
@@ -190,17 +236,35 @@ fn update_ttl_check(
     }
 }
 
-/// Handles the routes `pass`, `warn` and `fail`. The route determines the check's status, and `?note` supplies its output.
-pub fn set_status(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+/// Handles the routes `pass`, `warn` and `fail`. The route determines the check's status, and
+/// `?note` supplies its output.
+pub fn set_status(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let status = match request.route.path {
         "/v1/agent/check/pass/" => "passing",
         "/v1/agent/check/warn/" => "warning",
         _ => "critical",
     };
-    update_ttl_check(request, context, state, ops, status, &request.param("note").unwrap_or_default())
+    update_ttl_check(
+        request,
+        context,
+        state,
+        ops,
+        status,
+        &request.param("note").unwrap_or_default(),
+    )
 }
 
-pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn update(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let status = text("Status")?;
@@ -212,11 +276,18 @@ pub fn update(request: &Request, context: &Context<'_>, state: &State, ops: &mut
 }
 
 /// Lists the host's checks except `serfHealth`, which the servers manage.
-pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let source = ListSource::by_names(state, TableId::Checks, &[&host.name]);
     reply.list_enclosed(request, filter_fields::CHECK, &source, (b"{", b"}"), |rows, _, record| {
-        let Some(check) = Check::open(record).filter(|check| check.id != SERF_CHECK_ID) else { return };
+        let Some(check) = Check::open(record).filter(|check| check.id != SERF_CHECK_ID) else {
+            return;
+        };
         let service = state.service(&host.name, check.service).unwrap_or_default();
         let is_visible = match service.name {
             "" => context.can_read(Resource::Node, state.stored_name(&host.name)),

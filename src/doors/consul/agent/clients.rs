@@ -1,7 +1,8 @@
-//! The endpoints that a server offers to client agents, for discovering the servers and for sending heartbeats.
+//! The endpoints that a server offers to client agents, for discovering the servers and for sending
+//! heartbeats.
 //!
-//! An agent's `serfHealth` check is implemented as a TTL check. A heartbeat therefore only resets a timer on the leader, and the
-//! check turns critical if the agent dies.
+//! An agent's `serfHealth` check is implemented as a TTL check. A heartbeat therefore only resets a
+//! timer on the leader, and the check turns critical if the agent dies.
 
 use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{Check, Node};
@@ -20,8 +21,12 @@ pub fn serf_check<'a>(state: &'a State, node: &str) -> Option<Check<'a>> {
 }
 
 pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    let hosts: Vec<String> =
-        context.cluster_view.members.iter().map(|member| host::split_address(&member.address).0).collect();
+    let hosts: Vec<String> = context
+        .cluster_view
+        .members
+        .iter()
+        .map(|member| host::split_address(&member.address).0)
+        .collect();
     let info = json!({
         "Datacenter": context.datacenter(), "HasLeader": context.cluster_view.leader.is_some(),
         "DNS": context.config.dns_port, "Servers": hosts,
@@ -30,22 +35,33 @@ pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> Rea
     Ok(Progress::Done)
 }
 
-/// Registers the agent's node if its record is missing or outdated, and keeps its `serfHealth` passing.
-pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+/// Registers the agent's node if its record is missing or outdated, and keeps its `serfHealth`
+/// passing.
+pub fn heartbeat(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let name = text("Node")?;
     let client_ip = request.client_ip().to_canonical().to_string();
-    // A timer reset is not logged, so the realm never checks its permission. The handler must do so.
+    // A timer reset is not logged, so the realm never checks its permission. The handler must do
+    // so.
     context.require(Resource::Node, Access::ToWrite, state.stored_name(name))?;
     if state.server_timer(name).is_some() {
-        return Err(ApiError::new(409, format!("{name} is the name of a server; give the agent another node_name")));
+        return Err(ApiError::new(
+            409,
+            format!("{name} is the name of a server; give the agent another node_name"),
+        ));
     }
     let meta = schema::get(&object, "Meta").as_object().cloned().unwrap_or_default();
     if let Some(error) = validate_meta(&meta).or_else(|| schema::node_body(&object).err()) {
         return Err(bad_request(format!("node_meta is invalid: {error}")));
     }
-    let address = Some(text("Address")?).filter(|address| !address.is_empty()).unwrap_or(&client_ip);
+    let address =
+        Some(text("Address")?).filter(|address| !address.is_empty()).unwrap_or(&client_ip);
     let body = host::node_body(context.datacenter(), address, &meta);
     let node = Node { name, id: text("ID")?, address, body: &body, ..Node::default() };
     let check = Check { ttl: HEARTBEAT_TTL_NS, ..host::serf_health_check(ALIVE_OUTPUT, "") };

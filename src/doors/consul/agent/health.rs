@@ -1,4 +1,5 @@
-//! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status for load balancers.
+//! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status
+//! for load balancers.
 
 use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{Check, Service};
@@ -20,7 +21,9 @@ enum Health {
 impl Health {
     fn from_check(check: &Check<'_>) -> Health {
         match check.status {
-            _ if check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE) => Health::Maintenance,
+            _ if check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE) => {
+                Health::Maintenance
+            }
             "passing" => Health::Passing,
             "warning" => Health::Warning,
             _ => Health::Critical,
@@ -36,13 +39,21 @@ impl Health {
     }
 }
 
-/// Returns the checks of a service instance, or those of the node if `service` is empty. Omits `serfHealth`.
-fn own_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
+/// Returns the checks of a service instance, or those of the node if `service` is empty. Omits
+/// `serfHealth`.
+fn own_checks<'a>(
+    state: &'a State,
+    node: &str,
+    service: &str,
+) -> impl Iterator<Item = Check<'a>> + use<'a> {
     state.service_checks(node, service).filter(|check| check.id != SERF_CHECK_ID)
 }
 
 fn worst_health(state: &State, node: &str, service: &str) -> Health {
-    own_checks(state, node, service).map(|check| Health::from_check(&check)).max().unwrap_or(Health::Passing)
+    own_checks(state, node, service)
+        .map(|check| Health::from_check(&check))
+        .max()
+        .unwrap_or(Health::Passing)
 }
 
 /// The node whose services a response describes.
@@ -57,7 +68,11 @@ struct HostHealth<'a> {
 
 impl<'a> HostHealth<'a> {
     fn new(context: &Context<'_>, state: &'a State, node: &'a str) -> HostHealth<'a> {
-        let is_readable = context.authorizer.allows(Resource::Node, Access::ToRead, state.stored_name(node).as_bytes());
+        let is_readable = context.authorizer.allows(
+            Resource::Node,
+            Access::ToRead,
+            state.stored_name(node).as_bytes(),
+        );
         HostHealth { state, node, health: worst_health(state, node, ""), is_readable }
     }
 
@@ -71,17 +86,28 @@ impl<'a> HostHealth<'a> {
         object.text("AggregatedStatus", self.health_of(service).name());
         services::put_agent_service(object.field("Service"), context, service, "");
 
-        let node_checks = self.is_readable.then(|| own_checks(state, node, "")).into_iter().flatten();
-        let checks = health::limit_checks(node, service, node_checks.chain(own_checks(state, node, service.id)));
+        let node_checks =
+            self.is_readable.then(|| own_checks(state, node, "")).into_iter().flatten();
+        let checks = health::limit_checks(
+            node,
+            service,
+            node_checks.chain(own_checks(state, node, service.id)),
+        );
         put_list(object.field("Checks"), checks, |out, check| {
-            put_check(out, node, &check, if check.service.is_empty() { "" } else { service.name }, service.tags);
+            put_check(
+                out,
+                node,
+                &check,
+                if check.service.is_empty() { "" } else { service.name },
+                service.tags,
+            );
         });
         object.end();
     }
 }
 
-/// Completes the response with a status code, and puts `reason` into `X-Consul-Reason`. If the client wants plain text, `reason`
-/// also replaces the body.
+/// Completes the response with a status code, and puts `reason` into `X-Consul-Reason`. If the
+/// client wants plain text, `reason` also replaces the body.
 fn set_status(request: &Request, reply: &mut Reply, code: u16, reason: String) -> ReadResult {
     reply.status = code;
     if request.accepts_text || request.param("format").is_some_and(|format| format == "text") {
@@ -92,14 +118,21 @@ fn set_status(request: &Request, reply: &mut Reply, code: u16, reason: String) -
     Ok(Progress::Done)
 }
 
-pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn by_id(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let id = request.key_text();
     if id.is_empty() {
         return Err(server_error("Missing serviceID"));
     }
     let Some(service) = state.service(&host.name, &id) else {
-        reply.body.extend_from_slice(br#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#);
+        reply
+            .body
+            .extend_from_slice(br#"{"AggregatedStatus":"critical","Service":null,"Checks":null}"#);
         return set_status(request, reply, 404, format!("ServiceId {id} not found"));
     };
     context.require(Resource::Service, Access::ToRead, service.name)?;
@@ -110,11 +143,17 @@ pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mu
     set_status(request, reply, health.http_status(), health.name().into())
 }
 
-/// The maximum size in bytes of a response from `by_name`. The limit exists because that response is built in a single turn.
+/// The maximum size in bytes of a response from `by_name`. The limit exists because that response
+/// is built in a single turn.
 const RESPONSE_MAX: usize = 4 << 20;
 
 /// Reports the worst status among the host's instances of the service.
-pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn by_name(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let name = request.key_text();
     if name.is_empty() {
@@ -122,9 +161,12 @@ pub fn by_name(request: &Request, context: &Context<'_>, state: &State, reply: &
     }
     context.require(Resource::Service, Access::ToRead, &*name)?;
 
-    // The lookup ignores case but ACL rules do not, so each instance needs a check under its own spelling.
-    let instances = state.node_services(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name));
-    let instances: Vec<_> = instances.filter(|instance| context.can_read(Resource::Service, instance.name)).collect();
+    // The lookup ignores case but ACL rules do not, so each instance needs a check under its own
+    // spelling.
+    let instances =
+        state.node_services(&host.name).filter(|service| service.name.eq_ignore_ascii_case(&name));
+    let instances: Vec<_> =
+        instances.filter(|instance| context.can_read(Resource::Service, instance.name)).collect();
     let host = HostHealth::new(context, state, &host.name);
     put_list(&mut reply.body, &instances, |out, service| {
         if out.len() <= RESPONSE_MAX {

@@ -18,21 +18,23 @@ use crate::host::Host;
 use crate::prelude::*;
 use crate::records::parse_fields;
 
-/// The maximum number of checks in one service registration. They are all parsed in one turn, so the limit bounds that turn's
-/// work.
+/// The maximum number of checks in one service registration. They are all parsed in one turn, so
+/// the limit bounds that turn's work.
 const CHECKS_MAX: usize = 256;
 
 /// A validated registration of a service.
 pub struct Registration {
     pub service: JsonObject,
-    /// The service's checks, each as its JSON object (with `CheckID` and `Name` filled in) and its parsed definition.
+    /// The service's checks, each as its JSON object (with `CheckID` and `Name` filled in) and its
+    /// parsed definition.
     pub checks: Vec<(JsonObject, CheckDefinition)>,
 }
 
 impl Registration {
     pub fn parse(body: &[u8]) -> Result<Registration, ApiError> {
         let mut service = decode(body)?;
-        // For a service without metadata, the agent endpoints show `{}`, whereas the catalog endpoints show `null`.
+        // For a service without metadata, the agent endpoints show `{}`, whereas the catalog
+        // endpoints show `null`.
         if schema::get(&service, "Meta").is_null() {
             service.insert("Meta".into(), Map::new().into());
         }
@@ -41,26 +43,35 @@ impl Registration {
         }
         validate_and_complete(&mut service).map_err(bad_request)?;
         let parts = ServiceParts::parse(&service, "Name")?;
-        let check_specs: Vec<_> = schema::checks(&service).filter(|check| !check.is_empty()).collect();
+        let check_specs: Vec<_> =
+            schema::checks(&service).filter(|check| !check.is_empty()).collect();
         if check_specs.len() > CHECKS_MAX {
-            let text =
-                format!("a registration has at most {CHECKS_MAX} checks; add more with /v1/agent/check/register");
+            let text = format!(
+                "a registration has at most {CHECKS_MAX} checks; add more with \
+                 /v1/agent/check/register"
+            );
             return Err(ApiError::new(413, text));
         }
         let mut checks = Vec::new();
         for (index, check) in check_specs.iter().enumerate() {
-            let definition =
-                CheckDefinition::parse(check).map_err(|error| bad_request(format!("Invalid check: {error}")))?;
+            let definition = CheckDefinition::parse(check)
+                .map_err(|error| bad_request(format!("Invalid check: {error}")))?;
             let text = |name| schema::text(check, name).map_err(decode_error);
             if !text("Status")?.is_empty() && !is_valid_status(text("Status")?) {
                 return Err(bad_request("Status for checks must 'passing', 'warning', 'critical'"));
             }
-            let suffix = if check_specs.len() == 1 { String::new() } else { format!(":{}", index + 1) };
+            let suffix =
+                if check_specs.len() == 1 { String::new() } else { format!(":{}", index + 1) };
             let mut named_check = (*check).clone();
             let default_id = format!("service:{}{suffix}", parts.id);
-            for (field, default) in [("CheckID", default_id), ("Name", format!("Service '{}' check", parts.name))] {
+            for (field, default) in
+                [("CheckID", default_id), ("Name", format!("Service '{}' check", parts.name))]
+            {
                 let value = text(field)?;
-                named_check.insert(field.into(), if value.is_empty() { default.into() } else { value.into() });
+                named_check.insert(
+                    field.into(),
+                    if value.is_empty() { default.into() } else { value.into() },
+                );
             }
             checks.push((named_check, definition));
         }
@@ -68,24 +79,39 @@ impl Registration {
     }
 }
 
-pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn register(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let Registration { service, checks: check_specs } = Registration::parse(&request.body)?;
     let parts = ServiceParts::parse(&service, "Name")?;
     let host = context.agent_host(request, state)?;
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
     let mut check_ids = Vec::new();
-    // Unlike a standalone check, a check inside a service definition shows an unset duration as an empty string.
-    let format_duration =
-        |duration: Nanos| if duration.0 == 0 { String::new() } else { schema::format_duration(duration) };
+    // Unlike a standalone check, a check inside a service definition shows an unset duration as an
+    // empty string.
+    let format_duration = |duration: Nanos| {
+        if duration.0 == 0 { String::new() } else { schema::format_duration(duration) }
+    };
     for (check, definition) in check_specs {
         let id = schema::text(&check, "CheckID").map_err(decode_error)?;
-        let registration = CheckRegistration { id, service: parts.id, object: &check, definition, format_duration };
+        let registration = CheckRegistration {
+            id,
+            service: parts.id,
+            object: &check,
+            definition,
+            format_duration,
+        };
         registration.push(request, context, &host, state, ops)?;
         check_ids.push(id.to_owned());
     }
-    if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true")) {
-        let is_stale = |check: &Check<'_>| !check_ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
+    if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true"))
+    {
+        let is_stale =
+            |check: &Check<'_>| !check_ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
         for check in state.service_checks(&host.name, parts.id).filter(is_stale) {
             ops.push(&Op::Check(Verb::Delete, &host.name, check));
         }
@@ -93,10 +119,13 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// Removes the definition of a Connect sidecar service, which may contain a token and therefore must not reach the catalog.
+/// Removes the definition of a Connect sidecar service, which may contain a token and therefore
+/// must not reach the catalog.
 fn drop_sidecar(service: &mut JsonObject) {
     for (name, value) in service.iter_mut() {
-        if let Some(connect) = value.as_object_mut().filter(|_| name.eq_ignore_ascii_case("Connect")) {
+        if let Some(connect) =
+            value.as_object_mut().filter(|_| name.eq_ignore_ascii_case("Connect"))
+        {
             connect.retain(|name, _| !name.replace('_', "").eq_ignore_ascii_case("SidecarService"));
         }
     }
@@ -109,7 +138,8 @@ fn validate_and_complete(service: &mut JsonObject) -> Result<(), String> {
         for name in ["Passing", "Warning"] {
             let weight = schema::get(weights, name).as_i64();
             if weight.is_some_and(|weight| weight < i64::from(name == "Passing")) {
-                let requirement = if name == "Passing" { "greater than 0" } else { "greater than or equal to 0" };
+                let requirement =
+                    if name == "Passing" { "greater than 0" } else { "greater than or equal to 0" };
                 return Err(format!("Invalid Weights: {name} must be {requirement}"));
             }
         }
@@ -121,7 +151,8 @@ fn validate_and_complete(service: &mut JsonObject) -> Result<(), String> {
     if address.is_unspecified() {
         return Err("Invalid service address".into());
     }
-    let mut tagged_addresses = schema::get(service, "TaggedAddresses").as_object().cloned().unwrap_or_default();
+    let mut tagged_addresses =
+        schema::get(service, "TaggedAddresses").as_object().cloned().unwrap_or_default();
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
     for network in ["lan", "wan"] {
         let entry = json!({"Address": address.to_string(), "Port": schema::get(service, "Port")});
@@ -150,17 +181,29 @@ pub fn validate_meta(meta: &JsonObject) -> Option<String> {
     })
 }
 
-/// Finds the service whose id is in the request path. The `consul` service is reserved for the servers and counts as unknown.
-fn find_service<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<'a>, ApiError> {
+/// Finds the service whose id is in the request path. The `consul` service is reserved for the
+/// servers and counts as unknown.
+fn find_service<'a>(
+    request: &Request,
+    host: &Host,
+    state: &'a State,
+) -> Result<Service<'a>, ApiError> {
     let id = request.key_text();
     let service = state.service(&host.name, &id).filter(|service| service.id != SERVER_SERVICE);
     service.ok_or_else(|| {
-        let text = format!("Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name.");
+        let text = format!(
+            "Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name."
+        );
         ApiError::new(404, text)
     })
 }
 
-pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn deregister(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     let host = context.agent_host(request, state)?;
     let service = find_service(request, &host, state)?;
     context.require(Resource::Service, Access::ToWrite, service.name)?;
@@ -168,7 +211,8 @@ pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: 
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// The prefix of the id of the check that marks a service as under maintenance. The service's id follows.
+/// The prefix of the id of the check that marks a service as under maintenance. The service's id
+/// follows.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 /// The id of the check that marks a node as under maintenance.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
@@ -178,9 +222,15 @@ fn parse_enable(request: &Request) -> Result<bool, ApiError> {
     parse_bool(&text).ok_or_else(|| bad_request(format!("Invalid value for enable: {text:?}")))
 }
 
-/// Adds or removes the maintenance check of `service`, or of the node if `service` is empty. If maintenance is already enabled,
-/// the check keeps its original reason.
-fn set_maintenance(request: &Request, host: &Host, state: &State, service: &str, ops: &mut Ops) -> WriteResult {
+/// Adds or removes the maintenance check of `service`, or of the node if `service` is empty. If
+/// maintenance is already enabled, the check keeps its original reason.
+fn set_maintenance(
+    request: &Request,
+    host: &Host,
+    state: &State,
+    service: &str,
+    ops: &mut Ops,
+) -> WriteResult {
     let (subject, id) = match service {
         "" => ("node", NODE_MAINTENANCE.into()),
         id => ("service", format!("{SERVICE_MAINTENANCE}{id}")),
@@ -189,10 +239,15 @@ fn set_maintenance(request: &Request, host: &Host, state: &State, service: &str,
     match (parse_enable(request)?, state.check(&host.name, &id)) {
         (true, None) => {
             let default_reason = format!(
-                "Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
+                "Maintenance mode is enabled for this {subject}, but no reason was provided. This \
+                 is a default message."
             );
             let reason = request.non_empty_param("reason");
-            let name = if service.is_empty() { "Node Maintenance Mode" } else { "Service Maintenance Mode" };
+            let name = if service.is_empty() {
+                "Node Maintenance Mode"
+            } else {
+                "Service Maintenance Mode"
+            };
             let fields = json!({"Name": name, "Notes": reason.unwrap_or(default_reason.into()), "Type": "maintenance"});
             let body = schema::normalize_value(schema::CHECK, &fields).map_err(decode_error)?;
             host.register(ops);
@@ -204,30 +259,59 @@ fn set_maintenance(request: &Request, host: &Host, state: &State, service: &str,
     Ok(WritePlan::Commit(respond_empty))
 }
 
-pub fn maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn maintenance(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     request.required_name("Missing service ID")?;
     parse_enable(request)?;
     let host = context.agent_host(request, state)?;
     set_maintenance(request, &host, state, find_service(request, &host, state)?.id, ops)
 }
 
-pub fn node_maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
+pub fn node_maintenance(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    ops: &mut Ops,
+) -> WriteResult {
     set_maintenance(request, &context.agent_host(request, state)?, state, "", ops)
 }
 
-pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn list(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let source = ListSource::by_names(state, TableId::Services, &[&host.name]);
-    reply.list_enclosed(request, filter_fields::SERVICE, &source, (b"{", b"}"), |rows, _, record| {
-        let service = Service::open(record).filter(|service| service.id != SERVER_SERVICE);
-        if let Some(service) = service.filter(|service| context.can_read(Resource::Service, service.name)) {
-            rows.add_named(service.id, |out| put_agent_service(out, context, &service, ""));
-        }
-    })
+    reply.list_enclosed(
+        request,
+        filter_fields::SERVICE,
+        &source,
+        (b"{", b"}"),
+        |rows, _, record| {
+            let service = Service::open(record).filter(|service| service.id != SERVER_SERVICE);
+            if let Some(service) =
+                service.filter(|service| context.can_read(Resource::Service, service.name))
+            {
+                rows.add_named(service.id, |out| put_agent_service(out, context, &service, ""));
+            }
+        },
+    )
 }
 
-/// Returns one service. With `?hash=HASH`, blocks until the hash of the service's content differs from `HASH`.
-pub fn read_service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+/// Returns one service. With `?hash=HASH`, blocks until the hash of the service's content differs
+/// from `HASH`.
+pub fn read_service(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let id = request.key_text();
     let not_found = || ApiError::new(404, format!("unknown service ID: {id}"));
@@ -236,7 +320,8 @@ pub fn read_service(request: &Request, context: &Context<'_>, state: &State, rep
     let mut json = Vec::new();
     put_agent_service(&mut json, context, &service, "");
     let hash = format!("{:x}", hash128(&json) as u64);
-    if request.param("hash").is_some_and(|client_hash| client_hash == hash) && !request.is_wait_over {
+    if request.param("hash").is_some_and(|client_hash| client_hash == hash) && !request.is_wait_over
+    {
         let mut notifications = Vec::new();
         Notification::Node(&key(&[&host.name])).write(&mut notifications);
         return Ok(Progress::Wait(notifications));
@@ -246,9 +331,14 @@ pub fn read_service(request: &Request, context: &Context<'_>, state: &State, rep
     Ok(Progress::Done)
 }
 
-/// Writes a service in the format of the agent endpoints, which omits some catalog fields. If `hash` is not empty, it is written
-/// as `ContentHash`.
-pub fn put_agent_service(out: &mut Vec<u8>, context: &Context<'_>, service: &Service<'_>, hash: &str) {
+/// Writes a service in the format of the agent endpoints, which omits some catalog fields. If
+/// `hash` is not empty, it is written as `ContentHash`.
+pub fn put_agent_service(
+    out: &mut Vec<u8>,
+    context: &Context<'_>,
+    service: &Service<'_>,
+    hash: &str,
+) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", service.id);
     object.text("Service", service.name);

@@ -1,4 +1,5 @@
-//! `/v1/agent/host` and `/v1/agent/metrics`: host information, and the server's metrics under Consul's names.
+//! `/v1/agent/host` and `/v1/agent/metrics`: host information, and the server's metrics under
+//! Consul's names.
 
 use std::path::Path;
 
@@ -15,9 +16,12 @@ fn read_file(context: &Context<'_>, path: &str) -> String {
     String::from_utf8_lossy(&content.unwrap_or_default()).trim_end().to_owned()
 }
 
-/// Finds the line that starts with `name`, such as `MemTotal:  123 kB`, and returns the value after its `:` or `=`.
+/// Finds the line that starts with `name`, such as `MemTotal:  123 kB`, and returns the value after
+/// its `:` or `=`.
 fn find_value<'a>(text: &'a str, name: &str) -> &'a str {
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix([':', '=']));
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix([':', '=']));
     value.unwrap_or_default().trim().trim_matches('"')
 }
 
@@ -44,7 +48,8 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
         .collect();
     let os_release = read_file(context, "/etc/os-release");
     let uptime = read_file(context, "/proc/uptime");
-    let uptime_s = uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0u64);
+    let uptime_s =
+        uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0u64);
     let now_ms = context.wall_ms();
     let info = json!({
         "Memory": {
@@ -87,16 +92,26 @@ fn sample(name: &str, histogram: &SharedHistogram) -> Value {
 const METRICS_INTERVAL: Nanos = Nanos(10_000_000_000);
 
 /// Sends the metrics once per interval until the client disconnects.
-pub fn stream_metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn stream_metrics(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     ready!(metrics(request, context, state, reply)?);
     reply.body.push(b'\n');
     Ok(Progress::Repeat(METRICS_INTERVAL))
 }
 
-pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
+pub fn metrics(
+    request: &Request,
+    context: &Context<'_>,
+    state: &State,
+    reply: &mut Reply,
+) -> ReadResult {
     if request.param("format").is_some_and(|format| format == "prometheus") {
-        let text = "Prometheus is not enabled since its retention time is not positive; this server's metrics are at \
-                    /metrics of its admin port";
+        let text = "Prometheus is not enabled since its retention time is not positive; this \
+            server's metrics are at /metrics of its admin port";
         return Err(ApiError::new(415, text));
     }
     let cluster_view = context.cluster_view;
@@ -116,7 +131,11 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
     ];
     let metrics = context.config.metrics.get();
     let samples = metrics.map(|metrics| {
-        [sample("raft.commitTime", &metrics.disk_latency), sample("raft.fsm.apply", &metrics.apply_latency)].to_vec()
+        [
+            sample("raft.commitTime", &metrics.disk_latency),
+            sample("raft.fsm.apply", &metrics.apply_latency),
+        ]
+        .to_vec()
     });
     let now_ms = context.wall_ms();
     let interval_ms = METRICS_INTERVAL.0 / 1_000_000;

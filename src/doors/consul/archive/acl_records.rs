@@ -1,4 +1,5 @@
-//! Converts policies, roles, tokens, auth methods and binding rules to and from the records of a Consul snapshot.
+//! Converts policies, roles, tokens, auth methods and binding rules to and from the records of a
+//! Consul snapshot.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +19,8 @@ use crate::records::parse_uuid;
 use crate::schema::{self, hashed_body};
 use crate::{acl, auth_methods};
 
-/// The number of seconds between the start of year 1, from which Go counts time, and the Unix epoch.
+/// The number of seconds between the start of year 1, from which Go counts time, and the Unix
+/// epoch.
 const GO_EPOCH_OFFSET_S: u64 = 62_135_596_800;
 
 /// Consul's record types, indexed by `AclKind`.
@@ -28,7 +30,8 @@ pub fn acl_kind(record_type: u8) -> Option<AclKind> {
     AclKind::ALL.into_iter().find(|kind| RECORD_TYPES[*kind as usize] == record_type)
 }
 
-/// Encodes Unix milliseconds in Go's binary time format: a version byte, seconds, nanoseconds and the marker for UTC.
+/// Encodes Unix milliseconds in Go's binary time format: a version byte, seconds, nanoseconds and
+/// the marker for UTC.
 fn encode_go_time(ms: u64) -> Vec<u8> {
     let seconds = GO_EPOCH_OFFSET_S + ms / 1000;
     let nanos = (ms % 1000 * 1_000_000) as u32;
@@ -43,8 +46,8 @@ fn decode_go_time(bytes: &[u8]) -> Option<u64> {
     Some(seconds.saturating_mul(1000).saturating_add(u64::from(nanos) / 1_000_000))
 }
 
-/// Writes an ACL record of any kind in Consul's snapshot format. `key` is the record's key in its table: one byte for the kind,
-/// followed by the id.
+/// Writes an ACL record of any kind in Consul's snapshot format. `key` is the record's key in its
+/// table: one byte for the kind, followed by the id.
 pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
     let Some((kind, id)) = key.split_first() else { return };
     let id: &Id = id.try_into().unwrap_or(&[0; 16]);
@@ -59,14 +62,19 @@ pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
         let text = value.as_str().unwrap_or_default();
         match &**name {
             "Hash" => put_raw(out, &STANDARD.decode(text).unwrap_or_default()),
-            "CreateTime" | "ExpirationTime" => put_raw(out, &encode_go_time(date::parse(text).unwrap_or(0))),
-            "MaxTokenTTL" => put_json(out, &schema::parse_duration(value).unwrap_or_default().0.into()),
+            "CreateTime" | "ExpirationTime" => {
+                put_raw(out, &encode_go_time(date::parse(text).unwrap_or(0)))
+            }
+            "MaxTokenTTL" => {
+                put_json(out, &schema::parse_duration(value).unwrap_or_default().0.into())
+            }
             _ => put_json(out, value),
         }
     }
 }
 
-/// Appends the operations that restore an ACL record of the given kind. Returns `None` if the record is invalid.
+/// Appends the operations that restore an ACL record of the given kind. Returns `None` if the
+/// record is invalid.
 pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops) -> Option<()> {
     let object = value.to_json();
     let fields = object.as_object()?;
@@ -83,10 +91,14 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
     let policies = collect_linked_ids("Policies");
     let roles = collect_linked_ids("Roles");
     let (schema, name, rules) = match kind {
-        AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => (schema::POLICY, text("Name"), Ok(Vec::new())),
+        AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => {
+            (schema::POLICY, text("Name"), Ok(Vec::new()))
+        }
         AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"))),
         AclKind::Role => (schema::ROLE, text("Name"), identity_rules(fields, "role", datacenter)),
-        AclKind::Token => (schema::TOKEN, text("SecretID"), identity_rules(fields, "token", datacenter)),
+        AclKind::Token => {
+            (schema::TOKEN, text("SecretID"), identity_rules(fields, "token", datacenter))
+        }
         AclKind::AuthMethod => (schema::AUTH_METHOD, text("Name"), Ok(Vec::new())),
         AclKind::BindingRule => (schema::BINDING_RULE, text("ID"), Ok(Vec::new())),
     };
@@ -97,8 +109,19 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
     let rules = &rules.ok()?;
     let body = &body.ok()?;
     let expires_ms = decode_go_time(value.get("ExpirationTime").as_bytes()).unwrap_or(0);
-    ops.push(&Op::SetIndexes(number_field(&object, "CreateIndex"), number_field(&object, "ModifyIndex")));
-    let grant = Grant { name, rules, policies: &policies, roles: &roles, expires_ms, body, ..Grant::default() };
+    ops.push(&Op::SetIndexes(
+        number_field(&object, "CreateIndex"),
+        number_field(&object, "ModifyIndex"),
+    ));
+    let grant = Grant {
+        name,
+        rules,
+        policies: &policies,
+        roles: &roles,
+        expires_ms,
+        body,
+        ..Grant::default()
+    };
     ops.push(&Op::Grant(Verb::Cas, kind, id, grant));
     Some(())
 }

@@ -1,4 +1,5 @@
-//! Converts a snapshot's records into catalog operations. Unsupported records are counted and skipped.
+//! Converts a snapshot's records into catalog operations. Unsupported records are counted and
+//! skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +12,8 @@ use serde_json::Value as Json;
 
 use super::acl_records;
 use super::format::{
-    AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, number_field, string_field,
+    AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, number_field,
+    string_field,
 };
 use crate::catalog::put_registration;
 use crate::coordinates::put_coordinate;
@@ -23,9 +25,11 @@ use crate::records::parse_uuid;
 use crate::schema;
 use crate::sessions::with_session;
 
-/// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds two numbers.
+/// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds
+/// two numbers.
 const CHUNK_BYTES_MAX: usize = PAYLOAD_MAX - 2 * size_of::<u64>();
-/// The deepest JSON that `serde_json` parses. The door could not read a deeper record from the catalog.
+/// The deepest JSON that `serde_json` parses. The door could not read a deeper record from the
+/// catalog.
 const JSON_DEPTH_MAX: usize = 127;
 
 pub struct Importer {
@@ -33,9 +37,11 @@ pub struct Importer {
     full_chunks: VecDeque<Vec<u8>>,
     ops: Ops,
     datacenter: String,
-    /// The node names of this cluster's servers. If the snapshot has a node of the same name, that node becomes the server's.
+    /// The node names of this cluster's servers. If the snapshot has a node of the same name, that
+    /// node becomes the server's.
     server_names: Vec<String>,
-    /// Whether this cluster's servers are already in the catalog. If so, their records take precedence over the snapshot's.
+    /// Whether this cluster's servers are already in the catalog. If so, their records take
+    /// precedence over the snapshot's.
     has_registered_servers: bool,
     /// Whether to restore sessions and their locks.
     with_sessions: bool,
@@ -67,7 +73,8 @@ impl Importer {
         }
     }
 
-    /// Takes the next chunk of encoded operations, if at least `bytes_min` bytes are buffered. A chunk fits into one command.
+    /// Takes the next chunk of encoded operations, if at least `bytes_min` bytes are buffered. A
+    /// chunk fits into one command.
     pub fn take_chunk(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
         if let Some(chunk) = self.full_chunks.pop_front() {
             return Some(chunk);
@@ -104,7 +111,8 @@ impl Importer {
             _ => "others",
         };
         let record_start = self.ops.payload.len();
-        // The catalog stores the service or check of a registration without the object that encloses it.
+        // The catalog stores the service or check of a registration without the object that
+        // encloses it.
         let depth_max = JSON_DEPTH_MAX + usize::from(kind == REGISTRATION);
         let is_converted = match acl_records::acl_kind(kind) {
             _ if value.depth() > depth_max => false,
@@ -120,8 +128,8 @@ impl Importer {
         *counts.entry(label).or_default() += 1;
     }
 
-    /// Moves the operations from the offset `start` on to a new chunk if the current one is full. Drops them and returns false if
-    /// no chunk can hold them.
+    /// Moves the operations from the offset `start` on to a new chunk if the current one is full.
+    /// Drops them and returns false if no chunk can hold them.
     fn end_record(&mut self, start: usize) -> bool {
         let payload = &mut self.ops.payload;
         if payload.len() - start > CHUNK_BYTES_MAX {
@@ -150,9 +158,16 @@ impl Importer {
         let flags = read_number("Flags");
         let lock_index = read_number("LockIndex");
         self.set_indexes(read_number("CreateIndex"), read_number("ModifyIndex"));
-        // A locked key is restored with `Verb::Lock`, which increments `LockIndex`. Subtract one to compensate.
+        // A locked key is restored with `Verb::Lock`, which increments `LockIndex`. Subtract one to
+        // compensate.
         let lock_index = lock_index - u64::from(session.is_some() && lock_index > 0);
-        let entry = Entry { flags, lock_index, session, value: value.get("Value").as_bytes(), ..Entry::default() };
+        let entry = Entry {
+            flags,
+            lock_index,
+            session,
+            value: value.get("Value").as_bytes(),
+            ..Entry::default()
+        };
         let verb = if session.is_some() { Verb::Lock } else { Verb::Set };
         self.ops.push(&Op::Key(verb, value.get("Key").as_bytes(), entry));
         true
@@ -164,12 +179,17 @@ impl Importer {
             SESSION => {
                 let id = parse_uuid(string_field(&value, "ID")).filter(|_| self.with_sessions);
                 let (Some(id), Some(object)) = (id, value.as_object()) else { return false };
-                self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
+                self.set_indexes(
+                    number_field(&value, "CreateIndex"),
+                    number_field(&value, "ModifyIndex"),
+                );
                 let node = string_field(&value, "Node");
-                with_session(object, node, |session| self.ops.push(&Op::CreateSession(id, session))).is_ok()
+                with_session(object, node, |session| self.ops.push(&Op::CreateSession(id, session)))
+                    .is_ok()
             }
             COORDINATES => {
-                let mut coordinates = value.as_array().into_iter().flatten().filter_map(Json::as_object);
+                let mut coordinates =
+                    value.as_array().into_iter().flatten().filter_map(Json::as_object);
                 coordinates.all(|coordinate| put_coordinate(coordinate, &mut self.ops).is_ok())
             }
             QUERY => {
@@ -177,29 +197,46 @@ impl Importer {
                 if !self.with_sessions && !string_field(&value, "Session").is_empty() {
                     return false;
                 }
-                self.set_indexes(number_field(&value, "CreateIndex"), number_field(&value, "ModifyIndex"));
-                value.as_object().is_some_and(|query| put_definition(query, Verb::Set, &id, &mut self.ops).is_ok())
+                self.set_indexes(
+                    number_field(&value, "CreateIndex"),
+                    number_field(&value, "ModifyIndex"),
+                );
+                value.as_object().is_some_and(|query| {
+                    put_definition(query, Verb::Set, &id, &mut self.ops).is_ok()
+                })
             }
             AUTOPILOT => {
-                let body = value.as_object().and_then(|items| schema::normalize(schema::AUTOPILOT, items).ok());
-                let config = body.as_ref().map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
+                let body = value
+                    .as_object()
+                    .and_then(|items| schema::normalize(schema::AUTOPILOT, items).ok());
+                let config = body
+                    .as_ref()
+                    .map(|body| AutopilotConfig { body, ..AutopilotConfig::default() });
                 config.map(|config| self.ops.push(&Op::Autopilot(Verb::Set, config))).is_some()
             }
             _ => false,
         }
     }
 
-    /// Converts the registration of a node, a service or a check. In a snapshot, a node precedes its services and checks. Returns
-    /// false if the record is skipped.
+    /// Converts the registration of a node, a service or a check. In a snapshot, a node precedes
+    /// its services and checks. Returns false if the record is skipped.
     fn import_registration(&mut self, mut value: Json) -> bool {
-        let is_server = self.server_names.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
-        let nested_field = ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
+        let is_server = self
+            .server_names
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
+        let nested_field =
+            ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
         let record = if nested_field.is_empty() { &value } else { &value[nested_field] };
         let create = number_field(record, "CreateIndex");
         let modify = number_field(record, "ModifyIndex");
         let is_server_record = match nested_field {
             "Service" => string_field(record, "ID") == SERVER_SERVICE,
-            "Check" => is_server && self.has_registered_servers && string_field(record, "CheckID") == SERF_CHECK_ID,
+            "Check" => {
+                is_server
+                    && self.has_registered_servers
+                    && string_field(record, "CheckID") == SERF_CHECK_ID
+            }
             _ => is_server && self.has_registered_servers,
         };
         if is_server_record {
@@ -210,8 +247,8 @@ impl Importer {
             return false;
         }
         let Some(object) = value.as_object_mut() else { return false };
-        // Consul's snapshots hold service mesh settings even for services outside the mesh. Drop them, because the API does not
-        // show them.
+        // Consul's snapshots hold service mesh settings even for services outside the mesh. Drop
+        // them, because the API does not show them.
         if let Some(service) = object.get_mut("Service").and_then(Json::as_object_mut) {
             let is_native = service.get("Connect").is_some_and(|connect| connect["Native"] == true);
             let is_plain = schema::text(service, "Kind") == Ok("") && !is_native;
@@ -222,10 +259,17 @@ impl Importer {
             object.remove("ID"); // The server has a different id in this cluster.
         }
         self.set_indexes(create, modify);
-        put_registration(std::mem::take(object), &self.datacenter, Registrant::default(), &mut self.ops).is_ok()
+        put_registration(
+            std::mem::take(object),
+            &self.datacenter,
+            Registrant::default(),
+            &mut self.ops,
+        )
+        .is_ok()
     }
 
-    /// Clears the id of a former server's node, so that a new server with the same name can take it over.
+    /// Clears the id of a former server's node, so that a new server with the same name can take it
+    /// over.
     fn release_node_name(&mut self, value: Json) {
         let Json::Object(mut object) = value else { return };
         object.retain(|name, _| !["ID", "Service", "SkipNodeUpdate"].contains(&&**name));

@@ -1,4 +1,5 @@
-//! Parses an archive incrementally. Records are converted at once, but the checksums can be verified only at the end.
+//! Parses an archive incrementally. Records are converted at once, but the checksums can be
+//! verified only at the end.
 
 use std::io::Write;
 
@@ -10,13 +11,15 @@ use ring::digest::{Context, SHA256};
 
 use super::import::Importer;
 
-/// The number of compressed bytes that are decoded at a time. It is small because the data can expand a thousandfold.
+/// The number of compressed bytes that are decoded at a time. It is small because the data can
+/// expand a thousandfold.
 const DECOMPRESS_CHUNK_BYTES: usize = 4 << 10;
 const RECORD_MAX: usize = 16 << 20;
 /// The maximum size in bytes of each file in the archive other than `state.bin`.
 const FILE_MAX: u64 = 1 << 20;
 
-/// Why an archive cannot be restored. Each message starts with the same words as the corresponding error in Consul.
+/// Why an archive cannot be restored. Each message starts with the same words as the corresponding
+/// error in Consul.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     #[error("failed to decompress snapshot: {0}")]
@@ -43,7 +46,8 @@ pub struct ArchiveReader {
     decoder: GzDecoder<Vec<u8>>,
     /// Decompressed bytes that have not been parsed yet.
     buffer: Vec<u8>,
-    /// The file that is being read: its name, the number of its unread bytes, and the length of the padding after it.
+    /// The file that is being read: its name, the number of its unread bytes, and the length of the
+    /// padding after it.
     file: Option<(String, u64, usize)>,
     has_ended: bool,
     hasher: Context,
@@ -51,7 +55,8 @@ pub struct ArchiveReader {
     checksums: Vec<(String, String)>,
     /// The content of the archive's `SHA256SUMS` file.
     expected_checksums: Vec<u8>,
-    /// An incomplete record. The reader tries to parse it again when it has grown to `retry_len` bytes.
+    /// An incomplete record. The reader tries to parse it again when it has grown to `retry_len`
+    /// bytes.
     record: Vec<u8>,
     retry_len: usize,
     has_read_header: bool,
@@ -61,7 +66,10 @@ pub struct ArchiveReader {
 impl ArchiveReader {
     /// The memory used by data that has been decompressed but not yet imported.
     pub fn memory_bytes(&self) -> usize {
-        [self.decoder.get_ref(), &self.buffer, &self.expected_checksums, &self.record].map(Vec::capacity).iter().sum()
+        [self.decoder.get_ref(), &self.buffer, &self.expected_checksums, &self.record]
+            .map(Vec::capacity)
+            .iter()
+            .sum()
     }
 
     pub fn new(importer: Importer) -> ArchiveReader {
@@ -95,7 +103,9 @@ impl ArchiveReader {
         while !self.has_ended {
             match &mut self.file {
                 None => {
-                    let Some((header, tail)) = rest.split_first_chunk::<BLOCK_BYTES>() else { break };
+                    let Some((header, tail)) = rest.split_first_chunk::<BLOCK_BYTES>() else {
+                        break;
+                    };
                     rest = tail;
                     match tar::read_header(header).map_err(ArchiveError::Tar)? {
                         Some((name, size)) => self.begin_file(name, size)?,
@@ -158,10 +168,17 @@ impl ArchiveReader {
         let mut rest = &record[..];
         loop {
             let mut after_value = rest;
-            // The first value in `state.bin` is a header that holds the last index. Unlike a record, it has no type byte.
-            let kind = if self.has_read_header { after_value.split_off_first().copied() } else { Some(u8::MAX) };
+            // The first value in `state.bin` is a header that holds the last index. Unlike a
+            // record, it has no type byte.
+            let kind = if self.has_read_header {
+                after_value.split_off_first().copied()
+            } else {
+                Some(u8::MAX)
+            };
             let Some(kind) = kind else { break };
-            let Some(value) = Value::take(&mut after_value).map_err(ArchiveError::Record)? else { break };
+            let Some(value) = Value::take(&mut after_value).map_err(ArchiveError::Record)? else {
+                break;
+            };
             match std::mem::replace(&mut self.has_read_header, true) {
                 true => self.importer.import_record(kind, &value),
                 false => self.importer.observe_index(value.get("LastIndex").as_u64()),
@@ -171,7 +188,8 @@ impl ArchiveReader {
         if rest.len() > RECORD_MAX {
             return Err(ArchiveError::RecordTooLarge);
         }
-        // An incomplete record is parsed again only when its size has doubled. This keeps the total cost linear.
+        // An incomplete record is parsed again only when its size has doubled. This keeps the total
+        // cost linear.
         self.record = rest.to_vec();
         self.retry_len = 2 * rest.len();
         Ok(())
@@ -186,7 +204,8 @@ impl ArchiveReader {
         for name in ["meta.json", "state.bin"] {
             let entry = self.checksums.iter().find(|(file_name, _)| file_name == name);
             let (_, checksum) = entry.ok_or(ArchiveError::MissingFile(name))?;
-            let expected = expected_checksums.lines().find_map(|line| line.strip_suffix(name)).map(str::trim);
+            let expected =
+                expected_checksums.lines().find_map(|line| line.strip_suffix(name)).map(str::trim);
             if expected != Some(&**checksum) {
                 return Err(ArchiveError::Checksum(name));
             }

@@ -1,5 +1,6 @@
-//! `PUT /v1/snapshot`: reads an archive as it arrives, and writes its records to the log in slices. The realm keeps these records
-//! aside ("staged"). Once the archive is verified, the staged records replace the catalog.
+//! `PUT /v1/snapshot`: reads an archive as it arrives, and writes its records to the log in slices.
+//! The realm keeps these records aside ("staged"). Once the archive is verified, the staged records
+//! replace the catalog.
 
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::Id;
@@ -13,7 +14,8 @@ use crate::request::Request;
 
 /// The target size of the operations staged by one command.
 const SLICE_BYTES: usize = 128 << 10;
-/// The maximum number of input bytes that are parsed before checking whether a slice of `SLICE_BYTES` is ready.
+/// The maximum number of input bytes that are parsed before checking whether a slice of
+/// `SLICE_BYTES` is ready.
 const READ_CHUNK_BYTES: usize = 16 << 10;
 const CHUNK_MAX: usize = 4 << 20;
 
@@ -40,8 +42,8 @@ pub struct Restore {
     pub is_replacing: bool,
     pub consumed_bytes: usize,
     pub received_bytes: usize,
-    /// The value of `received_bytes` when the session last checked that the upload is making progress. It is `None` while no such
-    /// check is scheduled.
+    /// The value of `received_bytes` when the session last checked that the upload is making
+    /// progress. It is `None` while no such check is scheduled.
     pub last_checked_bytes: Option<usize>,
 }
 
@@ -56,10 +58,21 @@ pub enum RestoreStep {
 }
 
 impl Restore {
-    pub fn new(request: Box<Request>, upload: UploadHead, context: &Context<'_>, state: &State, id: Id) -> Restore {
-        let server_names =
-            context.cluster_view.members.iter().map(|member| context.member_name(member.node, state)).collect();
-        let reader = ArchiveReader::new(Importer::new(context.datacenter(), server_names, true, true));
+    pub fn new(
+        request: Box<Request>,
+        upload: UploadHead,
+        context: &Context<'_>,
+        state: &State,
+        id: Id,
+    ) -> Restore {
+        let server_names = context
+            .cluster_view
+            .members
+            .iter()
+            .map(|member| context.member_name(member.node, state))
+            .collect();
+        let reader =
+            ArchiveReader::new(Importer::new(context.datacenter(), server_names, true, true));
         let id = u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"));
         Restore {
             request,
@@ -76,14 +89,17 @@ impl Restore {
         }
     }
 
-    /// The id under which the catalog holds the staged records, or `None` if no slice has been sent yet.
+    /// The id under which the catalog holds the staged records, or `None` if no slice has been sent
+    /// yet.
     pub fn staging_id(&self) -> Option<u64> {
         (self.slice_count > 0).then_some(self.id)
     }
 
     pub fn next_step(&mut self, rest: &mut &[u8]) -> Result<RestoreStep, ApiError> {
         loop {
-            if let Some(ops) = self.reader.importer.take_chunk(if self.is_complete { 1 } else { SLICE_BYTES }) {
+            if let Some(ops) =
+                self.reader.importer.take_chunk(if self.is_complete { 1 } else { SLICE_BYTES })
+            {
                 return Ok(RestoreStep::Stage(ops));
             }
             if self.is_complete {
@@ -93,7 +109,8 @@ impl Restore {
                 Some(0) => self.finish()?,
                 Some(_) if rest.is_empty() => return Ok(RestoreStep::NeedInput),
                 Some(remaining_bytes) => {
-                    let (part, tail) = rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining_bytes as usize));
+                    let (part, tail) = rest
+                        .split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining_bytes as usize));
                     *remaining_bytes -= part.len() as u64;
                     *rest = tail;
                     self.reader.feed(part).map_err(server_error)?;

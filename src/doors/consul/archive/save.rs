@@ -1,10 +1,13 @@
-//! `GET /v1/snapshot`: writes a consistent copy of the catalog. A tar header precedes its file and holds the file's size, so
-//! the archive takes two passes. The first pass measures the size, and the second writes the data.
+//! `GET /v1/snapshot`: writes a consistent copy of the catalog. A tar header precedes its file and
+//! holds the file's size, so the archive takes two passes. The first pass measures the size, and
+//! the second writes the data.
 
 use std::ops::Bound;
 
 use quorate_realms::catalog::format_uuid;
-use quorate_realms::catalog::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
+use quorate_realms::catalog::records::{
+    Check, Coordinate, Entry, Grant, Node, Query, Service, Session,
+};
 use quorate_realms::catalog::tables::TableId;
 use quorate_wire::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
 use quorate_wire::tar;
@@ -24,7 +27,8 @@ const RECORDS_PER_TURN: usize = 250;
 /// A turn ends once it has written this many bytes of records.
 const BYTES_PER_TURN: usize = 64 << 10;
 
-/// The tables in the order in which Consul restores them. Each record precedes the records that refer to it.
+/// The tables in the order in which Consul restores them. Each record precedes the records that
+/// refer to it.
 const TABLES: &[TableId] = &[
     TableId::Nodes,
     TableId::Services,
@@ -55,8 +59,8 @@ pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply
 }
 
 impl ArchiveCursor {
-    /// Does one turn's work. The first pass only measures `state.bin` and produces no output. Returns true when the archive is
-    /// complete.
+    /// Does one turn's work. The first pass only measures `state.bin` and produces no output.
+    /// Returns true when the archive is complete.
     fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> bool {
         let mut part = Vec::new();
         let is_first = self.table_index == 0 && self.next_key.is_empty();
@@ -110,7 +114,8 @@ impl ArchiveCursor {
             "Size": self.state_bytes,
         });
         let meta = format!("{meta}\n");
-        self.checksums = format!("{}  meta.json\n", hex::encode(digest(&SHA256, meta.as_bytes()).as_ref()));
+        self.checksums =
+            format!("{}  meta.json\n", hex::encode(digest(&SHA256, meta.as_bytes()).as_ref()));
         put_file(out, "meta.json", meta.as_bytes());
         tar::put_header(out, "state.bin", self.state_bytes);
     }
@@ -133,7 +138,10 @@ impl ArchiveCursor {
         if let Some(autopilot) = state.autopilot_config() {
             let mut config = parse_fields(autopilot.body);
             for name in ["LastContactThreshold", "ServerStabilizationTime"] {
-                config.insert(name.into(), parse_duration(&config[name]).unwrap_or_default().0.into());
+                config.insert(
+                    name.into(),
+                    parse_duration(&config[name]).unwrap_or_default().0.into(),
+                );
             }
             out.push(AUTOPILOT);
             put_json(out, &config.into());
@@ -173,8 +181,12 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     };
     let (kind, value) = match table {
         TableId::Keys => return put_key(out, key, &Entry::open(record).unwrap_or_default()),
-        TableId::Grants => return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default()),
-        TableId::Nodes => (REGISTRATION, registration_fields(&Node::open(record).unwrap_or_default())),
+        TableId::Grants => {
+            return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default());
+        }
+        TableId::Nodes => {
+            (REGISTRATION, registration_fields(&Node::open(record).unwrap_or_default()))
+        }
         TableId::Services => {
             let mut fields = registration_fields(&node());
             let service = Service::open(record).unwrap_or_default();
@@ -189,7 +201,9 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
             fields["Check"] = to_json(|out| put_check(out, node.name, &check, &service));
             if let Some(definition) = fields["Check"]["Definition"].as_object_mut() {
                 for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
-                    definition.entry(name).and_modify(|text| *text = parse_duration(text).unwrap_or_default().0.into());
+                    definition.entry(name).and_modify(|text| {
+                        *text = parse_duration(text).unwrap_or_default().0.into()
+                    });
                 }
             }
             (REGISTRATION, fields)
@@ -217,13 +231,15 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     put_json(out, &value);
 }
 
-/// Writes a key-value entry as MessagePack. Other records are converted through JSON, but JSON cannot hold an entry's arbitrary
-/// bytes.
+/// Writes a key-value entry as MessagePack. Other records are converted through JSON, but JSON
+/// cannot hold an entry's arbitrary bytes.
 fn put_key(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     out.push(KEY);
     put_map_header(out, 7);
     let session = entry.session.as_ref().map(format_uuid).unwrap_or_default();
-    for (name, bytes) in [(&b"Key"[..], key), (b"Value", entry.value), (b"Session", session.as_bytes())] {
+    for (name, bytes) in
+        [(&b"Key"[..], key), (b"Value", entry.value), (b"Session", session.as_bytes())]
+    {
         put_raw(out, name);
         match bytes {
             [] => out.push(0xc0), // MessagePack's nil.

@@ -1,5 +1,5 @@
-//! Chooses the records of a response. The choice follows Consul even where Consul departs from the DNS standards. For
-//! example, a TXT query for a service returns addresses.
+//! Chooses the records of a response. The choice follows Consul even where Consul departs from the
+//! DNS standards. For example, a TXT query for a service returns addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,12 @@ const SERVERS_MAX: usize = 3;
 const TXT_STRING_MAX: usize = 255;
 
 /// Builds the response. `serial` is the zone's serial number, the Unix time in seconds.
-pub fn build_response(question: &Question, result: &LookupResult<'_>, config: &Config, serial: u32) -> Vec<u8> {
+pub fn build_response(
+    question: &Question,
+    result: &LookupResult<'_>,
+    config: &Config,
+    serial: u32,
+) -> Vec<u8> {
     let mut response = ResponseBuilder::new(question);
     let (code, is_authoritative) = match (&question.lookup, result) {
         (Lookup::Rejected(code), _) => (*code, false),
@@ -30,7 +35,8 @@ pub fn build_response(question: &Question, result: &LookupResult<'_>, config: &C
     response.finish(code, is_authoritative, config)
 }
 
-/// Builds an empty response with the truncation flag, which makes the client retry over TCP. It is never longer than the query.
+/// Builds an empty response with the truncation flag, which makes the client retry over TCP. It is
+/// never longer than the query.
 pub fn truncated_response(question: &Question) -> Vec<u8> {
     let config = Config { enable_truncate: true, ..Config::default() };
     let mut response = ResponseBuilder::new(question);
@@ -46,16 +52,24 @@ pub struct Alias {
 }
 
 /// Returns the CNAME target if the result has a host name but no suitable address.
-pub fn cname_target(question: &Question, result: &LookupResult<'_>, config: &Config) -> Option<Alias> {
+pub fn cname_target(
+    question: &Question,
+    result: &LookupResult<'_>,
+    config: &Config,
+) -> Option<Alias> {
     let rtype = question.rtype;
     match result {
         LookupResult::Instances { instances, ttl } if rtype != Rtype::SRV => {
             let alias = instances.iter().find(|instance| instance.ip.is_none())?;
-            let has_addresses = instances.iter().any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
+            let has_addresses = instances
+                .iter()
+                .any(|instance| instance.ip.is_some_and(|ip| is_included(ip, rtype)));
             let name = alias.effective_address().parse().ok().filter(|_| !has_addresses)?;
             Some(Alias { name, ttl: *ttl })
         }
-        LookupResult::Node(host) if wants_addresses(rtype) && host.address.parse::<IpAddr>().is_err() => {
+        LookupResult::Node(host)
+            if wants_addresses(rtype) && host.address.parse::<IpAddr>().is_err() =>
+        {
             Some(Alias { name: host.address.parse().ok()?, ttl: config.node_ttl })
         }
         _ => None,
@@ -63,7 +77,12 @@ pub fn cname_target(question: &Question, result: &LookupResult<'_>, config: &Con
 }
 
 /// Builds a response from the CNAME and any records that a recursor returned for its target.
-pub fn with_cname_target(question: &Question, alias: &Alias, upstream_response: &[u8], config: &Config) -> Vec<u8> {
+pub fn with_cname_target(
+    question: &Question,
+    alias: &Alias,
+    upstream_response: &[u8],
+    config: &Config,
+) -> Vec<u8> {
     let mut response = ResponseBuilder::new(question);
     put_alias(&mut response, alias);
     let message = Message::from_octets(upstream_response).ok();
@@ -74,7 +93,9 @@ pub fn with_cname_target(question: &Question, alias: &Alias, upstream_response: 
         let owner = Owner::Name(&owner);
         response.add(|response| match record.data() {
             AllRecordData::A(a) => response.put_address(Answer, owner, alias.ttl, a.addr().into()),
-            AllRecordData::Aaaa(a) => response.put_address(Answer, owner, alias.ttl, a.addr().into()),
+            AllRecordData::Aaaa(a) => {
+                response.put_address(Answer, owner, alias.ttl, a.addr().into())
+            }
             AllRecordData::Cname(cname) => {
                 let write_data = |out: &mut Vec<u8>| put_name(out, &cname.cname().to_string());
                 response.put(Answer, owner, Rtype::CNAME, alias.ttl, write_data).map(drop)
@@ -96,7 +117,8 @@ fn put_records(
     let rtype = question.rtype;
     match (&question.lookup, result) {
         (Lookup::Address(ip), _) => {
-            let section = if matches_family(*ip, rtype) || rtype == Rtype::ANY { Answer } else { Additional };
+            let section =
+                if matches_family(*ip, rtype) || rtype == Rtype::ANY { Answer } else { Additional };
             response.add(|response| response.put_address(section, Owner::Question, *node_ttl, *ip));
         }
         (_, LookupResult::Instances { instances, ttl }) if !instances.is_empty() => {
@@ -104,7 +126,9 @@ fn put_records(
                 let mut added_records = BTreeSet::new();
                 for instance in instances {
                     let Instance { host, address, port, .. } = instance;
-                    if added_records.insert((&host.node, address, port)) && !put_srv(response, instance, *ttl, config) {
+                    if added_records.insert((&host.node, address, port))
+                        && !put_srv(response, instance, *ttl, config)
+                    {
                         break;
                     }
                 }
@@ -125,10 +149,13 @@ fn put_records(
             put_node(response, rtype, host, *node_ttl);
         }
         (_, LookupResult::ReverseNode(name) | LookupResult::ReverseService(name)) => {
-            let kind = if matches!(result, LookupResult::ReverseNode(_)) { "node" } else { "service" };
+            let kind =
+                if matches!(result, LookupResult::ReverseNode(_)) { "node" } else { "service" };
             let target = format!("{name}.{kind}.{datacenter}.{domain}");
             response.add(|response| {
-                response.put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, &target)).map(drop)
+                response
+                    .put(Answer, Owner::Question, Rtype::PTR, 0, |out| put_name(out, &target))
+                    .map(drop)
             });
             if rtype == Rtype::SOA {
                 put_soa(response, Authority, config, serial);
@@ -142,9 +169,13 @@ fn put_records(
             for host in hosts.iter().take(SERVERS_MAX) {
                 let server = format!("{}.node.{datacenter}.{domain}", host.node);
                 response.add(|response| {
-                    response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| put_name(out, &server))?;
+                    response.put(section, Owner::Name(domain), Rtype::NS, *node_ttl, |out| {
+                        put_name(out, &server)
+                    })?;
                     match host.address.parse() {
-                        Ok(ip) => response.put_address(Additional, Owner::Name(&server), *node_ttl, ip),
+                        Ok(ip) => {
+                            response.put_address(Additional, Owner::Name(&server), *node_ttl, ip)
+                        }
                         Err(_) => Some(()),
                     }
                 });
@@ -164,7 +195,8 @@ fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config
         let write_data = |out: &mut Vec<u8>| {
             put_name(out, &format!("ns.{domain}"))?;
             put_name(out, &format!("hostmaster.{domain}"))?;
-            // The fields are the serial number, the refresh, retry and expiry intervals, and the TTL of negative answers.
+            // The fields are the serial number, the refresh, retry and expiry intervals, and the
+            // TTL of negative answers.
             let soa_fields = [serial, 3600, 600, 86400, 0];
             soa_fields.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             Some(())
@@ -174,33 +206,56 @@ fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config
 }
 
 fn put_alias(response: &mut ResponseBuilder<'_>, alias: &Alias) {
-    response.add(|response| response.put_raw(Answer, Owner::Question, Rtype::CNAME, alias.ttl, alias.name.as_slice()));
+    response.add(|response| {
+        response.put_raw(Answer, Owner::Question, Rtype::CNAME, alias.ttl, alias.name.as_slice())
+    });
 }
 
 /// Adds the distinct addresses of the instances.
-fn put_addresses(response: &mut ResponseBuilder<'_>, rtype: Rtype, instances: &[&Instance], ttl: u32) {
+fn put_addresses(
+    response: &mut ResponseBuilder<'_>,
+    rtype: Rtype,
+    instances: &[&Instance],
+    ttl: u32,
+) {
     let mut added_ips = BTreeSet::new();
-    for ip in instances.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
-        if added_ips.insert(ip) && !response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip)) {
+    for ip in
+        instances.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype))
+    {
+        if added_ips.insert(ip)
+            && !response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip))
+        {
             return;
         }
     }
 }
 
-/// Adds an instance's SRV record and the additional records of its target. Returns false if the response is full.
-fn put_srv(response: &mut ResponseBuilder<'_>, instance: &Instance, ttl: u32, config: &Config) -> bool {
+/// Adds an instance's SRV record and the additional records of its target. Returns false if the
+/// response is full.
+fn put_srv(
+    response: &mut ResponseBuilder<'_>,
+    instance: &Instance,
+    ttl: u32,
+    config: &Config,
+) -> bool {
     let Instance { host, address, ip, port, weight, .. } = instance;
     let Config { domain, datacenter, .. } = config;
     let has_own_address = !address.is_empty();
     let target = match ip {
-        Some(IpAddr::V4(ip)) if has_own_address => format!("{:08x}.addr.{datacenter}.{domain}", ip.to_bits()),
-        Some(IpAddr::V6(ip)) if has_own_address => format!("{:032x}.addr.{datacenter}.{domain}", ip.to_bits()),
+        Some(IpAddr::V4(ip)) if has_own_address => {
+            format!("{:08x}.addr.{datacenter}.{domain}", ip.to_bits())
+        }
+        Some(IpAddr::V6(ip)) if has_own_address => {
+            format!("{:032x}.addr.{datacenter}.{domain}", ip.to_bits())
+        }
         Some(_) => format!("{}.node.{datacenter}.{domain}", host.node),
         None => instance.effective_address().into(),
     };
     response.add(|response| {
         let write_data = |out: &mut Vec<u8>| {
-            [1, *weight, *port].iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
+            [1, *weight, *port]
+                .iter()
+                .for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             put_name(out, &target)
         };
         let offset = response.put(Answer, Owner::Question, Rtype::SRV, ttl, write_data)?;
@@ -208,12 +263,18 @@ fn put_srv(response: &mut ResponseBuilder<'_>, instance: &Instance, ttl: u32, co
         let target = Owner::Offset(offset + 6);
         let Some(ip) = ip else { return Some(()) };
         response.put_address(Additional, target, ttl, *ip)?;
-        if has_own_address { Some(()) } else { put_metadata(response, Additional, target, host, ttl) }
+        if has_own_address {
+            Some(())
+        } else {
+            put_metadata(response, Additional, target, host, ttl)
+        }
     })
 }
 
 fn put_node(response: &mut ResponseBuilder<'_>, rtype: Rtype, host: &Host, ttl: u32) {
-    if let Some(ip) = host.address.parse().ok().filter(|ip| matches_family(*ip, rtype) || rtype == Rtype::ANY) {
+    if let Some(ip) =
+        host.address.parse().ok().filter(|ip| matches_family(*ip, rtype) || rtype == Rtype::ANY)
+    {
         response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip));
     }
     let section = if matches!(rtype, Rtype::ANY | Rtype::TXT) { Answer } else { Additional };
@@ -222,7 +283,8 @@ fn put_node(response: &mut ResponseBuilder<'_>, rtype: Rtype, host: &Host, ttl: 
     }
 }
 
-/// Adds a node's metadata as `key=value` TXT records. For a key that starts with `rfc1035-`, the record holds only the value.
+/// Adds a node's metadata as `key=value` TXT records. For a key that starts with `rfc1035-`, the
+/// record holds only the value.
 fn put_metadata(
     response: &mut ResponseBuilder<'_>,
     section: Section,
@@ -231,7 +293,8 @@ fn put_metadata(
     ttl: u32,
 ) -> Option<()> {
     for (key, value) in host.meta.iter() {
-        let is_value_only = key.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case("rfc1035-"));
+        let is_value_only =
+            key.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case("rfc1035-"));
         let key = if is_value_only { String::new() } else { format!("{key}=") };
         response.put(section, owner, Rtype::TXT, ttl, |out| {
             for part in [key.as_bytes(), value.as_bytes()].concat().chunks(TXT_STRING_MAX) {

@@ -1,4 +1,5 @@
-//! Handles DNS queries on one edge. One read of the catalog serves all datagrams that have arrived since the previous read.
+//! Handles DNS queries on one edge. One read of the catalog serves all datagrams that have arrived
+//! since the previous read.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -7,11 +8,14 @@ use std::sync::Arc;
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Nanos, Rng};
 use quorate_door::{
-    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode, Usage,
+    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason,
+    TlsMode, Usage,
 };
 use quorate_realms::catalog::{QUERY_STATE, State};
 
-use super::answer::{build_response, cname_target, truncated_response, wants_addresses, with_cname_target};
+use super::answer::{
+    build_response, cname_target, truncated_response, wants_addresses, with_cname_target,
+};
 use super::names;
 use super::question::{InvalidQuery, Question};
 use super::rate::RateLimiter;
@@ -22,7 +26,8 @@ use super::session::{LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
 use crate::ops::read_catalog;
 
-/// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and their clients retry.
+/// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and
+/// their clients retry.
 const PENDING_MAX: usize = 4096;
 
 /// The DNS door on one edge.
@@ -66,13 +71,14 @@ impl Dns {
         Dns { rate_limiter, ..self }
     }
 
-    /// Derives the message ids of forwarded queries from `secret` instead of the seed. The seed also determines the order of the
-    /// answers, so clients could infer it and predict the ids.
+    /// Derives the message ids of forwarded queries from `secret` instead of the seed. The seed
+    /// also determines the order of the answers, so clients could infer it and predict the ids.
     pub fn with_secret(self, secret: &[u8]) -> Dns {
         Dns { recursors: Recursors::new(secret), ..self }
     }
 
-    /// Returns the response, or `None` if the query was forwarded to a recursor or another datacenter.
+    /// Returns the response, or `None` if the query was forwarded to a recursor or another
+    /// datacenter.
     pub fn resolve(
         &mut self,
         cx: &mut Cx<'_>,
@@ -82,7 +88,9 @@ impl Dns {
     ) -> Option<Vec<u8>> {
         let serial = self.serial();
         let result = match state {
-            Some(state) => self.resolver.resolve(&question.lookup, state, &self.config, cx.now, &mut self.rng),
+            Some(state) => {
+                self.resolver.resolve(&question.lookup, state, &self.config, cx.now, &mut self.rng)
+            }
             None => LookupResult::NotFound,
         };
         if let LookupResult::Instances { instances, .. } = &result {
@@ -90,12 +98,14 @@ impl Dns {
         }
         let config = &self.config;
         let calls = match (&question.lookup, &result, state) {
-            (Lookup::Remote(datacenter, lookup), ..) => remote::lookup_calls(datacenter, lookup, config),
-            (Lookup::PreparedQuery(name), LookupResult::Instances { instances, .. }, Some(state))
-                if instances.is_empty() =>
-            {
-                remote::failover_calls(name, state, config)
+            (Lookup::Remote(datacenter, lookup), ..) => {
+                remote::lookup_calls(datacenter, lookup, config)
             }
+            (
+                Lookup::PreparedQuery(name),
+                LookupResult::Instances { instances, .. },
+                Some(state),
+            ) if instances.is_empty() => remote::failover_calls(name, state, config),
             _ => None,
         };
         match calls {
@@ -110,11 +120,15 @@ impl Dns {
         if config.recursors.is_empty() {
             return Some(build_response(&question, &result, config, serial));
         }
-        let is_external =
-            matches!((&question.lookup, &result), (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound));
+        let is_external = matches!(
+            (&question.lookup, &result),
+            (Lookup::External | Lookup::Reverse(_), LookupResult::NotFound)
+        );
         let alias = cname_target(&question, &result, config).filter(|alias| {
-            // Never forward a name in this server's own domain: the recursor could send the query back here.
-            wants_addresses(question.rtype) && names::parse(&alias.name, question.rtype, config) == Lookup::External
+            // Never forward a name in this server's own domain: the recursor could send the query
+            // back here.
+            wants_addresses(question.rtype)
+                && names::parse(&alias.name, question.rtype, config) == Lookup::External
         });
         if !is_external && alias.is_none() {
             return Some(build_response(&question, &result, config, serial));
@@ -151,7 +165,9 @@ impl Dns {
         {
             let mut response_len = 0;
             sessions.with_door_context(|cx| {
-                if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), Some(&state)) {
+                if let Some(response) =
+                    self.resolve(cx, question, Destination::Datagram(from), Some(&state))
+                {
                     response_len = response.len();
                     send_datagram(cx, from, &response);
                 }
@@ -169,7 +185,9 @@ impl Dns {
             Err(InvalidQuery::Respond(rejection)) => return send_datagram(cx, from, &rejection),
             Err(InvalidQuery::Ignore) => return,
         };
-        if self.config.rate_limit > 0 && !self.rate_limiter.allow(cx.now, from.remote.ip(), self.config.rate_limit) {
+        if self.config.rate_limit > 0
+            && !self.rate_limiter.allow(cx.now, from.remote.ip(), self.config.rate_limit)
+        {
             send_datagram(cx, from, &truncated_response(&question));
         } else if !question.needs_catalog() {
             if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), None) {
@@ -182,7 +200,9 @@ impl Dns {
 
     fn send(destination: Destination, response: &[u8], sessions: &mut impl SessionAccess<Session>) {
         match destination {
-            Destination::Datagram(to) => sessions.with_door_context(|cx| send_datagram(cx, to, response)),
+            Destination::Datagram(to) => {
+                sessions.with_door_context(|cx| send_datagram(cx, to, response))
+            }
             Destination::Connection(conn, _) => {
                 _ = sessions.with_session(conn, |session, cx| session.respond(cx, response))
             }
@@ -204,9 +224,15 @@ impl Dns {
     }
 
     /// Tries the next recursor after an error or a timeout.
-    fn forward_to_next(&mut self, pending: Box<PendingQuery>, sessions: &mut impl SessionAccess<Session>) {
+    fn forward_to_next(
+        &mut self,
+        pending: Box<PendingQuery>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         let mut result = Ok(());
-        sessions.with_door_context(|cx| result = self.recursors.forward(cx, &self.config.recursors, pending));
+        sessions.with_door_context(|cx| {
+            result = self.recursors.forward(cx, &self.config.recursors, pending)
+        });
         if let Err(pending) = result {
             Dns::send(pending.destination, &self.failure_response(pending), sessions);
         }
@@ -216,10 +242,21 @@ impl Dns {
 impl Door for Dns {
     type Session = Session;
 
-    const LISTENERS: &'static [ListenerSpec] =
-        &[ListenerSpec { name: "consul-dns", tls: TlsMode::Off, http2: false, dev_port: Some(8600), datagrams: true }];
+    const LISTENERS: &'static [ListenerSpec] = &[ListenerSpec {
+        name: "consul-dns",
+        tls: TlsMode::Off,
+        http2: false,
+        dev_port: Some(8600),
+        datagrams: true,
+    }];
 
-    fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
+    fn open(
+        &mut self,
+        cx: &mut Cx<'_>,
+        _: Listener,
+        from: SocketAddr,
+        _: Option<&Identity>,
+    ) -> Session {
         Session::open(cx, from.ip())
     }
 
@@ -229,7 +266,9 @@ impl Door for Dns {
             if session.has_pending_query || cx.is_closing() {
                 break StopReason::SessionBusy;
             }
-            let Some((length, tail)) = rest.split_first_chunk() else { break StopReason::NeedBytes(2) };
+            let Some((length, tail)) = rest.split_first_chunk() else {
+                break StopReason::NeedBytes(2);
+            };
             let length = usize::from(u16::from_be_bytes(*length));
             let Some((message, tail)) = tail.split_at_checked(length) else {
                 break StopReason::NeedBytes(2 + length);
@@ -255,17 +294,25 @@ impl Door for Dns {
         Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    fn on_datagrams(&mut self, listener: Listener, datagrams: &Datagrams, sessions: &mut impl SessionAccess<Session>) {
+    fn on_datagrams(
+        &mut self,
+        listener: Listener,
+        datagrams: &Datagrams,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         if !listener.is_outbound() {
-            sessions
-                .with_door_context(|cx| datagrams.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes)));
+            sessions.with_door_context(|cx| {
+                datagrams.iter().for_each(|(from, bytes)| self.on_datagram(cx, from, bytes))
+            });
             return self.read_state(sessions);
         }
         for (from, bytes) in datagrams.iter() {
             match self.recursors.on_response(from.remote, bytes, &self.config.recursors) {
                 Some((pending, true)) => {
                     let response = match &pending.alias {
-                        Some(alias) => with_cname_target(&pending.question, alias, bytes, &self.config),
+                        Some(alias) => {
+                            with_cname_target(&pending.question, alias, bytes, &self.config)
+                        }
                         None => [&pending.question.bytes()[..2], &bytes[2..]].concat(),
                     };
                     Dns::send(pending.destination, &response, sessions);
@@ -278,14 +325,26 @@ impl Door for Dns {
 
     fn on_outcome(&mut self, _: &mut Session, _: &mut Cx<'_>, _: u64, _: Outcome<'_>) {}
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, response: ReadResult<'_>) {
-        let (Some(question), ReadResult::CatalogView(state)) = (session.question.take(), response) else {
+    fn on_read_result(
+        &mut self,
+        session: &mut Session,
+        cx: &mut Cx<'_>,
+        _: u64,
+        response: ReadResult<'_>,
+    ) {
+        let (Some(question), ReadResult::CatalogView(state)) = (session.question.take(), response)
+        else {
             return cx.close("the catalog cannot be read");
         };
         self.serve_session(session, cx, question, Some(state));
     }
 
-    fn on_internal_read(&mut self, _: u64, response: ReadResult<'_>, sessions: &mut impl SessionAccess<Session>) {
+    fn on_internal_read(
+        &mut self,
+        _: u64,
+        response: ReadResult<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         self.is_reading = false;
         match response {
             ReadResult::CatalogView(state) => self.state = Some(state.clone()),
@@ -307,14 +366,19 @@ impl Door for Dns {
     }
 
     fn deadline(&self) -> Nanos {
-        if self.state.is_some() { Nanos(0) } else { self.recursors.deadline().min(self.remote.deadline()) }
+        if self.state.is_some() {
+            Nanos(0)
+        } else {
+            self.recursors.deadline().min(self.remote.deadline())
+        }
     }
 
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Session>) {
         self.serve_pending(sessions);
         self.read_state(sessions);
         while now >= self.remote.deadline()
-            && let Some((destination, response)) = self.remote.pop_finished(&self.config, self.serial(), now)
+            && let Some((destination, response)) =
+                self.remote.pop_finished(&self.config, self.serial(), now)
         {
             Dns::send(destination, &response, sessions);
             if !sessions.has_budget(response.len()) {

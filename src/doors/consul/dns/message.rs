@@ -1,4 +1,5 @@
-//! Encodes a response in one pass. Related records are added together or not at all, within the client's size limit.
+//! Encodes a response in one pass. Related records are added together or not at all, within the
+//! client's size limit.
 
 use std::net::IpAddr;
 
@@ -82,25 +83,29 @@ impl<'a> ResponseBuilder<'a> {
         }
     }
 
-    /// Runs `write`, and keeps the records that it adds only if all of them fit and have valid names. Returns false if they did
-    /// not fit.
+    /// Runs `write`, and keeps the records that it adds only if all of them fit and have valid
+    /// names. Returns false if they did not fit.
     pub fn add(&mut self, write: impl FnOnce(&mut ResponseBuilder<'a>) -> Option<()>) -> bool {
         let lengths = [self.out.len(), self.later_sections[0].len(), self.later_sections[1].len()];
         let record_counts = self.record_counts;
         let is_written = write(self).is_some();
         let length = self.out.len() + self.later_sections.iter().map(Vec::len).sum::<usize>();
-        let fits = length <= self.bytes_max && usize::from(self.record_counts[0]) <= self.answers_max;
+        let fits =
+            length <= self.bytes_max && usize::from(self.record_counts[0]) <= self.answers_max;
         if !fits || !is_written {
             self.out.truncate(lengths[0]);
-            self.later_sections.iter_mut().zip(&lengths[1..]).for_each(|(records, length)| records.truncate(*length));
+            self.later_sections
+                .iter_mut()
+                .zip(&lengths[1..])
+                .for_each(|(records, length)| records.truncate(*length));
             self.record_counts = record_counts;
         }
         self.is_truncated |= !fits;
         fits
     }
 
-    /// Appends a record and returns the offset of its data. A compression pointer may refer to that offset only if the record is
-    /// in the answer section.
+    /// Appends a record and returns the offset of its data. A compression pointer may refer to that
+    /// offset only if the record is in the answer section.
     pub fn put(
         &mut self,
         section: Section,
@@ -116,7 +121,9 @@ impl<'a> ResponseBuilder<'a> {
         };
         match owner {
             Owner::Question => put_u16(out, POINTER | HEADER_LEN as u16),
-            Owner::Offset(offset) if offset < usize::from(POINTER ^ u16::MAX) => put_u16(out, POINTER | offset as u16),
+            Owner::Offset(offset) if offset < usize::from(POINTER ^ u16::MAX) => {
+                put_u16(out, POINTER | offset as u16)
+            }
             Owner::Offset(_) => return None,
             Owner::Name(name) => put_name(out, name)?,
         }
@@ -133,7 +140,14 @@ impl<'a> ResponseBuilder<'a> {
     }
 
     /// Appends a record whose data is already encoded.
-    pub fn put_raw(&mut self, section: Section, owner: Owner<'_>, rtype: Rtype, ttl: u32, data: &[u8]) -> Option<()> {
+    pub fn put_raw(
+        &mut self,
+        section: Section,
+        owner: Owner<'_>,
+        rtype: Rtype,
+        ttl: u32,
+        data: &[u8],
+    ) -> Option<()> {
         let write_data = |out: &mut Vec<u8>| {
             out.extend_from_slice(data);
             Some(())
@@ -142,7 +156,13 @@ impl<'a> ResponseBuilder<'a> {
     }
 
     /// Appends an A or AAAA record.
-    pub fn put_address(&mut self, section: Section, owner: Owner<'_>, ttl: u32, ip: IpAddr) -> Option<()> {
+    pub fn put_address(
+        &mut self,
+        section: Section,
+        owner: Owner<'_>,
+        ttl: u32,
+        ip: IpAddr,
+    ) -> Option<()> {
         match ip {
             IpAddr::V4(ip) => self.put_raw(section, owner, Rtype::A, ttl, &ip.octets()),
             IpAddr::V6(ip) => self.put_raw(section, owner, Rtype::AAAA, ttl, &ip.octets()),
@@ -162,7 +182,14 @@ impl<'a> ResponseBuilder<'a> {
         const AUTHORITATIVE: u8 = 4;
         const TRUNCATED: u8 = 2;
         const RECURSION_AVAILABLE: u8 = 0x80;
-        let ResponseBuilder { question, mut out, later_sections, mut record_counts, is_truncated, .. } = self;
+        let ResponseBuilder {
+            question,
+            mut out,
+            later_sections,
+            mut record_counts,
+            is_truncated,
+            ..
+        } = self;
         later_sections.iter().for_each(|records| out.extend_from_slice(records));
         if let Some(options) = &question.edns_record {
             out.extend_from_slice(options);

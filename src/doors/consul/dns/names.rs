@@ -1,4 +1,5 @@
-//! Parses names such as `TAG.NAME.service.DC.consul`, `_NAME._TAG.service.consul` and `NAME.node.consul`.
+//! Parses names such as `TAG.NAME.service.DC.consul`, `_NAME._TAG.service.consul` and
+//! `NAME.node.consul`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,8 +13,10 @@ use super::types::{Config, Lookup};
 pub const KINDS: [&str; 7] = ["service", "node", "query", "addr", "connect", "virtual", "ingress"];
 
 pub fn parse(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Lookup {
-    let labels: Vec<String> =
-        name.iter_labels().map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase()).collect();
+    let labels: Vec<String> = name
+        .iter_labels()
+        .map(|label| String::from_utf8_lossy(label.as_slice()).to_ascii_lowercase())
+        .collect();
     let labels = &labels[..labels.len() - 1]; // Drop the root label.
     if let Some(address) = parse_reverse(labels) {
         return Lookup::Reverse(address);
@@ -33,7 +36,8 @@ pub fn parse(name: &Name<Vec<u8>>, rtype: Rtype, config: &Config) -> Lookup {
 /// Parses the labels before the domain. Returns `None` if they have no supported form.
 fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<Lookup> {
     let is_srv_label = |label: &str| rtype == Rtype::SRV && label.starts_with('_');
-    let kind_index = labels.iter().rposition(|label| KINDS.contains(&&**label) || is_srv_label(label))?;
+    let kind_index =
+        labels.iter().rposition(|label| KINDS.contains(&&**label) || is_srv_label(label))?;
     // SRV queries may omit `.service` after `_NAME._TAG`.
     let (prefix, kind) = if is_srv_label(&labels[kind_index]) {
         (&labels[..=kind_index], "service")
@@ -48,9 +52,11 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
         _ => return None,
     };
     let is_local = datacenter.eq_ignore_ascii_case(&config.datacenter);
-    (is_local || config.datacenters.remote_names().any(|other| other == datacenter)).then_some(())?;
+    (is_local || config.datacenters.remote_names().any(|other| other == datacenter))
+        .then_some(())?;
     let last_label = prefix.last()?;
-    // Recognize `_NAME._PROTOCOL`, the form of RFC 2782. The protocol is treated as a tag, except that `_tcp` means no tag.
+    // Recognize `_NAME._PROTOCOL`, the form of RFC 2782. The protocol is treated as a tag, except
+    // that `_tcp` means no tag.
     let srv_labels = match prefix {
         [name, second] => name.strip_prefix('_').zip(second.strip_prefix('_')),
         _ => None,
@@ -61,7 +67,10 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
         }
         ("service", None) => {
             let tag = &prefix[..prefix.len() - 1];
-            Lookup::Service { name: last_label.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) }
+            Lookup::Service {
+                name: last_label.clone(),
+                tag: (!tag.is_empty()).then(|| tag.join(".")),
+            }
         }
         ("query", Some((name, "tcp"))) => Lookup::PreparedQuery(name.into()),
         ("query", _) => Lookup::PreparedQuery(prefix.join(".")),
@@ -72,8 +81,8 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
     Some(if is_local { lookup } else { Lookup::Remote(datacenter.clone(), lookup.into()) })
 }
 
-/// Parses the labels before `.addr`, which hold an IP address in hexadecimal. Such names are the SRV targets of instances that
-/// have their own address.
+/// Parses the labels before `.addr`, which hold an IP address in hexadecimal. Such names are the
+/// SRV targets of instances that have their own address.
 fn parse_hex_address(labels: &[String]) -> Option<IpAddr> {
     let [digits] = labels else { return None };
     match digits.len() {

@@ -7,7 +7,8 @@ use domain::base::{Message, Name, ToName};
 use super::names;
 use super::types::{Config, Lookup};
 
-/// The maximum size in bytes of a UDP response, even if the client accepts more. The limit restricts amplification attacks.
+/// The maximum size in bytes of a UDP response, even if the client accepts more. The limit
+/// restricts amplification attacks.
 pub const DATAGRAM_MAX: u16 = 4096;
 
 #[derive(Clone, Debug)]
@@ -26,7 +27,8 @@ pub struct Question {
 /// How to treat a message that is not a valid query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InvalidQuery {
-    /// Send nothing. The message either has no header or is a response. Answering a response could start a loop.
+    /// Send nothing. The message either has no header or is a response. Answering a response could
+    /// start a loop.
     Ignore,
     /// Send this error response, which consists only of a header.
     Respond([u8; HEADER_LEN]),
@@ -35,25 +37,41 @@ pub enum InvalidQuery {
 pub const HEADER_LEN: usize = 12;
 
 impl Question {
-    pub fn parse(bytes: &[u8], is_datagram: bool, config: &Config) -> Result<Question, InvalidQuery> {
+    pub fn parse(
+        bytes: &[u8],
+        is_datagram: bool,
+        config: &Config,
+    ) -> Result<Question, InvalidQuery> {
         let head: &[u8; HEADER_LEN] = bytes.first_chunk().ok_or(InvalidQuery::Ignore)?;
         let message = Message::from_octets(bytes.to_vec()).map_err(|_| InvalidQuery::Ignore)?;
         let header = message.header();
         if header.qr() {
             return Err(InvalidQuery::Ignore);
         }
-        let (Ok(question), Some((size, edns_record))) = (message.sole_question(), parse_edns(&message)) else {
+        let (Ok(question), Some((size, edns_record))) =
+            (message.sole_question(), parse_edns(&message))
+        else {
             return Err(InvalidQuery::Respond(error_header(head, Rcode::FORMERR)));
         };
         let rtype = question.qtype();
         let class = question.qclass();
         let name: Name<Vec<u8>> = question.qname().to_name();
         let lookup = match header.opcode() {
-            Opcode::QUERY if class != Class::IN && class != Class::ANY => Lookup::Rejected(Rcode::REFUSED),
+            Opcode::QUERY if class != Class::IN && class != Class::ANY => {
+                Lookup::Rejected(Rcode::REFUSED)
+            }
             Opcode::QUERY => names::parse(&name, rtype, config),
             _ => return Err(InvalidQuery::Respond(error_header(head, Rcode::NOTIMP))),
         };
-        Ok(Question { message, name, rtype, class, udp_size_max: is_datagram.then_some(size), edns_record, lookup })
+        Ok(Question {
+            message,
+            name,
+            rtype,
+            class,
+            udp_size_max: is_datagram.then_some(size),
+            edns_record,
+            lookup,
+        })
     }
 
     pub fn bytes(&self) -> &[u8] {
@@ -71,8 +89,8 @@ impl Question {
     }
 }
 
-/// Returns the client's UDP size limit and the EDNS record to echo. Returns `None` if the sections after the question are
-/// malformed.
+/// Returns the client's UDP size limit and the EDNS record to echo. Returns `None` if the sections
+/// after the question are malformed.
 fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
     /// The code of the EDNS Client Subnet option.
     const CLIENT_SUBNET_OPTION: [u8; 2] = [0, 8];
@@ -89,19 +107,22 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
             continue;
         }
         let size = record.class().to_int();
-        // An empty OPT record (RFC 6891) consists of the root name, type 41, the UDP size, the extended flags and the data
-        // length.
+        // An empty OPT record (RFC 6891) consists of the root name, type 41, the UDP size, the
+        // extended flags and the data length.
         let mut opt_record = vec![0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0];
         opt_record[3..5].copy_from_slice(&size.to_be_bytes());
         let mut rest: &[u8] = record.data().data();
         while !rest.is_empty() {
             let (head, tail) = rest.split_first_chunk::<4>()?;
-            let (option, tail) = tail.split_at_checked(u16::from_be_bytes([head[2], head[3]]).into())?;
+            let (option, tail) =
+                tail.split_at_checked(u16::from_be_bytes([head[2], head[3]]).into())?;
             rest = tail;
             if head.starts_with(&CLIENT_SUBNET_OPTION) && opt_record.len() == OPTIONS_OFFSET {
-                // Echo the client subnet option (family, source prefix, scope prefix, address) with a scope prefix of 0. That
-                // scope tells resolvers that the answer is valid for all networks.
-                let ([_, _, length, _], address) = option.split_first_chunk().filter(|_| option.len() <= 20)?;
+                // Echo the client subnet option (family, source prefix, scope prefix, address) with
+                // a scope prefix of 0. That scope tells resolvers that the answer is valid for all
+                // networks.
+                let ([_, _, length, _], address) =
+                    option.split_first_chunk().filter(|_| option.len() <= 20)?;
                 opt_record.extend_from_slice(head);
                 opt_record.extend_from_slice(&[option[0], option[1], *length, 0]);
                 opt_record.extend_from_slice(address);
@@ -109,7 +130,10 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
         }
         let length = (opt_record.len() - OPTIONS_OFFSET) as u16;
         opt_record[9..11].copy_from_slice(&length.to_be_bytes());
-        if std::mem::replace(&mut result, (size.clamp(512, DATAGRAM_MAX), Some(opt_record))).1.is_some() {
+        if std::mem::replace(&mut result, (size.clamp(512, DATAGRAM_MAX), Some(opt_record)))
+            .1
+            .is_some()
+        {
             return None;
         }
     }

@@ -1,4 +1,5 @@
-//! Limits the UDP responses to each network, so that forged source addresses cannot be used to flood a victim.
+//! Limits the UDP responses to each network, so that forged source addresses cannot be used to
+//! flood a victim.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,8 +7,8 @@ use std::sync::Mutex;
 
 use quorate_base::Nanos;
 
-/// The maximum number of networks that are tracked in one second. Further networks are not limited, because an attack on so many
-/// networks sends little traffic to each of them.
+/// The maximum number of networks that are tracked in one second. Further networks are not limited,
+/// because an attack on so many networks sends little traffic to each of them.
 const NETWORKS_MAX: usize = 65_536;
 
 /// The response counts of a node. All edges share them.
@@ -23,7 +24,8 @@ struct Window {
 }
 
 impl RateLimiter {
-    /// Counts a response. Returns false if the network has already received `limit` responses in this second.
+    /// Counts a response. Returns false if the network has already received `limit` responses in
+    /// this second.
     pub fn allow(&self, now: Nanos, address: IpAddr, limit: u32) -> bool {
         let second = now.0 / 1_000_000_000;
         let mut window = self.0.lock().expect("the lock is not poisoned");
@@ -42,8 +44,8 @@ impl RateLimiter {
     }
 }
 
-/// Returns the prefix that identifies the address's network: /24 for IPv4 and /56 for IPv6, the sizes of a typical customer
-/// network.
+/// Returns the prefix that identifies the address's network: /24 for IPv4 and /56 for IPv6, the
+/// sizes of a typical customer network.
 fn network_prefix(address: IpAddr) -> [u8; 7] {
     match address.to_canonical() {
         IpAddr::V4(ip) => {
@@ -61,9 +63,17 @@ mod tests {
     #[test]
     fn each_network_has_a_rate_limit_per_second() {
         let limiter = RateLimiter::default();
-        let allow = |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
+        let allow =
+            |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
         assert!(allow(0, "10.0.0.1") && allow(1, "10.0.0.2") && !allow(2, "10.0.0.3"));
-        assert!(allow(3, "10.0.1.1") && allow(4, "fd00::1") && allow(5, "fd00::2") && !allow(6, "fd00:0:0:ff::"));
-        assert!(allow(7, "fd00:0:0:100::") && !allow(999, "::ffff:10.0.0.1") && allow(1000, "10.0.0.1"));
+        assert!(
+            allow(3, "10.0.1.1")
+                && allow(4, "fd00::1")
+                && allow(5, "fd00::2")
+                && !allow(6, "fd00:0:0:ff::")
+        );
+        assert!(
+            allow(7, "fd00:0:0:100::") && !allow(999, "::ffff:10.0.0.1") && allow(1000, "10.0.0.1")
+        );
     }
 }

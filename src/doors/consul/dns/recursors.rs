@@ -50,7 +50,11 @@ pub struct PendingQuery {
 }
 
 impl PendingQuery {
-    pub fn new(question: Question, destination: Destination, alias: Option<Alias>) -> Box<PendingQuery> {
+    pub fn new(
+        question: Question,
+        destination: Destination,
+        alias: Option<Alias>,
+    ) -> Box<PendingQuery> {
         let query = match (&alias, destination) {
             (Some(alias), _) => build_query(&alias.name, &question),
             (None, Destination::Connection(..)) => build_query(&question.name, &question),
@@ -85,22 +89,30 @@ fn build_query(name: &Name<Vec<u8>>, question: &Question) -> Vec<u8> {
 }
 
 pub struct Recursors {
-    /// The key for generating message ids. Each id is an HMAC of `id_counter`, so that earlier ids reveal nothing about the next.
+    /// The key for generating message ids. Each id is an HMAC of `id_counter`, so that earlier ids
+    /// reveal nothing about the next.
     id_key: hmac::Key,
     id_counter: u64,
     /// The queries in flight, by upstream message id.
     pending: BTreeMap<u16, Box<PendingQuery>>,
-    /// The deadline and the message id of each forwarded query. All queries have the same timeout, so the queue is sorted by
-    /// deadline.
+    /// The deadline and the message id of each forwarded query. All queries have the same timeout,
+    /// so the queue is sorted by deadline.
     deadlines: VecDeque<(Nanos, u16)>,
-    /// The index of the recursor that most recently gave an answer. New queries try this recursor first.
+    /// The index of the recursor that most recently gave an answer. New queries try this recursor
+    /// first.
     preferred_server: usize,
 }
 
 impl Recursors {
     pub fn new(secret: &[u8]) -> Recursors {
         let id_key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        Recursors { id_key, id_counter: 0, pending: BTreeMap::new(), deadlines: VecDeque::new(), preferred_server: 0 }
+        Recursors {
+            id_key,
+            id_counter: 0,
+            pending: BTreeMap::new(),
+            deadlines: VecDeque::new(),
+            preferred_server: 0,
+        }
     }
 
     fn generate_id(&mut self) -> u16 {
@@ -109,8 +121,8 @@ impl Recursors {
         u16::from_le_bytes(*signature.as_ref().first_chunk().expect("a signature has 32 bytes"))
     }
 
-    /// Sends the query to the next recursor. Returns the query as an error if no recursor is left or too many queries are in
-    /// flight.
+    /// Sends the query to the next recursor. Returns the query as an error if no recursor is left
+    /// or too many queries are in flight.
     pub fn forward(
         &mut self,
         cx: &mut Cx<'_>,
@@ -139,8 +151,8 @@ impl Recursors {
         Ok(())
     }
 
-    /// Finds and removes the pending query that a response belongs to. Also returns whether the recursor succeeded. If it did
-    /// not, the caller must try the next recursor.
+    /// Finds and removes the pending query that a response belongs to. Also returns whether the
+    /// recursor succeeded. If it did not, the caller must try the next recursor.
     pub fn on_response(
         &mut self,
         from: SocketAddr,
@@ -152,7 +164,8 @@ impl Recursors {
         let pending = self.pending.get(&id)?;
         let is_match = message.header().qr()
             && servers.get(pending.server_index) == Some(&from)
-            && message.sole_question().ok()? == Message::from_octets(&pending.query).ok()?.sole_question().ok()?;
+            && message.sole_question().ok()?
+                == Message::from_octets(&pending.query).ok()?.sole_question().ok()?;
         let mut pending = if is_match { self.pending.remove(&id)? } else { return None };
         let is_success = [Rcode::NOERROR, Rcode::NXDOMAIN].contains(&message.header().rcode());
         if is_success {
@@ -164,7 +177,9 @@ impl Recursors {
 
     /// Removes and returns a query whose recursor has timed out.
     pub fn pop_expired(&mut self, now: Nanos) -> Option<Box<PendingQuery>> {
-        while let Some(&(deadline, id)) = self.deadlines.front().filter(|(deadline, _)| *deadline <= now) {
+        while let Some(&(deadline, id)) =
+            self.deadlines.front().filter(|(deadline, _)| *deadline <= now)
+        {
             self.deadlines.pop_front();
             if self.pending.get(&id).is_some_and(|pending| pending.deadline == deadline) {
                 let mut pending = self.pending.remove(&id)?;

@@ -1,4 +1,5 @@
-//! Uses the HTTP API of other datacenters to resolve names in them, and to fail over prepared queries to them.
+//! Uses the HTTP API of other datacenters to resolve names in them, and to fail over prepared
+//! queries to them.
 
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_realms::catalog::State;
@@ -12,7 +13,8 @@ use super::types::{Config, Host, Instance, Lookup, LookupResult};
 use crate::datacenters::{CallHandle, CallPlan};
 use crate::prepared::{PreparedQuery, REMOTE_EXECUTE};
 
-/// The query parameters of a remote lookup. They limit the number of instances and let any server respond.
+/// The query parameters of a remote lookup. They limit the number of instances and let any server
+/// respond.
 const PARAMS: &str = "limit=200&stale";
 const TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of queries per edge that wait for remote datacenters.
@@ -22,8 +24,7 @@ const PENDING_MAX: usize = 256;
 pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Option<CallPlan> {
     let (request_line, body) = match lookup {
         Lookup::Service { name, tag } => {
-            let query =
-                json!({"Service": {"Service": name, "Tags": tag.as_slice(), "OnlyPassing": config.only_passing}});
+            let query = json!({"Service": {"Service": name, "Tags": tag.as_slice(), "OnlyPassing": config.only_passing}});
             (REMOTE_EXECUTE.into(), query.to_string())
         }
         // A slash in the name could redirect the call to another endpoint.
@@ -31,20 +32,35 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
         Lookup::PreparedQuery(name) => {
             (format!("GET /v1/query/{}/execute", percent_encode(name.as_bytes())), String::new())
         }
-        Lookup::Node(name) => (format!("GET /v1/catalog/node/{}", percent_encode(name.as_bytes())), String::new()),
+        Lookup::Node(name) => {
+            (format!("GET /v1/catalog/node/{}", percent_encode(name.as_bytes())), String::new())
+        }
         _ => return None,
     };
     let token = config.token.get();
     let headers = [("X-Consul-Token", &*token)];
-    let call =
-        config.datacenters.build_call(datacenter, &format!("{request_line}?{PARAMS}"), &headers, body.as_bytes())?;
-    Some(CallPlan { queue: [call].into(), is_read_only: true, timeout: TIMEOUT, validator: Some(|_| true) })
+    let call = config.datacenters.build_call(
+        datacenter,
+        &format!("{request_line}?{PARAMS}"),
+        &headers,
+        body.as_bytes(),
+    )?;
+    Some(CallPlan {
+        queue: [call].into(),
+        is_read_only: true,
+        timeout: TIMEOUT,
+        validator: Some(|_| true),
+    })
 }
 
 /// Builds the failover calls for a prepared query that has no local instances.
 pub fn failover_calls(name: &str, state: &State, config: &Config) -> Option<CallPlan> {
     config.datacenters.remote_names().next()?;
-    PreparedQuery::find(state, name).ok()??.failover_calls(&config.datacenters, &config.token.get(), PARAMS)
+    PreparedQuery::find(state, name).ok()??.failover_calls(
+        &config.datacenters,
+        &config.token.get(),
+        PARAMS,
+    )
 }
 
 #[derive(Default)]
@@ -54,15 +70,24 @@ pub struct RemoteResolver {
 }
 
 impl RemoteResolver {
-    /// Whether the client may start another query. Its address must have fewer pending queries than there are free places in the
-    /// queue, so that one address cannot fill the queue.
+    /// Whether the client may start another query. Its address must have fewer pending queries than
+    /// there are free places in the queue, so that one address cannot fill the queue.
     pub fn has_capacity(&self, destination: &Destination) -> bool {
-        let same_address_count =
-            self.pending.iter().filter(|(.., other)| other.address() == destination.address()).count();
+        let same_address_count = self
+            .pending
+            .iter()
+            .filter(|(.., other)| other.address() == destination.address())
+            .count();
         self.pending.len() + same_address_count < PENDING_MAX
     }
 
-    pub fn push(&mut self, handle: CallHandle, question: Question, destination: Destination, now: Nanos) {
+    pub fn push(
+        &mut self,
+        handle: CallHandle,
+        question: Question,
+        destination: Destination,
+        now: Nanos,
+    ) {
         self.pending.push((handle, question, destination));
         self.next_poll = now;
     }
@@ -72,7 +97,12 @@ impl RemoteResolver {
     }
 
     /// Removes a query whose calls have ended, and returns its response.
-    pub fn pop_finished(&mut self, config: &Config, serial: u32, now: Nanos) -> Option<(Destination, Vec<u8>)> {
+    pub fn pop_finished(
+        &mut self,
+        config: &Config,
+        serial: u32,
+        now: Nanos,
+    ) -> Option<(Destination, Vec<u8>)> {
         let mut earliest_poll = Nanos::MAX;
         let mut polls = self.pending.iter().map(|(handle, ..)| handle.poll(now)).enumerate();
         let Some((index, response)) = polls.find_map(|(index, poll)| {
@@ -93,13 +123,20 @@ impl RemoteResolver {
 
 fn response_from_json(question: &Question, json: &Value, config: &Config, serial: u32) -> Vec<u8> {
     let to_text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let parse_host = |node: &Value| Host::new(&to_text(&node["Node"]), &to_text(&node["Address"]), &node["Meta"]);
+    let parse_host = |node: &Value| {
+        Host::new(&to_text(&node["Node"]), &to_text(&node["Address"]), &node["Meta"])
+    };
     let service = to_text(&json["Service"]);
     let parse_instance = |row: &Value| {
-        let has_warning = row["Checks"].as_array().into_iter().flatten().any(|check| check["Status"] == "warning");
+        let has_warning = row["Checks"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|check| check["Status"] == "warning");
         Instance::new(parse_host(&row["Node"]), &service, &row["Service"], has_warning)
     };
-    let instances: Vec<Instance> = json["Nodes"].as_array().into_iter().flatten().map(parse_instance).collect();
+    let instances: Vec<Instance> =
+        json["Nodes"].as_array().into_iter().flatten().map(parse_instance).collect();
     let ttl = parse_duration_or_zero(&to_text(&json["DNS"]["TTL"]))
         .map_or_else(|_| config.service_ttl(&service), |ttl| (ttl.0 / 1_000_000_000) as u32);
     let result = if json["Node"].is_object() {

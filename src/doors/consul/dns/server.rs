@@ -17,24 +17,28 @@ use crate::config::AclMode;
 keys! {
     /// The settings of the DNS door.
     pub struct Args {
-        /// Address of Consul DNS (UDP and TCP), or off [default: off; 127.0.0.1:8600 and up in `quorate dev`]
+        /// Address of Consul DNS (UDP and TCP), or off [default: off; 127.0.0.1:8600 and up in
+        /// `quorate dev`]
         pub consul_dns: Listen,
         /// Omit instances with warnings as well as critical ones [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub consul_dns_only_passing: bool,
         /// TTL of node records in seconds [default: 0]
         pub consul_dns_node_ttl: u32,
-        /// TTL of service records, as NAME=SECONDS; `web*` matches all names that start with `web` [default: 0]
+        /// TTL of service records, as NAME=SECONDS; `web*` matches all names that start with `web`
+        /// [default: 0]
         #[arg(value_delimiter = ',')]
         pub consul_dns_service_ttl: Vec<String>,
-        /// Set the truncation flag if a response does not fit in a datagram, so that clients retry over TCP [default: no]
+        /// Set the truncation flag if a response does not fit in a datagram, so that clients retry
+        /// over TCP [default: no]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub consul_dns_truncate: bool,
-        /// Upstream servers for all other domains, tried in turn, as ADDRESS or ADDRESS:PORT [default: none]
+        /// Upstream servers for all other domains, tried in turn, as ADDRESS or ADDRESS:PORT
+        /// [default: none]
         #[arg(value_delimiter = ',')]
         pub consul_dns_recursors: Vec<String>,
-        /// Maximum UDP responses per second to one network (a /24, or a /56 for IPv6); further queries must use TCP. 0 for
-        /// unlimited [default: 0]
+        /// Maximum UDP responses per second to one network (a /24, or a /56 for IPv6); further
+        /// queries must use TCP. 0 for unlimited [default: 0]
         pub consul_dns_rate_limit: u32,
     }
 }
@@ -51,14 +55,21 @@ impl quorate_door::Server for Server {
     type Config = Config;
     type Door = Dns;
 
-    fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
+    fn validate(
+        args: &Args,
+        node: &NodeSettings<'_>,
+    ) -> Result<(ListenAddresses, Config), ConfigError> {
         let parse_service_ttl = |text: &String| {
-            let entry = text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
+            let entry = text
+                .split_once('=')
+                .and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
             let message = format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5");
             entry.ok_or_else(|| config_error("consul-dns-service-ttl", message))
         };
         let parse_recursor = |text: &String| {
-            let address = text.parse::<SocketAddr>().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
+            let address = text
+                .parse::<SocketAddr>()
+                .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
             let message = format!("{text:?} is neither ADDRESS nor ADDRESS:PORT, such as 1.1.1.1");
             address.map_err(|_| config_error("consul-dns-recursors", message))
         };
@@ -75,11 +86,18 @@ impl quorate_door::Server for Server {
                 .map(parse_service_ttl)
                 .collect::<Result<_, _>>()?,
             enable_truncate: args.consul_dns_truncate.unwrap_or(false),
-            recursors: args.consul_dns_recursors.iter().flatten().map(parse_recursor).collect::<Result<_, _>>()?,
+            recursors: args
+                .consul_dns_recursors
+                .iter()
+                .flatten()
+                .map(parse_recursor)
+                .collect::<Result<_, _>>()?,
             rate_limit: args.consul_dns_rate_limit.unwrap_or(0),
             caller: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
                 AclMode::Off => None,
-                acl_mode => Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow }),
+                acl_mode => {
+                    Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow })
+                }
             },
             ..Config::default()
         };

@@ -21,7 +21,8 @@ pub struct Config {
     pub only_passing: bool,
     /// The TTL of node records, in seconds.
     pub node_ttl: u32,
-    /// The TTLs of services in seconds, by service name. A trailing `*` in a name matches any suffix.
+    /// The TTLs of services in seconds, by service name. A trailing `*` in a name matches any
+    /// suffix.
     pub service_ttls: Vec<(String, u32)>,
     /// Whether to set the TC flag on truncated responses, so that clients can retry over TCP.
     pub enable_truncate: bool,
@@ -31,7 +32,8 @@ pub struct Config {
     pub rate_limit: u32,
     /// The identity with which lookups run if no token applies, or `None` if ACLs are off.
     pub caller: Option<Caller>,
-    /// The ACL token for all lookups, because a DNS query cannot carry a token. If empty, the anonymous token applies.
+    /// The ACL token for all lookups, because a DNS query cannot carry a token. If empty, the
+    /// anonymous token applies.
     pub token: SharedToken,
 }
 
@@ -110,8 +112,8 @@ impl Host {
 }
 
 impl Instance {
-    /// Builds an instance from the JSON fields of its service, leaving `tags` empty. `has_warning` selects the weight for an
-    /// instance with a check in the `warning` state.
+    /// Builds an instance from the JSON fields of its service, leaving `tags` empty. `has_warning`
+    /// selects the weight for an instance with a check in the `warning` state.
     pub fn new(host: Host, service: &str, fields: &Value, has_warning: bool) -> Instance {
         let to_u16 = |value: &Value| value.as_u64().and_then(|number| u16::try_from(number).ok());
         let address = fields["Address"].as_str().unwrap_or("");
@@ -120,7 +122,8 @@ impl Instance {
             address: address.into(),
             ip: if address.is_empty() { &host.address } else { address }.parse().ok(),
             port: to_u16(&fields["Port"]).unwrap_or(0),
-            weight: to_u16(&fields["Weights"][if has_warning { "Warning" } else { "Passing" }]).unwrap_or(1),
+            weight: to_u16(&fields["Weights"][if has_warning { "Warning" } else { "Passing" }])
+                .unwrap_or(1),
             tags: Vec::new(),
             host,
         }

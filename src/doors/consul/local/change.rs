@@ -11,7 +11,8 @@ use crate::schema::{self, decode};
 
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Registers a service with its checks. If `replace_checks` is set, the service's other checks are removed.
+    /// Registers a service with its checks. If `replace_checks` is set, the service's other checks
+    /// are removed.
     RegisterService {
         id: String,
         body: JsonObject,
@@ -26,7 +27,9 @@ pub enum Change {
 
 /// Removes the given fields, ignoring case and underscores in their names.
 fn without_fields(mut object: JsonObject, names: &[&str]) -> JsonObject {
-    object.retain(|name, _| !names.iter().any(|other| name.replace('_', "").eq_ignore_ascii_case(other)));
+    object.retain(|name, _| {
+        !names.iter().any(|other| name.replace('_', "").eq_ignore_ascii_case(other))
+    });
     object
 }
 
@@ -37,7 +40,8 @@ fn normalize_check(object: JsonObject, id: &str, service: &str) -> JsonObject {
 }
 
 impl Change {
-    /// Parses a `PUT` request, whose `path` is already decoded. Returns `None` if the request changes no registration.
+    /// Parses a `PUT` request, whose `path` is already decoded. Returns `None` if the request
+    /// changes no registration.
     pub fn parse(path: &str, query: &str, body: &[u8]) -> Result<Option<Change>, ApiError> {
         let change = match path.strip_prefix("/v1/agent/").and_then(|rest| rest.split_once('/')) {
             Some(("service", "register")) => {
@@ -48,10 +52,16 @@ impl Change {
                     normalize_check(spec.clone(), spec["CheckID"].as_str().unwrap_or_default(), &id)
                 };
                 let checks = checks.into_iter().map(normalize).collect();
-                let is_replace_param =
-                    |part: &str| matches!(part.strip_prefix("replace-existing-checks"), Some("" | "=" | "=true"));
+                let is_replace_param = |part: &str| {
+                    matches!(part.strip_prefix("replace-existing-checks"), Some("" | "=" | "=true"))
+                };
                 let body = without_fields(service, &["Check", "Checks", "Token"]);
-                Change::RegisterService { id, body, checks, replace_checks: query.split('&').any(is_replace_param) }
+                Change::RegisterService {
+                    id,
+                    body,
+                    checks,
+                    replace_checks: query.split('&').any(is_replace_param),
+                }
             }
             Some(("check", "register")) => {
                 check_depth(body)?;

@@ -1,5 +1,5 @@
-//! Limits the JSON nesting depth of registrations. The JSON parser accepts only 127 levels, and both the agent's state file and
-//! the servers' responses nest a registration a few levels deeper.
+//! Limits the JSON nesting depth of registrations. The JSON parser accepts only 127 levels, and
+//! both the agent's state file and the servers' responses nest a registration a few levels deeper.
 
 use crate::error::{ApiError, bad_request};
 
@@ -27,13 +27,15 @@ fn with_depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 
 pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
     if with_depths(registration).any(|(_, depth)| depth > REGISTRATION_DEPTH_MAX) {
-        return Err(bad_request(format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON")));
+        return Err(bad_request(format!(
+            "a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON"
+        )));
     }
     Ok(())
 }
 
-/// Replaces values that are nested too deeply for the parser with `null`. The catalog and state files written by release 0.3.0
-/// may contain such values.
+/// Replaces values that are nested too deeply for the parser with `null`. The catalog and state
+/// files written by release 0.3.0 may contain such values.
 pub fn without_deep_values(json: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len());
     let mut previous_depth = 0;

@@ -1,4 +1,5 @@
-//! An agent's services and checks. They take precedence over the catalog's records for the agent's node.
+//! An agent's services and checks. They take precedence over the catalog's records for the agent's
+//! node.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ use crate::schema;
 #[derive(Debug, PartialEq)]
 pub struct Call {
     pub path: String,
-    /// The ACL token with which the service or check was registered. If it is `None`, the agent's own token is used.
+    /// The ACL token with which the service or check was registered. If it is `None`, the agent's
+    /// own token is used.
     pub token: Option<String>,
     pub body: Value,
 }
@@ -50,8 +52,8 @@ struct Entry {
     /// Whether this version of the entry has been sent to a server.
     #[serde(skip)]
     is_sent: bool,
-    /// For a service, the JSON that the servers listed for it at the last `reconcile`. If a later `reconcile` finds different
-    /// JSON, another client has changed the service.
+    /// For a service, the JSON that the servers listed for it at the last `reconcile`. If a later
+    /// `reconcile` finds different JSON, another client has changed the service.
     #[serde(skip)]
     synced_row: Option<Value>,
     /// For a check, whether its latest status, from the catalog or from a probe, is critical.
@@ -59,7 +61,8 @@ struct Entry {
     is_critical: bool,
     #[serde(skip)]
     tracker: Option<CheckTracker>,
-    /// The check's last recorded status and output, and whether they must still be sent to a server.
+    /// The check's last recorded status and output, and whether they must still be sent to a
+    /// server.
     #[serde(skip)]
     result: Option<(String, String, bool)>,
 }
@@ -73,7 +76,8 @@ impl Entry {
         self.text("ServiceID").eq_ignore_ascii_case(service)
     }
 
-    /// Whether the catalog has the fields that this service has set, as far as the servers store them unchanged.
+    /// Whether the catalog has the fields that this service has set, as far as the servers store
+    /// them unchanged.
     fn matches_row(&self, row: &Value) -> bool {
         ["Address", "Port", "Tags", "Meta"].into_iter().all(|field| {
             let own = schema::get(&self.body, field);
@@ -86,9 +90,15 @@ impl Entry {
     }
 }
 
-/// Indexes the rows of a response to `/v1/agent/services` or `/v1/agent/checks` by their lowercase ids.
+/// Indexes the rows of a response to `/v1/agent/services` or `/v1/agent/checks` by their lowercase
+/// ids.
 fn index_by_id(listing: &Value) -> BTreeMap<String, &Value> {
-    listing.as_object().into_iter().flatten().map(|(id, row)| (id.to_ascii_lowercase(), row)).collect()
+    listing
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(id, row)| (id.to_ascii_lowercase(), row))
+        .collect()
 }
 
 impl Registry {
@@ -104,8 +114,8 @@ impl Registry {
         serde_json::to_vec(self).expect("all keys are strings")
     }
 
-    /// Whether the registration that a change depends on exists. A removal depends on its service or check, and a new check
-    /// depends on its service.
+    /// Whether the registration that a change depends on exists. A removal depends on its service
+    /// or check, and a new check depends on its service.
     pub fn has_target(&self, change: &Change) -> bool {
         let has_service = |id: &str| self.services.contains_key(&id.to_ascii_lowercase());
         match change {
@@ -123,28 +133,41 @@ impl Registry {
         self.put(change, || Entry { token: token.into(), is_sent, ..Entry::default() });
     }
 
-    /// Replaces all registrations that come from configuration files. Each change is paired with its ACL token.
+    /// Replaces all registrations that come from configuration files. Each change is paired with
+    /// its ACL token.
     pub fn replace_files(&mut self, changes: Vec<(Change, String)>) {
-        let old_checks: BTreeMap<_, _> = self.checks.extract_if(.., |_, check| check.is_from_file).collect();
+        let old_checks: BTreeMap<_, _> =
+            self.checks.extract_if(.., |_, check| check.is_from_file).collect();
         self.services.retain(|_, service| !service.is_from_file);
         for (change, token) in changes {
-            self.put(change, || Entry { token: token.clone(), is_from_file: true, ..Entry::default() });
+            self.put(change, || Entry {
+                token: token.clone(),
+                is_from_file: true,
+                ..Entry::default()
+            });
         }
         for (id, old_check) in old_checks {
-            if let Some(new_check) = self.checks.get_mut(&id).filter(|new_check| new_check.body == old_check.body) {
+            if let Some(new_check) =
+                self.checks.get_mut(&id).filter(|new_check| new_check.body == old_check.body)
+            {
                 new_check.tracker = old_check.tracker;
                 new_check.result = old_check.result;
             }
         }
-        let has_service = |id: &str| id.is_empty() || self.services.contains_key(&id.to_ascii_lowercase());
+        let has_service =
+            |id: &str| id.is_empty() || self.services.contains_key(&id.to_ascii_lowercase());
         self.checks.retain(|_, check| has_service(check.text("ServiceID")));
     }
 
     fn put(&mut self, change: Change, new_entry: impl Fn() -> Entry) {
         let checks = match change {
             Change::RegisterService { id, body, checks, replace_checks } => {
-                let is_retained = |check: &Entry| checks.iter().any(|new| new["CheckID"] == check.text("CheckID"));
-                self.checks.retain(|_, check| !replace_checks || !check.belongs_to(&id) || is_retained(check));
+                let is_retained = |check: &Entry| {
+                    checks.iter().any(|new| new["CheckID"] == check.text("CheckID"))
+                };
+                self.checks.retain(|_, check| {
+                    !replace_checks || !check.belongs_to(&id) || is_retained(check)
+                });
                 self.services.insert(id.to_ascii_lowercase(), Entry { body, ..new_entry() });
                 checks
             }
@@ -153,14 +176,18 @@ impl Registry {
                 self.services.remove(&id.to_ascii_lowercase());
                 return self.checks.retain(|_, check| id.is_empty() || !check.belongs_to(&id));
             }
-            Change::DeregisterCheck(id) => return drop(self.checks.remove(&id.to_ascii_lowercase())),
+            Change::DeregisterCheck(id) => {
+                return drop(self.checks.remove(&id.to_ascii_lowercase()));
+            }
         };
         for body in checks {
             let mut new_check = Entry { body, ..new_entry() };
             let id = new_check.text("CheckID").to_ascii_lowercase();
-            // Keep the probe schedule and the last result of an unchanged check. Clients repeat their registrations, and a repeat
-            // must not postpone the probes.
-            if let Some(old_check) = self.checks.remove(&id).filter(|old_check| old_check.body == new_check.body) {
+            // Keep the probe schedule and the last result of an unchanged check. Clients repeat
+            // their registrations, and a repeat must not postpone the probes.
+            if let Some(old_check) =
+                self.checks.remove(&id).filter(|old_check| old_check.body == new_check.body)
+            {
                 new_check.tracker = old_check.tracker;
                 new_check.result = old_check.result;
             }
@@ -170,11 +197,16 @@ impl Registry {
 
     /// Whether this agent probes the check, so that clients must not set its status.
     pub fn is_probed(&self, id: &str) -> bool {
-        let definition = self.checks.get(&id.to_ascii_lowercase()).map(|check| CheckDefinition::parse(&check.body));
-        definition.is_some_and(|definition| definition.is_ok_and(|definition| definition.is_probe()))
+        let definition = self
+            .checks
+            .get(&id.to_ascii_lowercase())
+            .map(|check| CheckDefinition::parse(&check.body));
+        definition
+            .is_some_and(|definition| definition.is_ok_and(|definition| definition.is_probe()))
     }
 
-    /// Returns the probes that are due. Each probe calls `on_done` with its sequence number, status and output.
+    /// Returns the probes that are due. Each probe calls `on_done` with its sequence number, status
+    /// and output.
     pub fn due_probes(
         &mut self,
         now: Nanos,
@@ -183,11 +215,15 @@ impl Registry {
         let mut probes = Vec::new();
         for (id, check) in &mut self.checks {
             let tracker = check.tracker.get_or_insert_with(|| {
-                let registrant = Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) };
-                let definition = CheckDefinition::parse(&check.body).unwrap_or_default().registered_by(registrant);
+                let registrant =
+                    Registrant { is_local: true, client: Some(hash64(check.token.as_bytes())) };
+                let definition = CheckDefinition::parse(&check.body)
+                    .unwrap_or_default()
+                    .registered_by(registrant);
                 let plan = ProbePlan::parse(&definition.probe, "", "", true);
                 let delay = Nanos(hash64(id.as_bytes()) % plan.interval.0.max(1));
-                let first_probe_at = if definition.is_probe() { now.plus(delay) } else { Nanos::MAX };
+                let first_probe_at =
+                    if definition.is_probe() { now.plus(delay) } else { Nanos::MAX };
                 CheckTracker::new(&records::Check::default(), "", plan, now, first_probe_at)
             });
             if tracker.next_probe_at <= now && tracker.in_flight.is_none() {
@@ -204,9 +240,11 @@ impl Registry {
 
     /// Records the result of a probe. Returns true if an update must be sent to a server.
     pub fn on_probe_result(&mut self, now: Nanos, number: u64, status: &str, output: &str) -> bool {
-        let is_match =
-            |check: &&mut Entry| check.tracker.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number));
-        let Some(Entry { tracker: Some(tracker), result, is_critical, .. }) = self.checks.values_mut().find(is_match)
+        let is_match = |check: &&mut Entry| {
+            check.tracker.as_ref().is_some_and(|tracker| tracker.in_flight == Some(number))
+        };
+        let Some(Entry { tracker: Some(tracker), result, is_critical, .. }) =
+            self.checks.values_mut().find(is_match)
         else {
             return false;
         };
@@ -222,15 +260,16 @@ impl Registry {
     pub fn take_updates(&mut self) -> Vec<Call> {
         let take_update = |check: &mut Entry| {
             let (status, output, is_unsent) = check.result.as_mut()?;
-            let body = std::mem::take(is_unsent).then(|| json!({"Status": status, "Output": output}))?;
+            let body =
+                std::mem::take(is_unsent).then(|| json!({"Status": status, "Output": output}))?;
             let id = percent_encode(check.text("CheckID").as_bytes());
             Some(check.call(format!("/v1/agent/check/update/{id}"), body))
         };
         self.checks.values_mut().filter_map(take_update).collect()
     }
 
-    /// Marks all entries as unsent. Use this method when calls to the servers may have been lost: the next `reconcile` and
-    /// `take_updates` then repeat them.
+    /// Marks all entries as unsent. Use this method when calls to the servers may have been lost:
+    /// the next `reconcile` and `take_updates` then repeat them.
     pub fn mark_unsynced(&mut self) {
         for entry in self.services.values_mut().chain(self.checks.values_mut()) {
             entry.is_sent = false;
@@ -238,18 +277,24 @@ impl Registry {
         }
     }
 
-    /// Compares the registry with the servers' responses to `/v1/agent/services` and `/v1/agent/checks`, and returns the calls
-    /// that make the catalog match the registry. Consul calls this process anti-entropy.
+    /// Compares the registry with the servers' responses to `/v1/agent/services` and
+    /// `/v1/agent/checks`, and returns the calls that make the catalog match the registry. Consul
+    /// calls this process anti-entropy.
     pub fn reconcile(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
         let services = index_by_id(services);
         let checks = index_by_id(checks);
-        // Do not re-register a service that the servers removed because of `DeregisterCriticalServiceAfter`.
+        // Do not re-register a service that the servers removed because of
+        // `DeregisterCriticalServiceAfter`.
         let has_expired = |check: &&Entry| {
             check.is_critical
-                && CheckDefinition::parse(&check.body).is_ok_and(|definition| definition.deregister_after > 0)
+                && CheckDefinition::parse(&check.body)
+                    .is_ok_and(|definition| definition.deregister_after > 0)
         };
-        let expired_ids =
-            self.checks.values().filter(has_expired).map(|check| check.text("ServiceID").to_ascii_lowercase());
+        let expired_ids = self
+            .checks
+            .values()
+            .filter(has_expired)
+            .map(|check| check.text("ServiceID").to_ascii_lowercase());
         for id in expired_ids.filter(|id| !services.contains_key(id)).collect::<Vec<_>>() {
             self.put(Change::DeregisterService(id), Entry::default);
         }
@@ -257,10 +302,9 @@ impl Registry {
             let status = checks.get(id).and_then(|row| row["Status"].as_str());
             check.is_sent &= status.is_some();
             check.is_critical = status == Some(CRITICAL);
-            check
-                .result
-                .iter_mut()
-                .for_each(|(recorded_status, _, is_unsent)| *is_unsent |= status != Some(recorded_status));
+            check.result.iter_mut().for_each(|(recorded_status, _, is_unsent)| {
+                *is_unsent |= status != Some(recorded_status)
+            });
         }
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
@@ -269,24 +313,29 @@ impl Registry {
                 let tags = row["Tags"].take();
                 service.body.insert("Tags".into(), tags);
             }
-            let service_checks: Vec<&Entry> = self.checks.values().filter(|check| check.belongs_to(id)).collect();
+            let service_checks: Vec<&Entry> =
+                self.checks.values().filter(|check| check.belongs_to(id)).collect();
             let is_intact = catalog_row.as_ref().is_some_and(|row| match &service.synced_row {
                 Some(synced_row) => synced_row == row,
                 None => service.matches_row(row),
             });
-            let is_synced = service.is_sent && is_intact && service_checks.iter().all(|check| check.is_sent);
+            let is_synced =
+                service.is_sent && is_intact && service_checks.iter().all(|check| check.is_sent);
             service.is_sent = true;
             service.synced_row = catalog_row.filter(|_| is_synced);
             if !is_synced {
-                // Register the service and its checks in one call, because a service without checks would appear healthy.
+                // Register the service and its checks in one call, because a service without checks
+                // would appear healthy.
                 let mut body = Value::from(service.body.clone());
-                body["Checks"] = service_checks.iter().map(|check| Value::from(check.body.clone())).collect();
+                body["Checks"] =
+                    service_checks.iter().map(|check| Value::from(check.body.clone())).collect();
                 calls.push(service.call("/v1/agent/service/register".into(), body));
             }
         }
         for check in self.checks.values_mut() {
             if !std::mem::replace(&mut check.is_sent, true) && check.belongs_to("") {
-                calls.push(check.call("/v1/agent/check/register".into(), check.body.clone().into()));
+                calls
+                    .push(check.call("/v1/agent/check/register".into(), check.body.clone().into()));
             }
         }
         let deregistration = |field: &str, id: &str| Call {
@@ -294,11 +343,16 @@ impl Registry {
             token: None,
             body: json!({"Node": node, field: id}),
         };
-        let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
+        let is_maintenance =
+            |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
         calls.extend(
-            services.keys().filter(|id| !self.services.contains_key(*id)).map(|id| deregistration("ServiceID", id)),
+            services
+                .keys()
+                .filter(|id| !self.services.contains_key(*id))
+                .map(|id| deregistration("ServiceID", id)),
         );
-        let unknown_checks = checks.keys().filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id));
+        let unknown_checks =
+            checks.keys().filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id));
         calls.extend(unknown_checks.map(|id| deregistration("CheckID", id)));
         calls
     }
@@ -310,7 +364,8 @@ mod tests {
 
     fn registry_with(service: &str) -> Registry {
         let mut registry = Registry::default();
-        let change = Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap();
+        let change =
+            Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap().unwrap();
         registry.apply(change, "t", true);
         registry
     }
@@ -325,10 +380,15 @@ mod tests {
         let web_services = json!({"Web": {"Port": 1}});
         let web_checks = json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}});
         assert_eq!(registry.reconcile("n", &web_services, &web_checks), []);
-        for (services, checks) in
-            [(&json!({"Web": {"Port": 2}}), &web_checks), (&web_services, &json!({})), (&json!({}), &json!({}))]
-        {
-            assert_eq!(paths(registry.reconcile("n", services, checks)), ["/v1/agent/service/register"]);
+        for (services, checks) in [
+            (&json!({"Web": {"Port": 2}}), &web_checks),
+            (&web_services, &json!({})),
+            (&json!({}), &json!({})),
+        ] {
+            assert_eq!(
+                paths(registry.reconcile("n", services, checks)),
+                ["/v1/agent/service/register"]
+            );
             assert_eq!(registry.reconcile("n", &web_services, &web_checks), []);
         }
         let calls = registry.reconcile("n", &json!({"Web": {"Port": 1}, "other": {}}), &web_checks);
@@ -338,17 +398,28 @@ mod tests {
 
     #[test]
     fn reaped_service_is_not_registered_again() {
-        let mut registry =
-            registry_with(r#"{"Name":"web","Check":{"TTL":"5s","DeregisterCriticalServiceAfter":"1m"}}"#);
-        assert_eq!(registry.reconcile("n", &json!({"web": {}}), &json!({"service:web": {"Status": "critical"}})), []);
+        let mut registry = registry_with(
+            r#"{"Name":"web","Check":{"TTL":"5s","DeregisterCriticalServiceAfter":"1m"}}"#,
+        );
+        assert_eq!(
+            registry.reconcile(
+                "n",
+                &json!({"web": {}}),
+                &json!({"service:web": {"Status": "critical"}})
+            ),
+            []
+        );
         assert_eq!(registry.reconcile("n", &json!({}), &json!({})), []);
         assert!(!registry.has_target(&Change::DeregisterService("web".into())));
     }
 
     #[test]
     fn a_stored_script_is_dropped_once_scripts_are_disabled() {
-        let bytes = registry_with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
-        let is_probed = |allows_scripts| Registry::load(&bytes, allows_scripts).unwrap().is_probed("service:web");
+        let bytes =
+            registry_with(r#"{"Name":"web","Check":{"Args":["true"],"Interval":"1s"}}"#).save();
+        let is_probed = |allows_scripts| {
+            Registry::load(&bytes, allows_scripts).unwrap().is_probed("service:web")
+        };
         assert!(is_probed(true) && !is_probed(false));
     }
 }

@@ -1,7 +1,9 @@
-//! Alias checks, which mirror the health of another service or node. They are computed from the catalog without probing.
+//! Alias checks, which mirror the health of another service or node. They are computed from the
+//! catalog without probing.
 //!
-//! A target can have any number of checks, and any number of aliases. So a pass over the aliases reads the checks of each target
-//! once, in as many turns as that takes, and remembers the few that can determine a result.
+//! A target can have any number of checks, and any number of aliases. So a pass over the aliases
+//! reads the checks of each target once, in as many turns as that takes, and remembers the few that
+//! can determine a result.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,18 +18,20 @@ use crate::records::parse_fields;
 
 const WARNING: &str = "warning";
 
-/// The work that one turn may do. A byte of a check counts as one unit, and the lookup of a check as `LOOKUP_WORK`.
+/// The work that one turn may do. A byte of a check counts as one unit, and the lookup of a check
+/// as `LOOKUP_WORK`.
 const WORK_PER_TURN: usize = 256 << 10;
 const LOOKUP_WORK: usize = 512;
 
-/// The number of checks that a `Summary` keeps for each status. One of them may be the alias itself, which does not count.
+/// The number of checks that a `Summary` keeps for each status. One of them may be the alias
+/// itself, which does not count.
 const CANDIDATES_MAX: usize = 2;
 
 /// One pass over the aliases, which evaluates all of them against the same state.
 pub struct AliasScan {
     state: Arc<State>,
-    /// If ACLs are enabled, an output does not quote the failing check, because readers of the alias may have no permission to
-    /// read that check.
+    /// If ACLs are enabled, an output does not quote the failing check, because readers of the
+    /// alias may have no permission to read that check.
     has_acls: bool,
     /// The key of the next alias to evaluate.
     pub next_key: Vec<u8>,
@@ -37,7 +41,8 @@ pub struct AliasScan {
     work: usize,
 }
 
-/// The ids of the checks that can determine the result of an alias, among those of one service or of the node itself.
+/// The ids of the checks that can determine the result of an alias, among those of one service or
+/// of the node itself.
 #[derive(Default)]
 struct Summary {
     first_critical: Vec<String>,
@@ -65,7 +70,12 @@ impl Summary {
 }
 
 fn work_of(check: &Check<'_>) -> usize {
-    LOOKUP_WORK + check.id.len() + check.status.len() + check.output.len() + check.probe.len() + check.body.len()
+    LOOKUP_WORK
+        + check.id.len()
+        + check.status.len()
+        + check.output.len()
+        + check.probe.len()
+        + check.body.len()
 }
 
 impl AliasScan {
@@ -77,22 +87,32 @@ impl AliasScan {
         self.work = 0;
     }
 
-    /// Returns the worst status among the checks of the aliased node or service, and the output for the alias check. `alias_key`
-    /// holds the node and the id of the alias check itself, which is ignored. Returns `None` if the caller must try again in the
-    /// next turn.
-    pub fn evaluate(&mut self, alias_key: (&str, &str), node: &str, service: &str) -> Option<(&'static str, String)> {
+    /// Returns the worst status among the checks of the aliased node or service, and the output for
+    /// the alias check. `alias_key` holds the node and the id of the alias check itself, which is
+    /// ignored. Returns `None` if the caller must try again in the next turn.
+    pub fn evaluate(
+        &mut self,
+        alias_key: (&str, &str),
+        node: &str,
+        service: &str,
+    ) -> Option<(&'static str, String)> {
         if self.work >= WORK_PER_TURN {
             return None;
         }
         self.work += LOOKUP_WORK + node.len() + service.len();
         if !service.is_empty() && self.state.service(node, service).is_none() {
-            return Some((CRITICAL, format!("Service {service} could not be found on node {node}")));
+            return Some((
+                CRITICAL,
+                format!("Service {service} could not be found on node {node}"),
+            ));
         }
 
         // If the target is a node, both prefixes are the same.
         let prefixes = [self.summarize(node, "")?, self.summarize(node, service)?];
         let summaries = prefixes.map(|prefix| &self.summaries[&prefix]);
-        let is_other = |id: &&String| !(id.eq_ignore_ascii_case(alias_key.1) && node.eq_ignore_ascii_case(alias_key.0));
+        let is_other = |id: &&String| {
+            !(id.eq_ignore_ascii_case(alias_key.1) && node.eq_ignore_ascii_case(alias_key.0))
+        };
         let critical = summaries.iter().flat_map(|summary| &summary.first_critical).find(is_other);
         let warning = summaries.iter().flat_map(|summary| &summary.last_warning).rfind(is_other);
         let passing = summaries.iter().flat_map(|summary| &summary.first_passing).find(is_other);
@@ -114,8 +134,8 @@ impl AliasScan {
         Some((status, format!("Aliased check {name:?} failing: {}", check.output)))
     }
 
-    /// Continues the summary of a service's checks, or of the node's own checks if `service` is empty. Returns the summary's key
-    /// once it is complete.
+    /// Continues the summary of a service's checks, or of the node's own checks if `service` is
+    /// empty. Returns the summary's key once it is complete.
     fn summarize(&mut self, node: &str, service: &str) -> Option<Vec<u8>> {
         let prefix = key(&[node, service, ""]);
         let summary = self.summaries.entry(prefix.clone()).or_default();
@@ -127,7 +147,10 @@ impl AliasScan {
         let rows = self.state.table(TableId::ChecksByService).ascend(Bound::Excluded(&start));
         for (row_key, _) in rows.take_while(|(row_key, _)| row_key.starts_with(&prefix)) {
             summary.last_id = row_key.to_vec().split_off(prefix.len());
-            let check = self.state.check(node, &String::from_utf8_lossy(&summary.last_id)).unwrap_or_default();
+            let check = self
+                .state
+                .check(node, &String::from_utf8_lossy(&summary.last_id))
+                .unwrap_or_default();
             summary.add(&check);
 
             self.work += node.len() + work_of(&check);

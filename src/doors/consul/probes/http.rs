@@ -1,16 +1,22 @@
-//! HTTP checks: builds the request, and maps the response to a health status. Redirects are followed as in Go's client. Each
-//! redirect needs a new `Step::Connect`, so the runtime checks every address against the probe's `AddressPolicy`.
+//! HTTP checks: builds the request, and maps the response to a health status. Redirects are
+//! followed as in Go's client. Each redirect needs a new `Step::Connect`, so the runtime checks
+//! every address against the probe's `AddressPolicy`.
 
-use quorate_door::probe::{CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions};
+use quorate_door::probe::{
+    CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions,
+};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
 
 use crate::definitions::OUTPUT_MAX;
 
-/// The headers that a check may not set. By changing the framing, a check could make the target parse the body as a second
-/// request, which would lack `CHECK_HEADER`. `Host` is listed because it is sent as `HttpRequest::host`.
-const RESERVED_HEADERS: [&str; 5] = ["Host", "Connection", "Content-Length", "Transfer-Encoding", "Expect"];
+/// The headers that a check may not set. By changing the framing, a check could make the target
+/// parse the body as a second request, which would lack `CHECK_HEADER`. `Host` is listed because it
+/// is sent as `HttpRequest::host`.
+const RESERVED_HEADERS: [&str; 5] =
+    ["Host", "Connection", "Content-Length", "Transfer-Encoding", "Expect"];
 /// The headers that are not sent on after a redirect to another host.
-const HOST_BOUND_HEADERS: [&str; 5] = ["Host", "Authorization", "Proxy-Authorization", "Cookie", "Cookie2"];
+const HOST_BOUND_HEADERS: [&str; 5] =
+    ["Host", "Authorization", "Proxy-Authorization", "Cookie", "Cookie2"];
 const REDIRECTS_MAX: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
@@ -21,11 +27,12 @@ pub struct HttpProbe {
     pub headers: Vec<(String, String)>,
     pub body: String,
     pub disable_redirects: bool,
-    /// The name that the TLS certificate must have, unless `skip_verify` is set. If it is empty, the URL's host is used.
+    /// The name that the TLS certificate must have, unless `skip_verify` is set. If it is empty,
+    /// the URL's host is used.
     pub server_name: String,
     pub skip_verify: bool,
-    /// The address of the check's node, if the first request must connect to it instead of the `localhost` (or equivalent) in the
-    /// URL.
+    /// The address of the check's node, if the first request must connect to it instead of the
+    /// `localhost` (or equivalent) in the URL.
     pub host_override: Option<String>,
     /// The current URL, after redirects.
     pub current_url: Url,
@@ -53,7 +60,8 @@ impl Url {
         };
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
-        let (host, port) = split_host_port(authority.rsplit('@').next()?, if is_tls { 443 } else { 80 })?;
+        let (host, port) =
+            split_host_port(authority.rsplit('@').next()?, if is_tls { 443 } else { 80 })?;
         let path = path.split('#').next()?;
         let path = if path.starts_with('/') { path.into() } else { format!("/{path}") };
         Some(Url { is_tls, host, port, path })
@@ -78,7 +86,8 @@ impl Url {
         Some(Url { path: path + query, ..self.clone() })
     }
 
-    /// The path and the query, with percent escapes for the bytes that a request line may not contain.
+    /// The path and the query, with percent escapes for the bytes that a request line may not
+    /// contain.
     fn target(&self) -> String {
         let escape = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
             true => char::from(byte).to_string(),
@@ -88,8 +97,13 @@ impl Url {
     }
 
     fn authority(&self) -> String {
-        let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
-        if self.port == if self.is_tls { 443 } else { 80 } { host } else { format!("{host}:{}", self.port) }
+        let host =
+            if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        if self.port == if self.is_tls { 443 } else { 80 } {
+            host
+        } else {
+            format!("{host}:{}", self.port)
+        }
     }
 }
 
@@ -121,33 +135,47 @@ impl HttpProbe {
         let Url { is_tls, host, port, .. } = &self.current_url;
         let is_first_request = self.redirect_count == 0;
         let host = self.host_override.as_ref().filter(|_| is_first_request).unwrap_or(host).clone();
-        let server_name = if self.server_name.is_empty() { &self.current_url.host } else { &self.server_name };
+        let server_name =
+            if self.server_name.is_empty() { &self.current_url.host } else { &self.server_name };
         let tls = tls_settings(*is_tls, server_name, self.skip_verify, false);
         Step::Connect(Endpoint { host, port: *port, is_udp: false, tls })
     }
 
     fn request(&self) -> HttpRequest {
-        let header = |name: &str| self.headers.iter().find(|(header, _)| header.eq_ignore_ascii_case(name));
+        let header =
+            |name: &str| self.headers.iter().find(|(header, _)| header.eq_ignore_ascii_case(name));
         let mut headers = vec![(CHECK_HEADER.into(), "1".into())];
-        for (name, default) in [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")] {
+        for (name, default) in
+            [("User-Agent", "Consul Health Check"), ("Accept", "text/plain, text/*, */*")]
+        {
             if header(name).is_none() {
                 headers.push((name.into(), default.into()));
             }
         }
-        let is_reserved = |name: &str| RESERVED_HEADERS.iter().any(|reserved| reserved.eq_ignore_ascii_case(name));
+        let is_reserved = |name: &str| {
+            RESERVED_HEADERS.iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
+        };
         headers.extend(self.headers.iter().filter(|(name, _)| !is_reserved(name)).cloned());
         HttpRequest {
             method: self.method.clone(),
-            host: header("Host").map_or_else(|| self.current_url.authority(), |(_, host)| host.clone()),
+            host: header("Host")
+                .map_or_else(|| self.current_url.authority(), |(_, host)| host.clone()),
             target: self.current_url.target(),
             headers,
             body: self.body.clone().into(),
         }
     }
 
-    fn on_response(&mut self, HttpResponse { status: code, reason, location, body }: HttpResponse<'_>) -> Step {
-        if let (301 | 302 | 303 | 307 | 308, false, Some(target)) = (code, self.disable_redirects, location) {
-            let Some(url) = self.current_url.join(target) else { return self.fail("invalid redirect location") };
+    fn on_response(
+        &mut self,
+        HttpResponse { status: code, reason, location, body }: HttpResponse<'_>,
+    ) -> Step {
+        if let (301 | 302 | 303 | 307 | 308, false, Some(target)) =
+            (code, self.disable_redirects, location)
+        {
+            let Some(url) = self.current_url.join(target) else {
+                return self.fail("invalid redirect location");
+            };
             if self.redirect_count == REDIRECTS_MAX {
                 return self.fail("stopped after 10 redirects");
             }
@@ -156,8 +184,9 @@ impl HttpProbe {
                 self.body.clear();
             }
             if !url.host.eq_ignore_ascii_case(&self.current_url.host) {
-                self.headers
-                    .retain(|(name, _)| !HOST_BOUND_HEADERS.iter().any(|bound| bound.eq_ignore_ascii_case(name)));
+                self.headers.retain(|(name, _)| {
+                    !HOST_BOUND_HEADERS.iter().any(|bound| bound.eq_ignore_ascii_case(name))
+                });
             }
             self.current_url = url;
             self.redirect_count += 1;
@@ -168,7 +197,10 @@ impl HttpProbe {
             429 => "warning",
             _ => CRITICAL,
         };
-        Step::Done(status, format!("HTTP {} {}: {code} {reason} Output: {}", self.method, self.url, tail(body)))
+        Step::Done(
+            status,
+            format!("HTTP {} {}: {code} {reason} Output: {}", self.method, self.url, tail(body)),
+        )
     }
 
     fn fail(&self, error: &str) -> Step {
@@ -183,7 +215,12 @@ impl HttpProbe {
 impl ProbeProtocol for HttpProbe {
     fn on_event(&mut self, event: Event<'_>) -> Step {
         match event {
-            Event::Started if !self.method.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') => {
+            Event::Started
+                if !self
+                    .method
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') =>
+            {
                 Step::Done(CRITICAL, format!("net/http: invalid method {:?}", self.method))
             }
             Event::Started => match Url::parse(&self.url) {
@@ -200,7 +237,8 @@ impl ProbeProtocol for HttpProbe {
             Event::Response(response) => self.on_response(response),
             Event::Closed => self.fail("EOF"),
             Event::Failed { reason: error, .. } => self.fail(&error),
-            _ => self.fail("context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
+            _ => self
+                .fail("context deadline exceeded (Client.Timeout exceeded while awaiting headers)"),
         }
     }
 }
@@ -212,7 +250,12 @@ pub fn tail(output: &[u8]) -> String {
 }
 
 /// The TLS settings of a probe, if it uses TLS.
-pub fn tls_settings(is_enabled: bool, server_name: &str, skip_verify: bool, is_http2: bool) -> Option<TlsOptions> {
+pub fn tls_settings(
+    is_enabled: bool,
+    server_name: &str,
+    skip_verify: bool,
+    is_http2: bool,
+) -> Option<TlsOptions> {
     is_enabled.then(|| TlsOptions { server_name: server_name.into(), skip_verify, is_http2 })
 }
 
@@ -230,7 +273,11 @@ mod tests {
     }
 
     fn redirect(location: &str) -> Event<'_> {
-        Event::Response(HttpResponse { status: 302, location: Some(location), ..HttpResponse::default() })
+        Event::Response(HttpResponse {
+            status: 302,
+            location: Some(location),
+            ..HttpResponse::default()
+        })
     }
 
     #[test]
@@ -241,9 +288,15 @@ mod tests {
         assert_eq!([request.method, request.host, request.target], ["GET", "a", "/x?y=%3C1%3E"]);
         assert!(request.headers.contains(&("User-Agent".into(), "Consul Health Check".into())));
         for (code, expected) in [(204, "passing"), (429, "warning"), (500, "critical")] {
-            let response = HttpResponse { status: code, reason: "Reason", location: None, body: b"text" };
-            let Step::Done(status, output) = probe.on_event(Event::Response(response)) else { panic!() };
-            assert_eq!((status, output), (expected, format!("HTTP GET http://a/x?y=<1>: {code} Reason Output: text")));
+            let response =
+                HttpResponse { status: code, reason: "Reason", location: None, body: b"text" };
+            let Step::Done(status, output) = probe.on_event(Event::Response(response)) else {
+                panic!()
+            };
+            assert_eq!(
+                (status, output),
+                (expected, format!("HTTP GET http://a/x?y=<1>: {code} Reason Output: text"))
+            );
         }
     }
 
@@ -254,7 +307,10 @@ mod tests {
             http_probe(&format!("http://a/{line}")),
             HttpProbe { method: format!("GET /{line}"), ..http_probe("http://a/") },
         ] {
-            assert!(matches!(probe.on_event(Event::Started), Step::Done("critical", _)), "{probe:?}");
+            assert!(
+                matches!(probe.on_event(Event::Started), Step::Done("critical", _)),
+                "{probe:?}"
+            );
         }
     }
 
@@ -285,10 +341,16 @@ mod tests {
 
     #[test]
     fn redirects_are_followed_up_to_a_limit() {
-        let mut probe = HttpProbe { host_override: Some("10.0.0.7".into()), ..http_probe("http://localhost/a/b") };
+        let mut probe = HttpProbe {
+            host_override: Some("10.0.0.7".into()),
+            ..http_probe("http://localhost/a/b")
+        };
         assert_eq!(connect_target(probe.on_event(Event::Started)).0, "10.0.0.7");
         let location = "https://localhost:9/c";
-        assert_eq!(connect_target(probe.on_event(redirect(location))), ("localhost".into(), 9, true));
+        assert_eq!(
+            connect_target(probe.on_event(redirect(location))),
+            ("localhost".into(), 9, true)
+        );
         for _ in 1..10 {
             connect_target(probe.on_event(redirect("d")));
         }

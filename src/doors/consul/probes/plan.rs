@@ -17,7 +17,8 @@ const DEFAULT_TIMEOUT: Nanos = Nanos(10_000_000_000);
 const SCRIPT_TIMEOUT: Nanos = Nanos(30_000_000_000);
 /// The interval at which the servers test whether a host is reachable.
 const HOST_INTERVAL: Nanos = Nanos(5_000_000_000);
-/// The port at which hosts are probed. The port need not be open, because "connection refused" also proves that the host is up.
+/// The port at which hosts are probed. The port need not be open, because "connection refused" also
+/// proves that the host is up.
 const HOST_PORT: u16 = 8500;
 
 #[derive(Clone, Debug, Default)]
@@ -25,12 +26,14 @@ pub struct ProbePlan {
     pub protocol: Protocol,
     pub interval: Nanos,
     pub timeout: Nanos,
-    /// Whether the client that registered the check may probe the server's loopback addresses. See `Registrant::is_local`.
+    /// Whether the client that registered the check may probe the server's loopback addresses. See
+    /// `Registrant::is_local`.
     pub is_local: bool,
-    /// A hash of the token that registered the check or, if there was no token, of the name of the check's node. It identifies
-    /// the client in `ProbeSlots`.
+    /// A hash of the token that registered the check or, if there was no token, of the name of the
+    /// check's node. It identifies the client in `ProbeSlots`.
     pub client: u64,
-    /// A hash of the probed host and port, or of the script's program. It identifies the target in `ProbeSlots`.
+    /// A hash of the probed host and port, or of the script's program. It identifies the target in
+    /// `ProbeSlots`.
     pub target: u64,
     /// The number of consecutive successes after which the check becomes passing.
     pub success_threshold: u64,
@@ -42,20 +45,24 @@ pub struct ProbePlan {
     pub alias: Option<(String, String)>,
 }
 
-/// Whether `host` refers to the local machine: `localhost`, a loopback or unspecified address, or an empty name.
+/// Whether `host` refers to the local machine: `localhost`, a loopback or unspecified address, or
+/// an empty name.
 fn is_localhost(host: &str) -> bool {
     let address = host.parse::<std::net::IpAddr>();
     host.is_empty()
         || host.eq_ignore_ascii_case("localhost")
-        || address.is_ok_and(|address| address.to_canonical().is_loopback() || address.is_unspecified())
+        || address
+            .is_ok_and(|address| address.to_canonical().is_loopback() || address.is_unspecified())
 }
 
 fn parse_headers(object: &JsonObject) -> Vec<(String, String)> {
     // Ignore oversized headers. Checks stored by release 0.3.0 may have headers of any size.
-    let header = object.get("Header").filter(|header| headers_fit(header)).and_then(Value::as_object);
+    let header =
+        object.get("Header").filter(|header| headers_fit(header)).and_then(Value::as_object);
     let mut headers = Vec::new();
     for (name, values) in header.into_iter().flatten() {
-        // Drop internal headers, so that a check cannot impersonate a client agent or another datacenter.
+        // Drop internal headers, so that a check cannot impersonate a client agent or another
+        // datacenter.
         if name.to_ascii_lowercase().contains("x-quorate-") {
             continue;
         }
@@ -68,18 +75,20 @@ fn parse_headers(object: &JsonObject) -> Vec<(String, String)> {
 }
 
 impl ProbePlan {
-    /// Parses the JSON fields in `probe`. `node` and `address` are the name and address of the check's node. `is_local_node` is
-    /// true if that node is this server's.
+    /// Parses the JSON fields in `probe`. `node` and `address` are the name and address of the
+    /// check's node. `is_local_node` is true if that node is this server's.
     pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
         let object = parse_fields(probe);
         let read_text = |name: &str| text(&object, name).unwrap_or_default().to_owned();
         let read_flag = |name| object.get(name).is_some_and(|value| *value == true);
-        let read_duration = |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
+        let read_duration =
+            |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
         let read_number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
         let kind = read_text("Kind");
         let is_local = read_flag("Local");
-        let host_override =
-            |host: &str| (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned());
+        let host_override = |host: &str| {
+            (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned())
+        };
         let server_name = read_text("TLSServerName");
         let skip_verify = read_flag("TLSSkipVerify");
         let target = match &kind[..] {
@@ -87,10 +96,17 @@ impl ProbePlan {
             "host" => format!("{address}:{HOST_PORT}"),
             _ => String::new(),
         };
-        let (host, port) = split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
-        let is_tls = kind == "grpc" && read_flag("GRPCUseTLS") || kind == "h2ping" && read_flag("H2PingUseTLS");
+        let (host, port) =
+            split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
+        let is_tls = kind == "grpc" && read_flag("GRPCUseTLS")
+            || kind == "h2ping" && read_flag("H2PingUseTLS");
         let tls = tls_settings(is_tls, &server_name, skip_verify, true);
-        let destination = Endpoint { host: host_override(&host).unwrap_or(host), port, is_udp: kind == "udp", tls };
+        let destination = Endpoint {
+            host: host_override(&host).unwrap_or(host),
+            port,
+            is_udp: kind == "udp",
+            tls,
+        };
         let method = Some(read_text("Method")).filter(|method| !method.is_empty());
         let http = HttpProbe {
             method: method.unwrap_or("GET".into()),
@@ -105,10 +121,15 @@ impl ProbePlan {
         };
         let args = string_list(&object, "Args").ok().flatten().unwrap_or_default();
         let default_timeout = if kind == "script" { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
-        let timeout = Some(read_duration("Timeout")).filter(|timeout| timeout.0 > 0).unwrap_or(default_timeout);
+        let timeout = Some(read_duration("Timeout"))
+            .filter(|timeout| timeout.0 > 0)
+            .unwrap_or(default_timeout);
         let alias = (kind == "alias").then(|| {
             let alias_node = read_text("AliasNode");
-            (if alias_node.is_empty() { node.into() } else { alias_node }, read_text("AliasService"))
+            (
+                if alias_node.is_empty() { node.into() } else { alias_node },
+                read_text("AliasService"),
+            )
         });
         let warning_threshold = read_number("FailuresBeforeWarning");
         let critical_threshold = read_number("FailuresBeforeCritical");
@@ -117,16 +138,29 @@ impl ProbePlan {
             None => (destination.host.clone(), destination.port),
         };
         ProbePlan {
-            client: object.get("Client").and_then(Value::as_u64).unwrap_or_else(|| hash64(node.as_bytes())),
+            client: object
+                .get("Client")
+                .and_then(Value::as_u64)
+                .unwrap_or_else(|| hash64(node.as_bytes())),
             target: hash64(format!("{endpoint:?} {:?}", args.first()).as_bytes()),
             interval: if kind == "host" { HOST_INTERVAL } else { read_duration("Interval") },
             timeout,
             is_local,
             success_threshold: read_number("SuccessBeforePassing"),
-            warning_threshold: if warning_threshold == 0 { critical_threshold } else { warning_threshold },
+            warning_threshold: if warning_threshold == 0 {
+                critical_threshold
+            } else {
+                warning_threshold
+            },
             critical_threshold,
             alias,
-            protocol: Protocol { args: args.into_iter().map(Into::into).collect(), kind, target, http, destination },
+            protocol: Protocol {
+                args: args.into_iter().map(Into::into).collect(),
+                kind,
+                target,
+                http,
+                destination,
+            },
         }
     }
 }
@@ -137,10 +171,16 @@ mod tests {
 
     #[test]
     fn localhost_is_the_host_that_registered_the_check() {
-        let parse_protocol =
-            |probe: &str, is_local_node| ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol;
+        let parse_protocol = |probe: &str, is_local_node| {
+            ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol
+        };
         let tcp_host = |target: &str, extra_fields: &str, is_local_node| {
-            parse_protocol(&format!(r#""Kind":"tcp","TCP":"{target}"{extra_fields}"#), is_local_node).destination.host
+            parse_protocol(
+                &format!(r#""Kind":"tcp","TCP":"{target}"{extra_fields}"#),
+                is_local_node,
+            )
+            .destination
+            .host
         };
         for target in ["localhost:1", "127.0.0.1:1", "127.1.1.1:1", "[::1]:1", "0.0.0.0:1", ":1"] {
             assert_eq!(tcp_host(target, "", true), "10.0.0.7", "{target}");

@@ -30,7 +30,12 @@ impl Protocol {
         let target = self.target.clone();
         match &self.kind[..] {
             "http" => Box::new(self.http.clone()),
-            "grpc" => Box::new(GrpcHealth { destination, target, client: GrpcClient::default(), received_bytes: 0 }),
+            "grpc" => Box::new(GrpcHealth {
+                destination,
+                target,
+                client: GrpcClient::default(),
+                received_bytes: 0,
+            }),
             "h2ping" => Box::new(H2Ping { destination, input: Vec::new() }),
             "script" => Box::new(ScriptProbe(self.args.clone())),
             "host" => Box::new(HostProbe(destination)),
@@ -43,7 +48,8 @@ fn critical(output: impl Into<String>) -> Step {
     Step::Done(CRITICAL, output.into())
 }
 
-/// A TCP or UDP probe. A TCP check passes if the connection is accepted. A UDP check passes unless the datagram is refused.
+/// A TCP or UDP probe. A TCP check passes if the connection is accepted. A UDP check passes unless
+/// the datagram is refused.
 struct ConnectProbe {
     destination: Endpoint,
     target: String,
@@ -90,7 +96,9 @@ impl GrpcHealth {
             GrpcEvent::Ready => None,
             GrpcEvent::Message(_, message) => {
                 Some(match HealthCheckResponse::decode(&message[..]).unwrap_or_default().status() {
-                    ServingStatus::Serving => Step::Done(PASSING, format!("gRPC check {}: success", self.target)),
+                    ServingStatus::Serving => {
+                        Step::Done(PASSING, format!("gRPC check {}: success", self.target))
+                    }
                     other => {
                         let status = ServingStatus::NAMES[other as usize];
                         critical(format!("gRPC {} serving status: {status}", self.target))
@@ -128,20 +136,31 @@ impl ProbeProtocol for GrpcHealth {
             Event::Received(bytes) => {
                 self.received_bytes += bytes.len();
                 if self.received_bytes > GRPC_RESPONSE_MAX {
-                    return critical("rpc error: code = ResourceExhausted desc = the response is too large");
+                    return critical(
+                        "rpc error: code = ResourceExhausted desc = the response is too large",
+                    );
                 }
                 let mut out = Vec::new();
                 match self.client.receive(bytes, &mut out) {
                     Err(error) => critical(error.to_string()),
                     Ok(events) => {
-                        let result = events.into_iter().find_map(|grpc_event| self.on_grpc_event(grpc_event));
-                        result.unwrap_or(if out.is_empty() { Step::Receive } else { Step::Send(out) })
+                        let result = events
+                            .into_iter()
+                            .find_map(|grpc_event| self.on_grpc_event(grpc_event));
+                        result.unwrap_or(if out.is_empty() {
+                            Step::Receive
+                        } else {
+                            Step::Send(out)
+                        })
                     }
                 }
             }
-            Event::TimedOut => critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded"),
+            Event::TimedOut => {
+                critical("rpc error: code = DeadlineExceeded desc = context deadline exceeded")
+            }
             Event::Failed { reason: error, .. } => critical(format!(
-                "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while dialing: {error}\""
+                "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error \
+                 while dialing: {error}\""
             )),
             _ => critical("rpc error: code = Unavailable desc = the server closed the connection"),
         }
@@ -170,7 +189,9 @@ impl ProbeProtocol for H2Ping {
                 loop {
                     match parse_frame(rest) {
                         Err(error) => return critical(format!("HTTP2 ping failed: {error}")),
-                        Ok(Some(frame)) if frame.kind == frame::PING && frame.flags & frame::ACK != 0 => {
+                        Ok(Some(frame))
+                            if frame.kind == frame::PING && frame.flags & frame::ACK != 0 =>
+                        {
                             return Step::Done(PASSING, "HTTP2 ping was successful".into());
                         }
                         Ok(Some(frame)) => rest = &rest[frame::HEADER_BYTES + frame.body.len()..],
@@ -218,7 +239,11 @@ mod tests {
     fn a_grpc_check_stops_reading_an_endless_message() {
         let mut check = Protocol { kind: "grpc".into(), ..Protocol::default() }.new_exchange();
         check.on_event(Event::Connected);
-        let data = [&quorate_wire::http2::frame_header(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]].concat();
-        assert!((0..10).any(|_| !matches!(check.on_event(Event::Received(&data)), Step::Receive | Step::Send(_))));
+        let data = [&quorate_wire::http2::frame_header(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]]
+            .concat();
+        assert!((0..10).any(|_| !matches!(
+            check.on_event(Event::Received(&data)),
+            Step::Receive | Step::Send(_)
+        )));
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks one check that this server runs, and decides which of its probe results must be written to the catalog.
+//! Tracks one check that this server runs, and decides which of its probe results must be written
+//! to the catalog.
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
@@ -17,19 +18,21 @@ const HOST_TIMEOUT: Nanos = Nanos(10_000_000_000);
 /// The minimum retry delay when no probe thread is free. Jitter can double the delay.
 const RETRY_DELAY: Nanos = Nanos(500_000_000);
 
-/// Limits the number of probes that run at once. Each probe is charged to the client that registered its check, and to its
-/// target.
+/// Limits the number of probes that run at once. Each probe is charged to the client that
+/// registered its check, and to its target.
 pub type ProbeSlots = SlotPool<RUNNING_MAX>;
 
 pub struct CheckTracker {
-    /// The probe's settings as stored in the check. If they or `address` change, the `Maintainer` replaces the tracker.
+    /// The probe's settings as stored in the check. If they or `address` change, the `Maintainer`
+    /// replaces the tracker.
     pub probe: String,
     /// The address of the check's node.
     pub address: String,
     pub plan: ProbePlan,
     /// The scheduled time of the next or current probe.
     pub next_probe_at: Nanos,
-    /// The sequence number of the probe in flight. Results with another number belong to an earlier definition of the check.
+    /// The sequence number of the probe in flight. Results with another number belong to an earlier
+    /// definition of the check.
     pub in_flight: Option<u64>,
     /// Cancels the probe in flight when the check is removed or changed.
     cancel_guard: CancelGuard,
@@ -42,19 +45,27 @@ pub struct CheckTracker {
     last_write_at: Nanos,
     /// For a host check, when the host last responded.
     last_seen_at: Nanos,
-    /// The number of the last command that carried a result of this check. The `Maintainer` numbers these commands from 1.
+    /// The number of the last command that carried a result of this check. The `Maintainer` numbers
+    /// these commands from 1.
     pub last_command: u64,
 }
 
 impl CheckTracker {
-    pub fn new(check: &Check<'_>, address: &str, plan: ProbePlan, now: Nanos, next_probe_at: Nanos) -> CheckTracker {
+    pub fn new(
+        check: &Check<'_>,
+        address: &str,
+        plan: ProbePlan,
+        now: Nanos,
+        next_probe_at: Nanos,
+    ) -> CheckTracker {
         CheckTracker {
             probe: check.probe.into(),
             address: address.into(),
             next_probe_at,
             in_flight: None,
             cancel_guard: CancelGuard::default(),
-            // Start both counters at their thresholds, so that the first result takes effect at once.
+            // Start both counters at their thresholds, so that the first result takes effect at
+            // once.
             success_count: plan.success_threshold,
             failure_count: plan.critical_threshold,
             plan,
@@ -66,7 +77,8 @@ impl CheckTracker {
         }
     }
 
-    /// Builds the probe with the sequence number `number`. If no thread is free, postpones `next_probe_at` and returns `None`.
+    /// Builds the probe with the sequence number `number`. If no thread is free, postpones
+    /// `next_probe_at` and returns `None`.
     pub fn start(
         &mut self,
         slots: &ProbeSlots,
@@ -76,7 +88,8 @@ impl CheckTracker {
         on_done: impl FnOnce(&'static str, String) + Send + 'static,
     ) -> Option<Probe> {
         let Some(slot) = slots.try_acquire([self.plan.client, self.plan.target]) else {
-            self.next_probe_at = now.plus(Nanos(RETRY_DELAY.0 + hash64(&number.to_le_bytes()) % RETRY_DELAY.0));
+            self.next_probe_at =
+                now.plus(Nanos(RETRY_DELAY.0 + hash64(&number.to_le_bytes()) % RETRY_DELAY.0));
             return None;
         };
         self.in_flight = Some(number);
@@ -85,12 +98,19 @@ impl CheckTracker {
             on_done(status, output);
         });
         let cancel = Some(self.cancel_guard.token());
-        Some(Probe { protocol: self.plan.protocol.new_exchange(), timeout: self.plan.timeout, policy, cancel, on_done })
+        Some(Probe {
+            protocol: self.plan.protocol.new_exchange(),
+            timeout: self.plan.timeout,
+            policy,
+            cancel,
+            on_done,
+        })
     }
 
-    /// Adopts the status and output of the check's catalog record, which reflects this server's first `applied_writes` commands.
-    /// If the check's last result is in a later command, adopts nothing. Returns false if the tracker and the record then still
-    /// differ, in which case the caller must read the catalog again.
+    /// Adopts the status and output of the check's catalog record, which reflects this server's
+    /// first `applied_writes` commands. If the check's last result is in a later command, adopts
+    /// nothing. Returns false if the tracker and the record then still differ, in which case the
+    /// caller must read the catalog again.
     pub fn reconcile(&mut self, check: &Check<'_>, applied_writes: u64) -> bool {
         if self.last_command <= applied_writes {
             check.status.clone_into(&mut self.status);
@@ -110,8 +130,9 @@ impl CheckTracker {
             false => self.apply_thresholds(status)?,
         };
         let is_unthrottled = self.plan.protocol.kind == "host" || self.plan.alias.is_some();
-        let can_write =
-            is_unthrottled || self.output.is_empty() || self.last_write_at.plus(OUTPUT_SYNC_INTERVAL) <= now;
+        let can_write = is_unthrottled
+            || self.output.is_empty()
+            || self.last_write_at.plus(OUTPUT_SYNC_INTERVAL) <= now;
         let has_changed = status != self.status || output != self.output && can_write;
         if !has_changed {
             return None;
@@ -122,8 +143,8 @@ impl CheckTracker {
         Some((status.into(), output.into()))
     }
 
-    /// Counts consecutive successes and failures, and returns the status that the check should have. Returns `None` while no
-    /// threshold is reached.
+    /// Counts consecutive successes and failures, and returns the status that the check should
+    /// have. Returns `None` while no threshold is reached.
     fn apply_thresholds<'a>(&mut self, status: &'a str) -> Option<&'a str> {
         if status != CRITICAL {
             self.success_count += 1;
@@ -139,8 +160,8 @@ impl CheckTracker {
         }
     }
 
-    /// Returns the status of a host check, or `None` to leave it unchanged. A host becomes critical only if it has responded
-    /// before and has since been silent for `HOST_TIMEOUT`.
+    /// Returns the status of a host check, or `None` to leave it unchanged. A host becomes critical
+    /// only if it has responded before and has since been silent for `HOST_TIMEOUT`.
     fn host_status<'a>(&mut self, now: Nanos, status: &'a str, output: &str) -> Option<&'a str> {
         if status != CRITICAL {
             self.last_seen_at = now;
@@ -158,7 +179,13 @@ mod tests {
 
     fn new_tracker(probe: &str, output: &str) -> CheckTracker {
         let check = Check { status: "passing", output, probe, ..Check::default() };
-        CheckTracker::new(&check, "", ProbePlan::parse(probe, "n", "10.0.0.7", false), Nanos(0), Nanos(0))
+        CheckTracker::new(
+            &check,
+            "",
+            ProbePlan::parse(probe, "n", "10.0.0.7", false),
+            Nanos(0),
+            Nanos(0),
+        )
     }
 
     #[test]
@@ -167,12 +194,18 @@ mod tests {
             r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
             "",
         );
-        let mut record =
-            |status: &str| tracker.record(Nanos(1), status, status).map(|(status, _)| status).unwrap_or_default();
+        let mut record = |status: &str| {
+            tracker.record(Nanos(1), status, status).map(|(status, _)| status).unwrap_or_default()
+        };
         assert_eq!(record("critical"), "critical", "the first result takes effect at once");
         assert_eq!([record("passing"), record("passing")], ["", "passing"]);
-        let statuses = [record("critical"), record("critical"), record("critical"), record("critical")];
-        assert_eq!(statuses, ["", "warning", "critical", ""], "an unchanged status is not written again");
+        let statuses =
+            [record("critical"), record("critical"), record("critical"), record("critical")];
+        assert_eq!(
+            statuses,
+            ["", "warning", "critical", ""],
+            "an unchanged status is not written again"
+        );
     }
 
     #[test]
@@ -189,7 +222,13 @@ mod tests {
     #[test]
     fn a_check_that_is_overwritten_while_a_result_is_in_flight_is_read_again() {
         let check = Check { status: "passing", ..Check::default() };
-        let mut tracker = CheckTracker::new(&check, "", ProbePlan::parse("{}", "", "", false), Nanos(0), Nanos(0));
+        let mut tracker = CheckTracker::new(
+            &check,
+            "",
+            ProbePlan::parse("{}", "", "", false),
+            Nanos(0),
+            Nanos(0),
+        );
         tracker.last_command = 1;
         assert!(tracker.reconcile(&check, 0));
         let overwritten_check = Check { status: "warning", ..check };

@@ -1,4 +1,5 @@
-//! Runs a request: reads the state that it needs, calls its handler, and acts on the handler's outcome.
+//! Runs a request: reads the state that it needs, calls its handler, and acts on the handler's
+//! outcome.
 
 use std::sync::Arc;
 
@@ -40,40 +41,52 @@ pub const JSON_BYTE_COST: usize = work::RECORD_COST / 2;
 pub const PARSED_MAX: usize = 8 << 20;
 
 impl Session {
-    pub(super) fn dispatch(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, mut request: Box<Request>) {
+    pub(super) fn dispatch(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        mut request: Box<Request>,
+    ) {
         if self.acl_mode == AclMode::Off && request.route.path.starts_with("/v1/acl/") {
             return self.reject(cx, &ApiError::new(401, "ACL support disabled"));
         }
-        let consistency = match request.consistency_level(cx.cluster_view().time_since_leader_contact(cx.now)) {
-            Ok(_) if request.is_retry => Consistency::Linearizable,
-            Ok(consistency) => consistency,
-            Err(error) => return self.reject(cx, &error),
-        };
+        let consistency =
+            match request.consistency_level(cx.cluster_view().time_since_leader_contact(cx.now)) {
+                Ok(_) if request.is_retry => Consistency::Linearizable,
+                Ok(consistency) => consistency,
+                Err(error) => return self.reject(cx, &error),
+            };
         request.is_stale = consistency == Consistency::Local;
         let action = routes::action(&request);
         let is_local = matches!(action, Action::Read(_)) && consistency == Consistency::Local;
         if !is_local && !matches!(action, Action::Local(_)) && !cx.is_serving {
             return self.wait_for_leader(cx, request);
         }
-        // If ACLs are enabled, the permission check needs a read of the state. Only a public route with a `Local` handler skips
-        // that read.
-        let is_public = request.route.permission.0 == Resource::Public && matches!(action, Action::Local(_));
+        // If ACLs are enabled, the permission check needs a read of the state. Only a public route
+        // with a `Local` handler skips that read.
+        let is_public =
+            request.route.permission.0 == Resource::Public && matches!(action, Action::Local(_));
         match action {
             Action::Read(_) => self.read_state(cx, request, consistency),
             Action::Restore if request.has_param("stale") => {
                 self.reject(cx, &server_error("stale not allowed for restore"));
             }
-            Action::Refresh(_) if !request.is_retry => self.read_state(cx, request, Consistency::Local),
+            Action::Refresh(_) if !request.is_retry => {
+                self.read_state(cx, request, Consistency::Local)
+            }
             Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore => {
                 self.read_state(cx, request, Consistency::Linearizable);
             }
             _ if self.acl_mode != AclMode::Off && !is_public => {
-                let consistency = if request.is_retry { Consistency::Linearizable } else { Consistency::Local };
+                let consistency =
+                    if request.is_retry { Consistency::Linearizable } else { Consistency::Local };
                 self.read_state(cx, request, consistency);
             }
-            // Handlers for user events compile regular expressions. Reading the state first moves that work to the delivery of
-            // read results, where the turn's work budget is enforced.
-            _ if request.route.permission.0 == Resource::Event => self.read_state(cx, request, Consistency::Local),
+            // Handlers for user events compile regular expressions. Reading the state first moves
+            // that work to the delivery of read results, where the turn's work budget is enforced.
+            _ if request.route.permission.0 == Resource::Event => {
+                self.read_state(cx, request, Consistency::Local)
+            }
             _ => self.run_handler(edge, cx, request, None),
         }
     }
@@ -89,9 +102,18 @@ impl Session {
         self.pending = Pending::Leader(request);
     }
 
-    pub(super) fn read_state(&mut self, cx: &mut Cx<'_>, request: Box<Request>, consistency: Consistency) {
+    pub(super) fn read_state(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: Box<Request>,
+        consistency: Consistency,
+    ) {
         // `QUERY_AND_WATCH` also subscribes this edge to all changes after the returned state.
-        let query = if request.index > 0 || request.has_param("hash") { QUERY_AND_WATCH } else { QUERY_STATE };
+        let query = if request.index > 0 || request.has_param("hash") {
+            QUERY_AND_WATCH
+        } else {
+            QUERY_STATE
+        };
         read_catalog(cx, consistency, 0, query);
         self.pending = Pending::State(request);
     }
@@ -115,15 +137,19 @@ impl Session {
             Ok(WritePlan::Commit(respond)) => {
                 let denials = state.map(|state| state.denials(&ops.payload)).unwrap_or_default();
                 if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&ops.payload)) {
-                    // A write that would be denied or would change nothing is not logged. Confirm this with a linearizable read
-                    // first, because the local state may be stale.
+                    // A write that would be denied or would change nothing is not logged. Confirm
+                    // this with a linearizable read first, because the local state may be stale.
                     if !request.is_retry {
                         return self.retry_linearizable(cx, request);
                     }
-                    let apply_result =
-                        ApplyResult { succeeded: true, body: &denials, is_rejected: !denials.is_empty() };
+                    let apply_result = ApplyResult {
+                        succeeded: true,
+                        body: &denials,
+                        is_rejected: !denials.is_empty(),
+                    };
                     let mut reply = Reply::default();
-                    let result = respond(&request, &apply_result, &mut reply).map(|()| Progress::Done);
+                    let result =
+                        respond(&request, &apply_result, &mut reply).map(|()| Progress::Done);
                     return self.finish(edge, cx, request, reply, result);
                 }
                 write_ops(cx, 0, &ops.payload);
@@ -131,15 +157,22 @@ impl Session {
             }
             Ok(WritePlan::ResetTimer(timer)) => {
                 edge.refreshes.push(cx.now, cx.conn, timer, &ops.payload);
-                self.pending = Pending::Refresh(Request { reset_timer: timer, is_retry: true, ..*request }.into());
+                self.pending = Pending::Refresh(
+                    Request { reset_timer: timer, is_retry: true, ..*request }.into(),
+                );
             }
-            Ok(WritePlan::Respond(reply)) => self.respond(cx, &request, &reply, &mut edge.compressor),
-            Ok(WritePlan::NeedsState) => self.dispatch(edge, cx, Request { needs_state: true, ..*request }.into()),
+            Ok(WritePlan::Respond(reply)) => {
+                self.respond(cx, &request, &reply, &mut edge.compressor)
+            }
+            Ok(WritePlan::NeedsState) => {
+                self.dispatch(edge, cx, Request { needs_state: true, ..*request }.into())
+            }
             Err(error) => self.finish(edge, cx, request, Reply::default(), Err(error)),
         }
     }
 
-    /// Authorizes the request and runs its handler. `state` is present if the action or the ACL check needs it.
+    /// Authorizes the request and runs its handler. `state` is present if the action or the ACL
+    /// check needs it.
     pub(super) fn run_handler(
         &mut self,
         edge: &mut EdgeState,
@@ -148,13 +181,16 @@ impl Session {
         state: Option<&Arc<State>>,
     ) {
         let action = routes::action(&request);
-        // Generating an id costs an HMAC, so skip it for the most frequent requests, which need no id.
-        let needs_id = request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
+        // Generating an id costs an HMAC, so skip it for the most frequent requests, which need no
+        // id.
+        let needs_id =
+            request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE_COST);
             if crate::json::parsed_size(&request.body) > PARSED_MAX {
-                return self.reject(cx, &bad_request("the request has too many JSON values; split it"));
+                return self
+                    .reject(cx, &bad_request("the request has too many JSON values; split it"));
             }
         }
         if self.has_sent_token
@@ -170,8 +206,8 @@ impl Session {
         let is_write = matches!(action, Action::Refresh(_) | Action::Write(_));
         let context = match authorization {
             Ok(context) => context,
-            // Retry before rejecting, because the local state may lack a token or a rule that was just created through another
-            // node.
+            // Retry before rejecting, because the local state may lack a token or a rule that was
+            // just created through another node.
             Err(error) if !request.is_retry && (error.text == ACL_NOT_FOUND || is_write) => {
                 return self.retry_linearizable(cx, request);
             }
@@ -220,8 +256,12 @@ impl Session {
             (Action::Renew, _) => match request.required_name("Missing session").map(parse_uuid) {
                 Ok(Some(id)) => {
                     // Renewing a session needs the same permission as destroying it.
-                    match state.map(|state| state.authorize(&context.authorizer, &Op::DestroySession(id))) {
-                        Some(Err(_)) if !request.is_retry => return self.retry_linearizable(cx, request),
+                    match state
+                        .map(|state| state.authorize(&context.authorizer, &Op::DestroySession(id)))
+                    {
+                        Some(Err(_)) if !request.is_retry => {
+                            return self.retry_linearizable(cx, request);
+                        }
                         Some(Err(error)) => return self.reject(cx, &ApiError::new(403, error)),
                         _ => {}
                     }
@@ -246,11 +286,16 @@ impl Session {
                     let restore = Restore::new(request, upload, &context, state, new_id);
                     self.continue_upload(cx, restore.into());
                 }
-                // The session recognizes an upload by the undecoded path, before it reads the body. This request has encoded the
-                // path differently, so its body was not streamed.
-                None => self.reject(cx, &bad_request("upload snapshots to the exact path /v1/snapshot")),
+                // The session recognizes an upload by the undecoded path, before it reads the body.
+                // This request has encoded the path differently, so its body was not streamed.
+                None => {
+                    self.reject(cx, &bad_request("upload snapshots to the exact path /v1/snapshot"))
+                }
             },
-            (Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore, None) => {
+            (
+                Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore,
+                None,
+            ) => {
                 unreachable!("these actions always read the state")
             }
         }
@@ -272,16 +317,20 @@ impl Session {
                 let lines = self.log_tail.get_or_insert(tail).poll();
                 return self.continue_stream(cx, request, &lines, log_tail::POLL_INTERVAL);
             }
-            Ok(Progress::Repeat(interval)) => return self.continue_stream(cx, request, &reply.body, interval),
+            Ok(Progress::Repeat(interval)) => {
+                return self.continue_stream(cx, request, &reply.body, interval);
+            }
             Ok(Progress::Forward(calls)) => {
-                let handle = edge.config.datacenters.start(*calls, &request.token, self.remote_ip, cx.now);
+                let handle =
+                    edge.config.datacenters.start(*calls, &request.token, self.remote_ip, cx.now);
                 return self.await_forwarded(edge, cx, Box::new((handle, *request, reply)));
             }
             Ok(Progress::Wait(notifications)) => {
                 let wait = request.wait_timeout().unwrap_or(LEADER_TIMEOUT);
                 // Jitter keeps clients that arrived together from timing out together.
-                let jitter =
-                    (cx.now.0 ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15)) % (wait.0 / 16).max(1);
+                let jitter = (cx.now.0
+                    ^ u64::from(cx.conn.slot).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+                    % (wait.0 / 16).max(1);
                 let deadline = request.received_at.plus(wait).plus(Nanos(jitter));
                 cx.set_alarm(deadline);
                 request.was_missing = reply.is_missing;
@@ -293,8 +342,15 @@ impl Session {
         self.respond(cx, &request, &reply, &mut edge.compressor);
     }
 
-    /// Sends a part of an endless response. The request is authorized and run again after `interval`.
-    fn continue_stream(&mut self, cx: &mut Cx<'_>, request: Box<Request>, part: &[u8], interval: Nanos) {
+    /// Sends a part of an endless response. The request is authorized and run again after
+    /// `interval`.
+    fn continue_stream(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: Box<Request>,
+        part: &[u8],
+        interval: Nanos,
+    ) {
         if !std::mem::replace(&mut self.is_streaming, true) {
             Reply::begin_stream(self.acl_mode, cx.out());
         }
@@ -305,8 +361,14 @@ impl Session {
         cx.set_alarm(cx.now.plus(interval));
     }
 
-    /// Queues a response that takes several turns. The door calls `continue_long_response` whenever a turn has time left.
-    pub(super) fn queue_long_response(&mut self, edge: &mut EdgeState, cx: &Cx<'_>, long_response: Box<LongResponse>) {
+    /// Queues a response that takes several turns. The door calls `continue_long_response` whenever
+    /// a turn has time left.
+    pub(super) fn queue_long_response(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &Cx<'_>,
+        long_response: Box<LongResponse>,
+    ) {
         self.pending = Pending::LongResponse(long_response);
         edge.long_responses.push_back(cx.conn);
     }
@@ -332,8 +394,12 @@ impl Session {
         if is_last && long_response.encoding.is_none() {
             let LongResponse { request, reply, .. } = *long_response;
             self.finish(edge, cx, request, reply, result);
-            // The handler has read one state for several turns. If the query now waits, it may have missed a change already.
-            return self.group().into_iter().for_each(|group| edge.blocking_queries.wake_group(group));
+            // The handler has read one state for several turns. If the query now waits, it may have
+            // missed a change already.
+            return self
+                .group()
+                .into_iter()
+                .for_each(|group| edge.blocking_queries.wake_group(group));
         }
         if result.is_err() {
             return cx.close("the rest of the response cannot be read");
@@ -347,7 +413,8 @@ impl Session {
             let is_first = encoding.is_none();
             reply.write_part(request, status, encoding, is_last, &mut edge.compressor, out);
             if is_first {
-                self.should_close |= request.is_http10; // HTTP/1.0 has no chunks: closing the connection ends the body.
+                // HTTP/1.0 has no chunks: closing the connection ends the body.
+                self.should_close |= request.is_http10;
                 self.add_close_header(out, start);
             }
         }

@@ -14,13 +14,18 @@ use crate::reply::Reply;
 use crate::request::{Request, Via};
 use crate::schema;
 
-/// The timeout of a forwarded request, excluding the wait of a blocking query. It exceeds the 7 s for which the remote server
-/// holds a request while it has no leader.
+/// The timeout of a forwarded request, excluding the wait of a blocking query. It exceeds the 7 s
+/// for which the remote server holds a request while it has no leader.
 const FORWARD_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 /// The remote datacenter that the request is addressed to, if any.
-pub fn destination(cx: &mut Cx<'_>, request: &Request, datacenters: &Datacenters) -> Option<String> {
-    let is_registration = matches!(request.route.path, "/v1/catalog/register" | "/v1/catalog/deregister");
+pub fn destination(
+    cx: &mut Cx<'_>,
+    request: &Request,
+    datacenters: &Datacenters,
+) -> Option<String> {
+    let is_registration =
+        matches!(request.route.path, "/v1/catalog/register" | "/v1/catalog/deregister");
     let from_body = || {
         cx.spend(request.body.len() * JSON_BYTE_COST);
         if crate::json::parsed_size(&request.body) > PARSED_MAX {
@@ -30,25 +35,47 @@ pub fn destination(cx: &mut Cx<'_>, request: &Request, datacenters: &Datacenters
         schema::text(&object, "Datacenter").ok().filter(|name| !name.is_empty()).map(str::to_owned)
     };
     let has_remotes = datacenters.remote_names().next().is_some();
-    let datacenter =
-        (is_registration && has_remotes).then(from_body).flatten().or_else(|| Some(request.param("dc")?.into()))?;
-    let is_local = datacenter.is_empty() || datacenter.eq_ignore_ascii_case(&datacenters.local_name);
+    let datacenter = (is_registration && has_remotes)
+        .then(from_body)
+        .flatten()
+        .or_else(|| Some(request.param("dc")?.into()))?;
+    let is_local =
+        datacenter.is_empty() || datacenter.eq_ignore_ascii_case(&datacenters.local_name);
     (!is_local && !request.route.path.starts_with("/v1/agent/")).then_some(datacenter)
 }
 
 impl Session {
-    pub(super) fn forward(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, request: Box<Request>, datacenter: &str) {
+    pub(super) fn forward(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        request: Box<Request>,
+        datacenter: &str,
+    ) {
         if self.upload.is_some() {
-            return self.reject(cx, &bad_request("restore a snapshot at a server of its own datacenter"));
+            return self
+                .reject(cx, &bad_request("restore a snapshot at a server of its own datacenter"));
         }
-        let headers =
-            [("X-Consul-Token", &*request.token), ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" })];
-        let call = edge.config.datacenters.build_call(datacenter, &request.request_line(), &headers, &request.body);
-        // A request is forwarded only once, so misconfigured datacenter addresses cannot cause a forwarding loop.
+        let headers = [
+            ("X-Consul-Token", &*request.token),
+            ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" }),
+        ];
+        let call = edge.config.datacenters.build_call(
+            datacenter,
+            &request.request_line(),
+            &headers,
+            &request.body,
+        );
+        // A request is forwarded only once, so misconfigured datacenter addresses cannot cause a
+        // forwarding loop.
         let Some(call) = call.filter(|_| request.via != Via::Datacenter) else {
             return self.reject(cx, &server_error("No path to datacenter"));
         };
-        let wait_ns = request.wait_timeout().ok().filter(|_| request.index > 0).map_or(0, |wait| wait.0 + wait.0 / 16);
+        let wait_ns = request
+            .wait_timeout()
+            .ok()
+            .filter(|_| request.index > 0)
+            .map_or(0, |wait| wait.0 + wait.0 / 16);
         let is_read_only = request.route.method == "GET";
         let timeout = FORWARD_TIMEOUT.plus(Nanos(wait_ns));
         let calls = CallPlan { queue: [call].into(), is_read_only, timeout, validator: None };

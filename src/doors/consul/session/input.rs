@@ -19,17 +19,22 @@ use crate::reply::Reply;
 use crate::request::{Request, Via, is_cross_site};
 use crate::{log_tail, operator, routes};
 
-/// The maximum size of a request body, in bytes. It is enough for a transaction that carries one base64-encoded value of the
-/// maximum size.
+/// The maximum size of a request body, in bytes. It is enough for a transaction that carries one
+/// base64-encoded value of the maximum size.
 pub const BODY_MAX: usize = 1 << 20;
 
 /// The first bytes of a snapshot upload, which is the only request whose body has no size limit.
 const SNAPSHOT_UPLOAD_PREFIX: &[u8] = b"PUT /v1/snapshot";
-pub const CROSS_SITE_ERROR: &str =
-    "requests from web pages of other hosts are rejected; enable ACLs (--consul-acl) and send a token";
+pub const CROSS_SITE_ERROR: &str = "requests from web pages of other hosts are rejected; enable \
+    ACLs (--consul-acl) and send a token";
 
 impl Session {
-    pub(crate) fn on_bytes(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
+    pub(crate) fn on_bytes(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        bytes: &[u8],
+    ) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
             if let Pending::Restoring(_) = self.pending
@@ -58,15 +63,21 @@ impl Session {
                     }
                     break StopReason::NeedBytes(bytes);
                 }
-                ParseResult::Invalid(status, text) => self.reject_and_close(cx, &ApiError::new(status, text)),
+                ParseResult::Invalid(status, text) => {
+                    self.reject_and_close(cx, &ApiError::new(status, text))
+                }
                 ParseResult::Complete(request) => {
                     self.request_started_at = Nanos(0);
                     // Like Consul, this door does not offer keep-alive to HTTP/1.0 clients.
                     let wants_close = request.should_close || request.is_http10;
                     self.upload = is_archive.then_some(UploadHead { length, wants_close });
-                    // If the upload fails early, close the connection, so that its body is not parsed as requests.
+                    // If the upload fails early, close the connection, so that its body is not
+                    // parsed as requests.
                     self.should_close = wants_close || is_archive;
-                    if self.acl_mode == AclMode::Off && self.remote_ip.is_loopback() && is_cross_site(request.headers) {
+                    if self.acl_mode == AclMode::Off
+                        && self.remote_ip.is_loopback()
+                        && is_cross_site(request.headers)
+                    {
                         self.reject(cx, &ApiError::new(403, CROSS_SITE_ERROR));
                         continue;
                     }
@@ -92,8 +103,8 @@ impl Session {
         }
     }
 
-    /// Continues a TTL check update with a linearizable read, after its timer reset has been sent. The reset reaches the leader
-    /// before the read does.
+    /// Continues a TTL check update with a linearizable read, after its timer reset has been sent.
+    /// The reset reaches the leader before the read does.
     pub(crate) fn on_refresh(&mut self, cx: &mut Cx<'_>) {
         match std::mem::take(&mut self.pending) {
             Pending::Refresh(request) => self.read_state(cx, request, Consistency::Linearizable),
@@ -108,11 +119,17 @@ impl Session {
         }
     }
 
-    pub(crate) fn on_read_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, response: ReadResult<'_>) {
+    pub(crate) fn on_read_result(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        response: ReadResult<'_>,
+    ) {
         let Pending::State(mut request) = std::mem::take(&mut self.pending) else { return };
         if let ReadResult::MemberChange(outcome) = response {
             let mut reply = Reply::default();
-            let result = operator::respond_member_change(&request, outcome, &mut reply).map(|()| Progress::Done);
+            let result = operator::respond_member_change(&request, outcome, &mut reply)
+                .map(|()| Progress::Done);
             return self.finish(edge, cx, request, reply, result);
         }
         let ReadResult::CatalogView(state) = response else {
@@ -122,11 +139,20 @@ impl Session {
         let compile_count_before = pattern::compile_count();
         self.run_handler(edge, cx, request, Some(state));
         // Compiling a regular expression can take a whole turn.
-        cx.spend((pattern::compile_count() - compile_count_before) * quorate_base::work::TURN_BUDGET);
+        cx.spend(
+            (pattern::compile_count() - compile_count_before) * quorate_base::work::TURN_BUDGET,
+        );
     }
 
-    /// Delivers the result that a group of identical blocking queries shares, if this connection's query is still in that group.
-    pub(crate) fn on_group_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, group: u32, result: &SharedResult) {
+    /// Delivers the result that a group of identical blocking queries shares, if this connection's
+    /// query is still in that group.
+    pub(crate) fn on_group_result(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        group: u32,
+        result: &SharedResult,
+    ) {
         if self.group() != Some(group) {
             return;
         }
@@ -134,12 +160,21 @@ impl Session {
         match result {
             SharedResult::Response(response) => self.send_shared(cx, response.clone(), 0),
             SharedResult::State(request, state) => {
-                self.queue_long_response(edge, cx, LongResponse::new(request.clone(), state.clone(), cx.now).into());
+                self.queue_long_response(
+                    edge,
+                    cx,
+                    LongResponse::new(request.clone(), state.clone(), cx.now).into(),
+                );
             }
         }
     }
 
-    pub(crate) fn on_outcome(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, outcome: Outcome<'_>) {
+    pub(crate) fn on_outcome(
+        &mut self,
+        edge: &mut EdgeState,
+        cx: &mut Cx<'_>,
+        outcome: Outcome<'_>,
+    ) {
         let (request, respond) = match std::mem::take(&mut self.pending) {
             Pending::Outcome(request, respond) => (request, respond),
             Pending::Staged(restore) => return self.on_staged(edge, cx, restore, outcome),
@@ -147,9 +182,8 @@ impl Session {
         };
         let mut reply = Reply::default();
         let result = match outcome {
-            Outcome::Done { reply: bytes, .. } => {
-                ApplyResult::decode(bytes).and_then(|apply_result| respond(&request, &apply_result, &mut reply))
-            }
+            Outcome::Done { reply: bytes, .. } => ApplyResult::decode(bytes)
+                .and_then(|apply_result| respond(&request, &apply_result, &mut reply)),
             Outcome::Unknown => Err(server_error(LEADERSHIP_LOST)),
         };
         result.err().into_iter().for_each(|error| reply.set_error(error));
@@ -161,23 +195,35 @@ impl Session {
             Pending::Leader(request) => self.dispatch(edge, cx, request),
             Pending::Blocked(group, deadline) if cx.now >= deadline => {
                 let Some(request) = edge.blocking_queries.leave(group, cx.conn) else { return };
-                self.dispatch(edge, cx, Request { is_wait_over: true, received_at: cx.now, ..request }.into());
+                self.dispatch(
+                    edge,
+                    cx,
+                    Request { is_wait_over: true, received_at: cx.now, ..request }.into(),
+                );
             }
             Pending::SharedResponse(response, offset) => self.send_shared(cx, response, offset),
             Pending::Forwarded(forwarded) => self.await_forwarded(edge, cx, forwarded),
-            Pending::LongResponse(long_response) => self.queue_long_response(edge, cx, long_response),
+            Pending::LongResponse(long_response) => {
+                self.queue_long_response(edge, cx, long_response)
+            }
             Pending::Idle if self.request_started_at > Nanos(0) => {
                 let deadline = self.request_started_at.plus(READ_TIMEOUT);
                 if cx.now < deadline {
                     return cx.set_alarm(deadline);
                 }
-                self.reject_and_close(cx, &ApiError::unrouted(408, "timed out waiting for the rest of the request"));
+                self.reject_and_close(
+                    cx,
+                    &ApiError::unrouted(408, "timed out waiting for the rest of the request"),
+                );
             }
             Pending::Restoring(restore) => self.check_upload_progress(cx, restore),
-            Pending::Repeat(request) if cx.out_len() == 0 => self.read_state(cx, request, Consistency::Local),
+            Pending::Repeat(request) if cx.out_len() == 0 => {
+                self.read_state(cx, request, Consistency::Local)
+            }
             Pending::Repeat(request) => {
                 self.pending = Pending::Repeat(request);
-                cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL)); // The client has not read the previous part yet.
+                // The client has not read the previous part yet.
+                cx.set_alarm(cx.now.plus(log_tail::POLL_INTERVAL));
             }
             other => self.pending = other,
         }

@@ -1,4 +1,5 @@
-//! Receives a snapshot upload, and submits its records to the log one slice at a time. See `archive::restore`.
+//! Receives a snapshot upload, and submits its records to the log one slice at a time. See
+//! `archive::restore`.
 
 use quorate_door::{Cx, Outcome, StopReason};
 use quorate_realms::catalog::fields::FieldWriter;
@@ -17,13 +18,15 @@ use crate::reply::Reply;
 const PROGRESS_BYTES_MIN: usize = 64 << 10;
 
 impl Session {
-    /// Advances the upload as far as possible without new input. Input that arrives later goes to `feed_archive`.
+    /// Advances the upload as far as possible without new input. Input that arrives later goes to
+    /// `feed_archive`.
     pub(super) fn continue_upload(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
         self.pending = Pending::Restoring(restore);
         self.feed_archive(cx, &mut &[][..]);
     }
 
-    /// Consumes bytes of an archive. Returns `None` when the upload is over and other requests may follow.
+    /// Consumes bytes of an archive. Returns `None` when the upload is over and other requests may
+    /// follow.
     pub(super) fn feed_archive(&mut self, cx: &mut Cx<'_>, rest: &mut &[u8]) -> Option<StopReason> {
         let mut restore = match std::mem::take(&mut self.pending) {
             Pending::Restoring(restore) => restore,
@@ -51,9 +54,9 @@ impl Session {
                 self.pending = Pending::Restoring(restore);
                 return Some(StopReason::NeedBytes(rest.len() + 1));
             }
-            Ok(RestoreStep::Stage(ops)) => {
-                submit_command(STAGE_RESTORE, &|out| encode_stage_restore(out, id, slice_index, &ops))
-            }
+            Ok(RestoreStep::Stage(ops)) => submit_command(STAGE_RESTORE, &|out| {
+                encode_stage_restore(out, id, slice_index, &ops)
+            }),
             // Do not replace the catalog with an empty archive.
             Ok(RestoreStep::Replace) if slice_index == 0 => {
                 self.should_close = restore.wants_close;
@@ -63,7 +66,9 @@ impl Session {
             Ok(RestoreStep::Replace) => {
                 restore.is_replacing = true;
                 let last_index = restore.reader.importer.last_index;
-                submit_command(RESTORE, &|out| [id, last_index].iter().for_each(|number| out.put_number(*number)))
+                submit_command(RESTORE, &|out| {
+                    [id, last_index].iter().for_each(|number| out.put_number(*number))
+                })
             }
             Err(error) => {
                 self.should_close = true; // The rest of the body will not be read.
@@ -88,8 +93,8 @@ impl Session {
         self.reject(cx, &error);
     }
 
-    /// Aborts the upload if it has delivered fewer than `PROGRESS_BYTES_MIN` bytes since the last check. A slow upload would
-    /// delay other restores.
+    /// Aborts the upload if it has delivered fewer than `PROGRESS_BYTES_MIN` bytes since the last
+    /// check. A slow upload would delay other restores.
     pub(super) fn check_upload_progress(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
         if restore
             .last_checked_bytes
@@ -103,7 +108,8 @@ impl Session {
         self.pending = Pending::Restoring(restore);
     }
 
-    /// Handles the outcome of an upload's command, which either stored a slice of records or replaced the catalog.
+    /// Handles the outcome of an upload's command, which either stored a slice of records or
+    /// replaced the catalog.
     pub(super) fn on_staged(
         &mut self,
         edge: &mut EdgeState,
@@ -114,7 +120,12 @@ impl Session {
         let error: String = match outcome.reply().map(|reply| (reply.status, reply.flags)) {
             Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
                 if restore.is_replacing {
-                    return self.respond(cx, &restore.request, &Reply::default(), &mut edge.compressor);
+                    return self.respond(
+                        cx,
+                        &restore.request,
+                        &Reply::default(),
+                        &mut edge.compressor,
+                    );
                 }
                 return self.continue_upload(cx, restore);
             }

@@ -8,14 +8,19 @@ use quorate_wire::etcd;
 
 use crate::codec::records::{Header, member_id};
 
-/// Describes all members. `scheme` is the scheme of their peer URLs. `announcements` is the core realm's reply with each member's
-/// name and client URLs. A member that has never started has no name and no client URLs.
-pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -> Vec<etcd::Member> {
+/// Describes all members. `scheme` is the scheme of their peer URLs. `announcements` is the core
+/// realm's reply with each member's name and client URLs. A member that has never started has no
+/// name and no client URLs.
+pub fn members(
+    cluster_view: &ClusterView,
+    scheme: &str,
+    announcements: &[u8],
+) -> Vec<etcd::Member> {
     let cluster_id = Header::new(cluster_view).cluster;
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let describe = |member: &Member| {
-        let announcement =
-            Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
+        let announcement = Announcement::decode_all(announcements)
+            .find(|announcement| announcement.node == member.node);
         let name = announcement.as_ref().map(|announcement| match announcement.name() {
             Some(name) => to_text(name),
             None => format!("node-{}", member.node),
@@ -31,7 +36,8 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
     cluster_view.members.iter().map(describe).collect()
 }
 
-/// Encodes the `members` bucket of an etcd snapshot file. Restoring the snapshot discards this bucket.
+/// Encodes the `members` bucket of an etcd snapshot file. Restoring the snapshot discards this
+/// bucket.
 pub fn members_bucket(cluster_view: &ClusterView) -> Vec<Pair> {
     let cluster_id = Header::new(cluster_view).cluster;
     let to_record = |member: &Member| records::Member {
@@ -48,6 +54,7 @@ pub fn members_bucket(cluster_view: &ClusterView) -> Vec<Pair> {
 pub fn conf_state(cluster_view: &ClusterView) -> Vec<u8> {
     let cluster_id = Header::new(cluster_view).cluster;
     let voters = cluster_view.members.iter().filter(|member| member.is_voter);
-    let voter_ids: Vec<String> = voters.map(|member| member_id(cluster_id, member.node.0).to_string()).collect();
+    let voter_ids: Vec<String> =
+        voters.map(|member| member_id(cluster_id, member.node.0).to_string()).collect();
     format!("{{\"voters\":[{}],\"auto_leave\":false}}", voter_ids.join(",")).into_bytes()
 }

@@ -6,7 +6,8 @@ use quorate_realms::reply::Status;
 use quorate_wire::hpack;
 use quorate_wire::schema::{HasSchema, InvalidMessage, decode_untrusted};
 
-/// The HPACK-encoded headers of a gRPC response: `:status 200` and `content-type: application/grpc`.
+/// The HPACK-encoded headers of a gRPC response: `:status 200` and
+/// `content-type: application/grpc`.
 pub const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 /// The HPACK-encoded trailer `grpc-status: 0`.
 pub const OK_TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
@@ -33,7 +34,8 @@ pub mod code {
     pub const UNAUTHENTICATED: u8 = 16;
 }
 
-/// The gRPC status of a failed call. The text must equal etcd's, because clients recognise an error by its text.
+/// The gRPC status of a failed call. The text must equal etcd's, because clients recognise an error
+/// by its text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub code: u8,
@@ -108,19 +110,21 @@ rejections! {
     TIMED_OUT UNAVAILABLE "request timed out"
 }
 
-/// The error for a request to the JSON gateway that comes with a client certificate. A certificate cannot authenticate a gateway
-/// request.
+/// The error for a request to the JSON gateway that comes with a client certificate. A certificate
+/// cannot authenticate a gateway request.
 pub const COMMON_NAME_IGNORED: Rejection = Rejection {
     code: code::INVALID_ARGUMENT,
     text: Cow::Borrowed(
-        "CommonName of client sending a request against gateway will be ignored and not used as expected",
+        "CommonName of client sending a request against gateway will be ignored and not used as \
+         expected",
     ),
 };
 
 impl From<Status> for Rejection {
     fn from(status: Status) -> Rejection {
         match status {
-            Status::KeyLength => EMPTY_KEY, // The door has rejected overlong keys earlier, so this key is empty.
+            // The door has rejected overlong keys earlier, so this key is empty.
+            Status::KeyLength => EMPTY_KEY,
             Status::KeyNotFound => KEY_NOT_FOUND,
             Status::ValueProvided => VALUE_PROVIDED,
             Status::LeaseProvided => LEASE_PROVIDED,
@@ -150,7 +154,9 @@ impl From<Status> for Rejection {
             Status::NoRootUser => NO_ROOT_USER,
             Status::NoRootRole => NO_ROOT_ROLE,
             Status::Corrupt => CORRUPT,
-            Status::TooManyRecords => rpc_error(code::FAILED_PRECONDITION, Status::TooManyRecords.to_string()),
+            Status::TooManyRecords => {
+                rpc_error(code::FAILED_PRECONDITION, Status::TooManyRecords.to_string())
+            }
             Status::TooManyCopies => TOO_MANY_REQUESTS,
             Status::Lost => rpc_error(code::DATA_LOSS, status.to_string()),
             Status::Downgrading => DOWNGRADING,
@@ -189,12 +195,14 @@ impl Rejection {
         }
     }
 
-    /// Encodes the trailers of a failed call. Unless `headers_sent` is true, the result begins with the response headers.
+    /// Encodes the trailers of a failed call. Unless `headers_sent` is true, the result begins with
+    /// the response headers.
     pub fn trailers(&self, headers_sent: bool) -> Vec<u8> {
         self.append_status_to(if headers_sent { Vec::new() } else { RESPONSE_HEADERS.to_vec() })
     }
 
-    /// Encodes the header block that rejects a request with invalid headers. `status` is the HTTP status.
+    /// Encodes the header block that rejects a request with invalid headers. `status` is the HTTP
+    /// status.
     pub fn headers(&self, status: u16) -> Vec<u8> {
         let mut block = Vec::new();
         hpack::put_header(&mut block, (8, b":status"), status.to_string().as_bytes());
@@ -234,7 +242,8 @@ pub enum ParseResult<'a> {
 }
 
 pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
-    let Some((&[compression_flag, a, b, c, d], rest)) = input.split_first_chunk::<PREFIX_BYTES>() else {
+    let Some((&[compression_flag, a, b, c, d], rest)) = input.split_first_chunk::<PREFIX_BYTES>()
+    else {
         return ParseResult::Incomplete(PREFIX_BYTES);
     };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -247,26 +256,39 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
     }
 }
 
-/// Decompresses a message, and fails if the result exceeds `size_max` bytes. `is_gzip` is true if the request headers declared
-/// gzip.
-pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], size_max: usize) -> RpcResult<Vec<u8>> {
+/// Decompresses a message, and fails if the result exceeds `size_max` bytes. `is_gzip` is true if
+/// the request headers declared gzip.
+pub fn decompress(
+    compression_flag: u8,
+    is_gzip: bool,
+    message: &[u8],
+    size_max: usize,
+) -> RpcResult<Vec<u8>> {
     use std::io::Read;
     if compression_flag != 1 {
-        return Err(rpc_error(code::INTERNAL, format!("grpc: received unexpected payload format {compression_flag}")));
+        return Err(rpc_error(
+            code::INTERNAL,
+            format!("grpc: received unexpected payload format {compression_flag}"),
+        ));
     }
     if !is_gzip {
         let text = "grpc: compressed flag set with identity or empty encoding";
         return Err(rpc_error(code::INTERNAL, text));
     }
     let mut out = Vec::new();
-    let result = flate2::read::GzDecoder::new(message).take(size_max as u64 + 1).read_to_end(&mut out);
+    let result =
+        flate2::read::GzDecoder::new(message).take(size_max as u64 + 1).read_to_end(&mut out);
     match result {
         Ok(length) if length <= size_max => Ok(out),
         Ok(_) => {
-            let text = format!("grpc: received message after decompression larger than max {size_max}");
+            let text =
+                format!("grpc: received message after decompression larger than max {size_max}");
             Err(rpc_error(code::RESOURCE_EXHAUSTED, text))
         }
-        Err(error) => Err(rpc_error(code::INTERNAL, format!("grpc: failed to decompress the message: {error}"))),
+        Err(error) => Err(rpc_error(
+            code::INTERNAL,
+            format!("grpc: failed to decompress the message: {error}"),
+        )),
     }
 }
 
@@ -280,12 +302,16 @@ pub fn unmarshal_error(is_stream: bool, error: InvalidMessage) -> Rejection {
     if error == InvalidMessage::TooManyFields {
         return TOO_LARGE;
     }
-    let context = if is_stream { "failed to unmarshal the received message" } else { "error unmarshalling request" };
+    let context = if is_stream {
+        "failed to unmarshal the received message"
+    } else {
+        "error unmarshalling request"
+    };
     rpc_error(code::INTERNAL, format!("grpc: {context}: {error}"))
 }
 
-/// The error for a stream that ends with a missing or truncated message. `received_bytes` is the size of the part that has
-/// arrived, and `is_stream` is true for a streaming method.
+/// The error for a stream that ends with a missing or truncated message. `received_bytes` is the
+/// size of the part that has arrived, and `is_stream` is true for a streaming method.
 pub fn eof_error(is_stream: bool, received_bytes: usize) -> Rejection {
     let text = if received_bytes < PREFIX_BYTES && !is_stream { "EOF" } else { "unexpected EOF" };
     rpc_error(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)

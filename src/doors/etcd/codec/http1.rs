@@ -4,7 +4,8 @@ use quorate_wire::chunks;
 use quorate_wire::http1::{self, EMPTY_HEADERS, Headers, Request, RequestReader};
 use quorate_wire::websocket::{self, MessageReader, close_code};
 
-/// The maximum size of a request body in bytes. It fits the largest gRPC message in base64, plus the JSON around it.
+/// The maximum size of a request body in bytes. It fits the largest gRPC message in base64, plus
+/// the JSON around it.
 pub const BODY_MAX: usize = 4 << 20;
 /// The maximum size of a buffered request, including its head and the framing of its chunks.
 const REQUEST_MAX: usize = BODY_MAX + (256 << 10);
@@ -14,10 +15,12 @@ const REQUEST_MAX: usize = BODY_MAX + (256 << 10);
 pub struct Http1 {
     /// Whether to close the connection after the response.
     should_close: bool,
-    /// Whether the client uses HTTP/1.0, which has no chunked encoding and closes connections by default.
+    /// Whether the client uses HTTP/1.0, which has no chunked encoding and closes connections by
+    /// default.
     is_http10: bool,
     reader: RequestReader,
-    /// The message reader after an upgrade to WebSocket. An upgraded connection carries the messages of one call.
+    /// The message reader after an upgrade to WebSocket. An upgraded connection carries the
+    /// messages of one call.
     pub websocket: Option<MessageReader>,
     /// Whether the current response is chunked.
     is_chunked: bool,
@@ -53,7 +56,8 @@ pub enum ParseResult {
     /// The request is incomplete and needs at least this many bytes of input.
     Incomplete(usize),
     Complete(HttpRequest),
-    /// The request is invalid and the connection must close. The fields are the HTTP status and the error text.
+    /// The request is invalid and the connection must close. The fields are the HTTP status and the
+    /// error text.
     Invalid(u16, &'static str),
 }
 
@@ -69,14 +73,22 @@ impl Http1 {
         let Request { method, target, headers, body, should_close, is_http10 } =
             match self.reader.take(input, &mut headers, BODY_MAX, out) {
                 http1::ParseResult::Complete(request) => request,
-                http1::ParseResult::Incomplete(bytes @ ..=REQUEST_MAX) => return ParseResult::Incomplete(bytes),
-                http1::ParseResult::Incomplete(_) => return ParseResult::Invalid(413, "the request is too large"),
-                http1::ParseResult::Invalid(status, message) => return ParseResult::Invalid(status, message),
+                http1::ParseResult::Incomplete(bytes @ ..=REQUEST_MAX) => {
+                    return ParseResult::Incomplete(bytes);
+                }
+                http1::ParseResult::Incomplete(_) => {
+                    return ParseResult::Invalid(413, "the request is too large");
+                }
+                http1::ParseResult::Invalid(status, message) => {
+                    return ParseResult::Invalid(status, message);
+                }
             };
         self.is_chunked = false;
         self.should_close = should_close;
         self.is_http10 = is_http10;
-        let header_text = |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
+        let header_text = |name| {
+            headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned())
+        };
         let mut request = HttpRequest {
             verb: method.into(),
             target: target.into(),
@@ -87,7 +99,10 @@ impl Http1 {
         };
         if headers.has_token("upgrade", "websocket") && target.starts_with("/v3/") {
             let Some(token) = accept_websocket(headers, out) else {
-                return ParseResult::Invalid(400, "a WebSocket handshake needs a key and version 13");
+                return ParseResult::Invalid(
+                    400,
+                    "a WebSocket handshake needs a key and version 13",
+                );
             };
             self.websocket = Some(MessageReader::default());
             request.verb = "POST".into();
@@ -97,17 +112,27 @@ impl Http1 {
     }
 
     /// Writes a response head.
-    pub fn begin_response(&mut self, out: &mut Vec<u8>, head: ResponseHead<'_>, headers: &[ExtraHeader]) {
+    pub fn begin_response(
+        &mut self,
+        out: &mut Vec<u8>,
+        head: ResponseHead<'_>,
+        headers: &[ExtraHeader],
+    ) {
         let ResponseHead { status, content_type, length } = head;
         if self.websocket.is_some() {
             return;
         }
         self.is_chunked = length.is_none() && !self.is_http10;
         self.should_close |= length.is_none() && self.is_http10;
-        let head = format!("HTTP/1.1 {status} {}\r\nContent-Type: {content_type}\r\n", reason_phrase(status));
+        let head = format!(
+            "HTTP/1.1 {status} {}\r\nContent-Type: {content_type}\r\n",
+            reason_phrase(status)
+        );
         out.extend_from_slice(head.as_bytes());
         match length {
-            Some(length) => out.extend_from_slice(format!("Content-Length: {length}\r\n").as_bytes()),
+            Some(length) => {
+                out.extend_from_slice(format!("Content-Length: {length}\r\n").as_bytes())
+            }
             None if self.is_chunked => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
             None => {}
         }
@@ -116,14 +141,21 @@ impl Http1 {
             (false, true) => out.extend_from_slice(b"Connection: keep-alive\r\n"),
             (false, false) => {}
         }
-        headers.iter().for_each(|(name, value)| out.extend_from_slice(format!("{name}: {value}\r\n").as_bytes()));
+        headers.iter().for_each(|(name, value)| {
+            out.extend_from_slice(format!("{name}: {value}\r\n").as_bytes())
+        });
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Responds to an invalid request. The connection must close, because the start of the next request is unknown.
+    /// Responds to an invalid request. The connection must close, because the start of the next
+    /// request is unknown.
     pub fn reject(&mut self, out: &mut Vec<u8>, status: u16, content_type: &str, text: &str) {
         self.should_close = true;
-        self.begin_response(out, ResponseHead { status, content_type, length: Some(text.len()) }, &[]);
+        self.begin_response(
+            out,
+            ResponseHead { status, content_type, length: Some(text.len()) },
+            &[],
+        );
         self.write_body(out, text.as_bytes());
     }
 
@@ -158,8 +190,9 @@ pub fn cors_headers(origin: String) -> Vec<ExtraHeader> {
     ]
 }
 
-/// Appends the response to a WebSocket handshake to `out`, or returns `None` if the handshake is invalid. The inner option holds
-/// the auth token from `Sec-WebSocket-Protocol`, the only header in which a browser can send a token.
+/// Appends the response to a WebSocket handshake to `out`, or returns `None` if the handshake is
+/// invalid. The inner option holds the auth token from `Sec-WebSocket-Protocol`, the only header in
+/// which a browser can send a token.
 fn accept_websocket(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
     let key = headers.get("sec-websocket-key");
     if key.is_empty()

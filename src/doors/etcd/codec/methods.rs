@@ -62,7 +62,10 @@ impl Method {
 
     /// Whether the method streams responses to a single request.
     pub fn is_server_stream(self) -> bool {
-        matches!(self, Method::Observe | Method::RangeStream | Method::Snapshot | Method::HealthWatch)
+        matches!(
+            self,
+            Method::Observe | Method::RangeStream | Method::Snapshot | Method::HealthWatch
+        )
     }
 
     /// Whether the method is exempt from the server's request timeout.
@@ -78,7 +81,8 @@ impl Method {
             || matches!(self, Method::Health | Method::HealthWatch | Method::HealthList)
     }
 
-    /// Whether the method sets a user's password. Such a method requires the root role and may have to hash the password.
+    /// Whether the method sets a user's password. Such a method requires the root role and may have
+    /// to hash the password.
     pub fn sets_password(self) -> bool {
         matches!(self, Method::UserAdd | Method::UserChangePassword)
     }
@@ -138,7 +142,8 @@ impl HeaderSink for RequestHeaders {
             b":method" => self.verb = (value != b"POST").then(|| value.to_vec()),
             b"content-type" => {
                 let suffix = value.strip_prefix(b"application/grpc");
-                self.is_grpc = suffix.is_some_and(|suffix| matches!(suffix.first(), None | Some(b'+' | b';')));
+                self.is_grpc =
+                    suffix.is_some_and(|suffix| matches!(suffix.first(), None | Some(b'+' | b';')));
                 if !self.is_grpc {
                     self.reject(415, content_type_error(value));
                 }
@@ -154,8 +159,10 @@ impl HeaderSink for RequestHeaders {
                 b"gzip" => self.is_gzip = true,
                 b"identity" | b"" => {}
                 _ => {
-                    let text =
-                        format!("grpc: Decompressor is not installed for grpc-encoding {}", quote_for_error(value));
+                    let text = format!(
+                        "grpc: Decompressor is not installed for grpc-encoding {}",
+                        quote_for_error(value)
+                    );
                     self.reject(200, rpc_error(code::UNIMPLEMENTED, text));
                 }
             },
@@ -164,7 +171,9 @@ impl HeaderSink for RequestHeaders {
                 self.token = Some(strip_bearer(value).to_vec()).filter(|token| !token.is_empty());
             }
             b"origin" => self.origin = Some(value.to_vec()),
-            b"client-api-version" if std::str::from_utf8(value).is_err() => self.reject(200, BAD_VERSION),
+            b"client-api-version" if std::str::from_utf8(value).is_err() => {
+                self.reject(200, BAD_VERSION)
+            }
             _ => {}
         }
     }
@@ -176,7 +185,10 @@ fn strip_bearer(value: &[u8]) -> &[u8] {
 }
 
 fn content_type_error(value: &[u8]) -> Rejection {
-    rpc_error(code::INVALID_ARGUMENT, format!("invalid gRPC request content-type {}", quote_for_error(value)))
+    rpc_error(
+        code::INVALID_ARGUMENT,
+        format!("invalid gRPC request content-type {}", quote_for_error(value)),
+    )
 }
 
 impl RequestHeaders {
@@ -186,7 +198,8 @@ impl RequestHeaders {
         RequestHeaders { method: Some(method), is_grpc: true, token, ..RequestHeaders::default() }
     }
 
-    /// Converts the headers to a plain HTTP request if neither the content type nor the path belongs to gRPC.
+    /// Converts the headers to a plain HTTP request if neither the content type nor the path
+    /// belongs to gRPC.
     pub fn as_http(&mut self) -> Option<HttpRequest> {
         if self.is_grpc || self.method.is_some() {
             return None;
@@ -205,7 +218,8 @@ impl RequestHeaders {
         self.error.get_or_insert_with(|| Box::new(HeaderError { http_status, rejection }));
     }
 
-    /// Returns an error if the headers are invalid, name an unknown method or set a timeout of zero.
+    /// Returns an error if the headers are invalid, name an unknown method or set a timeout of
+    /// zero.
     pub fn take_error(&mut self) -> Option<HeaderError> {
         if let Some(error) = self.error.take() {
             return Some(*error);
@@ -213,7 +227,10 @@ impl RequestHeaders {
         let (http_status, rejection) = if !self.is_grpc {
             (415, content_type_error(b""))
         } else if let Some(verb) = &self.verb {
-            let text = format!("Received a HEADERS frame with :method {} which should be POST", quote_for_error(verb));
+            let text = format!(
+                "Received a HEADERS frame with :method {} which should be POST",
+                quote_for_error(verb)
+            );
             (405, rpc_error(code::INTERNAL, text))
         } else if self.method.is_none() {
             (200, self.unknown_method_error())
@@ -243,7 +260,8 @@ impl RequestHeaders {
 /// Parses a `grpc-timeout`: up to eight digits and a unit.
 fn parse_timeout(text: &[u8]) -> Option<Nanos> {
     let (unit, digits) = text.split_last()?;
-    let digits = Some(digits).filter(|digits| digits.len() <= 8 && digits.iter().all(u8::is_ascii_digit))?;
+    let digits =
+        Some(digits).filter(|digits| digits.len() <= 8 && digits.iter().all(u8::is_ascii_digit))?;
     let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
     let unit_ns = match unit {
         b'H' => 3_600_000_000_000,
@@ -272,9 +290,15 @@ mod tests {
         ] {
             request.on_header(name.as_bytes(), value.as_bytes());
         }
-        assert_eq!((request.method, request.is_grpc, request.requires_leader), (Some(Method::Put), true, true));
+        assert_eq!(
+            (request.method, request.is_grpc, request.requires_leader),
+            (Some(Method::Put), true, true)
+        );
         assert_eq!(request.timeout, Some(Nanos::from_millis(4999)));
-        assert_eq!((parse_timeout(b"12"), parse_timeout(b""), parse_timeout(b"x1S")), (None, None, None));
+        assert_eq!(
+            (parse_timeout(b"12"), parse_timeout(b""), parse_timeout(b"x1S")),
+            (None, None, None)
+        );
         assert_eq!(request.take_error(), None);
     }
 
@@ -289,18 +313,43 @@ mod tests {
             (http_status, rejection.code, rejection.text.into_owned())
         };
         for (name, value, http_status, code, text) in [
-            (":path", "/etcdserverpb.KV/Putt", 200, 12, "unknown method Putt for service etcdserverpb.KV"),
+            (
+                ":path",
+                "/etcdserverpb.KV/Putt",
+                200,
+                12,
+                "unknown method Putt for service etcdserverpb.KV",
+            ),
             (":path", "/a.B/C", 200, 12, "unknown service a.B"),
             (":path", "/nothing", 200, 12, "malformed method name: \"/nothing\""),
-            (":method", "GET", 405, 13, "Received a HEADERS frame with :method \"GET\" which should be POST"),
-            ("content-type", "application/grpcx", 415, 3, "invalid gRPC request content-type \"application/grpcx\""),
+            (
+                ":method",
+                "GET",
+                405,
+                13,
+                "Received a HEADERS frame with :method \"GET\" which should be POST",
+            ),
+            (
+                "content-type",
+                "application/grpcx",
+                415,
+                3,
+                "invalid gRPC request content-type \"application/grpcx\"",
+            ),
             ("grpc-timeout", "0S", 200, 4, "context deadline exceeded"),
             ("grpc-timeout", "xx", 400, 13, "malformed grpc-timeout: \"xx\""),
-            ("grpc-encoding", "deflate", 200, 12, "grpc: Decompressor is not installed for grpc-encoding \"deflate\""),
+            (
+                "grpc-encoding",
+                "deflate",
+                200,
+                12,
+                "grpc: Decompressor is not installed for grpc-encoding \"deflate\"",
+            ),
         ] {
             assert_eq!(error_for(name, value), (http_status, code, text.into()));
         }
-        let mut untyped_request = RequestHeaders { method: Some(Method::Put), ..RequestHeaders::default() };
+        let mut untyped_request =
+            RequestHeaders { method: Some(Method::Put), ..RequestHeaders::default() };
         assert_eq!(untyped_request.take_error().unwrap().http_status, 415);
     }
 }

@@ -1,6 +1,7 @@
 //! Parses `RangeRequest` and encodes `RangeResponse`.
 //!
-//! The realm returns records only in key order, so this module sorts them if the client asks for another order.
+//! The realm returns records only in key order, so this module sorts them if the client asks for
+//! another order.
 
 use quorate_door::Consistency;
 use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
@@ -13,7 +14,11 @@ use crate::codec::records::put_record;
 
 /// Fails if `reader` stopped at a malformed field.
 pub fn check_parsed(reader: &Fields<'_>) -> RpcResult {
-    if reader.is_valid() { Ok(()) } else { Err(grpc::unmarshal_error(false, InvalidMessage::WireFormat)) }
+    if reader.is_valid() {
+        Ok(())
+    } else {
+        Err(grpc::unmarshal_error(false, InvalidMessage::WireFormat))
+    }
 }
 
 /// Rejects an empty or overlong key.
@@ -33,7 +38,8 @@ pub struct RangeOptions {
     sort_order: SortOrder,
     sort_target: SortTarget,
     serializable: bool,
-    /// Whether the response will be compared with that of the source cluster during a live move. Clients do not send this field.
+    /// Whether the response will be compared with that of the source cluster during a live move.
+    /// Clients do not send this field.
     pub is_sampled: bool,
     keys_only: bool,
     pub count_only: bool,
@@ -90,10 +96,16 @@ impl RangeOptions {
     /// Fails if `RangeStream` does not support these options.
     pub fn check_streamable(&self) -> RpcResult {
         if self.is_descending() || self.sort_order == SortOrder::Ascend && !self.is_key_order() {
-            return Err(rpc_error(code::UNIMPLEMENTED, "RangeStream does not support custom sort orders"));
+            return Err(rpc_error(
+                code::UNIMPLEMENTED,
+                "RangeStream does not support custom sort orders",
+            ));
         }
         if self.has_filters() {
-            return Err(rpc_error(code::UNIMPLEMENTED, "RangeStream does not support revision filters"));
+            return Err(rpc_error(
+                code::UNIMPLEMENTED,
+                "RangeStream does not support revision filters",
+            ));
         }
         Ok(())
     }
@@ -105,10 +117,11 @@ impl RangeOptions {
 
     /// Converts the options into the parameters of the first query to the realm.
     pub fn range_params(&self) -> RangeParams {
-        // The realm can apply the limit if the client wants key order. It can also do so if the request has no sort order and no
-        // filters, because etcd then applies the limit before it sorts. Ask for one record beyond the limit, to learn whether the
-        // range has more records.
-        let can_limit = self.is_key_order() || self.sort_order == SortOrder::None && !self.has_filters();
+        // The realm can apply the limit if the client wants key order. It can also do so if the
+        // request has no sort order and no filters, because etcd then applies the limit before it
+        // sorts. Ask for one record beyond the limit, to learn whether the range has more records.
+        let can_limit =
+            self.is_key_order() || self.sort_order == SortOrder::None && !self.has_filters();
         let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
         let flags = [
             (flag::COUNT_ONLY, self.count_only),
@@ -128,18 +141,32 @@ impl RangeOptions {
         }
     }
 
-    /// Converts the request into a transaction step, which the realm reads in one piece. Unlike `range_params`, this function
-    /// keeps a negative revision, because only 0 means the newest revision in a transaction.
+    /// Converts the request into a transaction step, which the realm reads in one piece. Unlike
+    /// `range_params`, this function keeps a negative revision, because only 0 means the newest
+    /// revision in a transaction.
     pub fn to_txn_step(self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
-        let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.range_params();
+        let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } =
+            self.range_params();
         let key = key.to_vec();
         let end = end.to_vec();
         let sort = ops::Sort::Key;
-        ops::Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
+        ops::Range {
+            key,
+            end,
+            revision,
+            limit,
+            flags,
+            sort,
+            min_mod,
+            max_mod,
+            min_create,
+            max_create,
+        }
     }
 
-    /// Whether the response is sorted by key, in which case the realm returns the records in their final order.
+    /// Whether the response is sorted by key, in which case the realm returns the records in their
+    /// final order.
     pub fn is_key_order(&self) -> bool {
         self.sort_target == SortTarget::Key
     }
@@ -171,7 +198,8 @@ impl RangeOptions {
 
     pub fn put_kv(&self, out: &mut Vec<u8>, record: &Record<'_>) {
         let value = if self.keys_only { &[] } else { record.value };
-        let lease = if !self.keys_only || self.sort_target == SortTarget::Value { record.lease } else { 0 };
+        let lease =
+            if !self.keys_only || self.sort_target == SortTarget::Value { record.lease } else { 0 };
         put_record(out, RangeResponse::KVS, &Record { value, lease, ..*record });
     }
 
@@ -179,7 +207,8 @@ impl RangeOptions {
         self.sort_order == SortOrder::Descend
     }
 
-    /// Returns the value by which `record` is sorted. Numeric fields use the first element, and keys and values use the second.
+    /// Returns the value by which `record` is sorted. Numeric fields use the first element, and
+    /// keys and values use the second.
     pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, &'a [u8]) {
         match self.sort_target {
             SortTarget::Version => (record.version, &[]),

@@ -3,7 +3,9 @@
 use quorate_door::ClusterView;
 use quorate_realms::kv::ops::Record;
 use quorate_wire::etcd::{EmptyResponse, Event, EventType, KeyValue, ResponseHeader};
-use quorate_wire::protobuf::{bytes_len, number_len, put_bytes, put_message, put_number, put_prefix};
+use quorate_wire::protobuf::{
+    bytes_len, number_len, put_bytes, put_message, put_number, put_prefix,
+};
 
 /// The fields of a `ResponseHeader` that identify the responding member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,13 +17,24 @@ pub struct Header {
 
 impl Header {
     pub fn new(cluster_view: &ClusterView) -> Header {
-        let cluster = (cluster_view.cluster.0 as u64).max(1); // etcd clients must never see the id 0.
-        Header { cluster, member: member_id(cluster, cluster_view.node_id.0), term: cluster_view.epoch.0 }
+        // etcd clients must never see the id 0.
+        let cluster = (cluster_view.cluster.0 as u64).max(1);
+        Header {
+            cluster,
+            member: member_id(cluster, cluster_view.node_id.0),
+            term: cluster_view.epoch.0,
+        }
     }
 
-    /// Builds the `header` field of a response that prost encodes. `revision` is the store's revision.
+    /// Builds the `header` field of a response that prost encodes. `revision` is the store's
+    /// revision.
     pub fn to_message(self, revision: u64) -> Option<ResponseHeader> {
-        Some(ResponseHeader { cluster_id: self.cluster, member_id: self.member, revision, raft_term: self.term })
+        Some(ResponseHeader {
+            cluster_id: self.cluster,
+            member_id: self.member,
+            revision,
+            raft_term: self.term,
+        })
     }
 
     /// Appends the header. `revision` is the store's revision at the time of the reply.
@@ -35,12 +48,16 @@ impl Header {
     }
 }
 
-/// Appends the header of the response to one operation of a transaction. Such a header holds only the revision.
+/// Appends the header of the response to one operation of a transaction. Such a header holds only
+/// the revision.
 pub fn put_revision(out: &mut Vec<u8>, revision: u64) {
-    put_message(out, EmptyResponse::HEADER, |out| put_number(out, ResponseHeader::REVISION, revision));
+    put_message(out, EmptyResponse::HEADER, |out| {
+        put_number(out, ResponseHeader::REVISION, revision)
+    });
 }
 
-/// The member id that etcd clients see. It is never 0 and is stable for the lifetime of the cluster.
+/// The member id that etcd clients see. It is never 0 and is stable for the lifetime of the
+/// cluster.
 pub fn member_id(cluster: u64, node: u8) -> u64 {
     let hash = (cluster ^ u64::from(node)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (hash ^ hash >> 32).max(1)
@@ -49,8 +66,10 @@ pub fn member_id(cluster: u64, node: u8) -> u64 {
 /// Appends an `mvccpb.KeyValue` as field `field`.
 pub fn put_record(out: &mut Vec<u8>, field: u64, record: &Record<'_>) {
     let Record { key, value, mod_revision, create_revision, version, lease, .. } = *record;
-    let number_fields_len =
-        number_len(create_revision) + number_len(mod_revision) + number_len(version) + number_len(lease);
+    let number_fields_len = number_len(create_revision)
+        + number_len(mod_revision)
+        + number_len(version)
+        + number_len(lease);
     put_prefix(out, field, bytes_len(key) + bytes_len(value) + number_fields_len);
     put_bytes(out, KeyValue::KEY, key);
     put_number(out, KeyValue::CREATE_REVISION, create_revision);
@@ -60,7 +79,8 @@ pub fn put_record(out: &mut Vec<u8>, field: u64, record: &Record<'_>) {
     put_number(out, KeyValue::LEASE, lease);
 }
 
-/// Appends the fields of an `mvccpb.Event`. Returns the number of bytes that precede `prev_kv`, which is the last field.
+/// Appends the fields of an `mvccpb.Event`. Returns the number of bytes that precede `prev_kv`,
+/// which is the last field.
 pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, prev_kv: Option<&Record<'_>>) -> usize {
     let start = out.len();
     if event.is_deletion() {
@@ -85,8 +105,15 @@ mod tests {
     #[test]
     fn a_record_has_the_same_bytes_as_with_prost() {
         for (value, lease) in [(&b""[..], 0), (b"v", 1), (&[7; 200], u64::MAX)] {
-            let record =
-                Record { key: b"key", value, mod_revision: 300, create_revision: 1, version: 128, lease, flags: 0 };
+            let record = Record {
+                key: b"key",
+                value,
+                mod_revision: 300,
+                create_revision: 1,
+                version: 128,
+                lease,
+                flags: 0,
+            };
             let mut out = Vec::new();
             put_record(&mut out, Event::KV, &record);
             let kv = KeyValue {
@@ -103,7 +130,8 @@ mod tests {
 
     #[test]
     fn member_ids_are_unique() {
-        let ids: std::collections::BTreeSet<u64> = (1..=255).map(|node| member_id(77, node)).collect();
+        let ids: std::collections::BTreeSet<u64> =
+            (1..=255).map(|node| member_id(77, node)).collect();
         assert_eq!(ids.len(), 255);
     }
 }

@@ -4,8 +4,8 @@ use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
 use crate::codec::v2_response::{V2Error, code};
 
-/// The maximum number of components in a key's path. It bounds the size of a write, because a write creates all missing ancestors
-/// of the key and stores each with its full path.
+/// The maximum number of components in a key's path. It bounds the size of a write, because a write
+/// creates all missing ancestors of the key and stores each with its full path.
 const DEPTH_MAX: usize = 64;
 
 /// A parsed key request.
@@ -30,16 +30,21 @@ pub enum KeyRequest {
 }
 
 impl KeyRequest {
-    /// Returns the query for the v2 realm, or `None` for a write. For `live_index`, see `Query::live_index`.
+    /// Returns the query for the v2 realm, or `None` for a write. For `live_index`, see
+    /// `Query::live_index`.
     pub fn query(&self, live_index: u64) -> Option<Query<'_>> {
         Some(match self {
             KeyRequest::Write { .. } => return None,
             KeyRequest::Get { path, flags, .. } => {
                 Query { kind: QueryKind::Node, flags: *flags, path, wait_index: 0, live_index: 0 }
             }
-            KeyRequest::Wait { path, flags, wait_index, .. } => {
-                Query { kind: QueryKind::Event, flags: *flags, path, wait_index: *wait_index, live_index }
-            }
+            KeyRequest::Wait { path, flags, wait_index, .. } => Query {
+                kind: QueryKind::Event,
+                flags: *flags,
+                path,
+                wait_index: *wait_index,
+                live_index,
+            },
         })
     }
 }
@@ -57,7 +62,10 @@ fn percent_decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, V2Error> {
                 let (Some(high), Some(low)) = (hex_digit_at(0), hex_digit_at(1)) else {
                     let escape = String::from_utf8_lossy(&text[text.len() - tail.len() - 1..]);
                     let escape: String = escape.chars().take(3).collect();
-                    return Err(V2Error::new(code::INVALID_FORM, format!("invalid URL escape {escape:?}")));
+                    return Err(V2Error::new(
+                        code::INVALID_FORM,
+                        format!("invalid URL escape {escape:?}"),
+                    ));
                 };
                 rest = &tail[2..];
                 (high << 4 | low) as u8
@@ -81,13 +89,16 @@ fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
     }
     let path: Vec<u8> = names.iter().flat_map(|name| [&b"/"[..], name].concat()).collect();
     if path.len() > PATH_MAX || names.len() > DEPTH_MAX || path.contains(&0) {
-        let cause = format!("a path must not exceed {PATH_MAX} bytes or {DEPTH_MAX} levels, or contain a zero byte");
+        let cause = format!(
+            "a path must not exceed {PATH_MAX} bytes or {DEPTH_MAX} levels, or contain a zero byte"
+        );
         return Err(V2Error::new(code::INVALID_FORM, cause));
     }
     Ok(path)
 }
 
-/// The names and values of a request's parameters. Those of the body come before those of the URL, and so take precedence.
+/// The names and values of a request's parameters. Those of the body come before those of the URL,
+/// and so take precedence.
 struct Form(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Form {
@@ -109,7 +120,8 @@ impl Form {
 
     fn get_u64(&self, name: &str, code: u16) -> Result<u64, V2Error> {
         let Some(text) = self.get(name) else { return Ok(0) };
-        let text = std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
+        let text =
+            std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
         text.and_then(|text| text.parse().ok()).ok_or_else(|| invalid_param(name, code))
     }
 
@@ -133,7 +145,8 @@ fn invalid_param(name: &str, code: u16) -> V2Error {
     V2Error::new(code, format!("invalid value for {quote}{name}{quote}"))
 }
 
-/// Parses a request. The checks run in etcd's order, so that a request with several errors gets the same error as from etcd.
+/// Parses a request. The checks run in etcd's order, so that a request with several errors gets the
+/// same error as from etcd.
 pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequest, V2Error> {
     let has_form = matches!(verb, "PUT" | "POST");
     let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
@@ -147,7 +160,10 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let is_quorum_read = form.is_true("quorum")?;
     let is_stream = form.is_true("stream")?;
     if is_wait && verb != "GET" {
-        return Err(V2Error::new(code::INVALID_FIELD, "\"wait\" can only be used with GET requests"));
+        return Err(V2Error::new(
+            code::INVALID_FIELD,
+            "\"wait\" can only be used with GET requests",
+        ));
     }
     let prev_value = form.get("prevValue");
     if prev_value == Some(b"") {
@@ -170,20 +186,31 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let flags = flag_if(is_dir, flag::DIR) | flag_if(is_recursive, flag::RECURSIVE);
     let has_condition = prev_index > 0 || prev_value.is_some();
     let (action, flags) = match (verb, prev_exist) {
-        ("GET" | "HEAD", _) if is_wait => return Ok(KeyRequest::Wait { path, flags, wait_index, is_stream }),
+        ("GET" | "HEAD", _) if is_wait => {
+            return Ok(KeyRequest::Wait { path, flags, wait_index, is_stream });
+        }
         ("GET" | "HEAD", _) => {
-            return Ok(KeyRequest::Get { path, flags, is_quorum_read: is_quorum_read && verb == "GET" });
+            return Ok(KeyRequest::Get {
+                path,
+                flags,
+                is_quorum_read: is_quorum_read && verb == "GET",
+            });
         }
         ("POST", _) => (Action::Create, flags | flag::IN_ORDER),
         ("PUT", Some(false)) => (Action::Create, flags),
-        ("PUT", Some(true)) if !has_condition => (Action::Update, flags | flag_if(is_refresh, flag::REFRESH)),
-        ("PUT", _) if has_condition => (Action::CompareAndSwap, flags | flag_if(is_refresh, flag::REFRESH)),
+        ("PUT", Some(true)) if !has_condition => {
+            (Action::Update, flags | flag_if(is_refresh, flag::REFRESH))
+        }
+        ("PUT", _) if has_condition => {
+            (Action::CompareAndSwap, flags | flag_if(is_refresh, flag::REFRESH))
+        }
         ("PUT", _) => (Action::Set, flags | flag_if(is_refresh, flag::REFRESH)),
         _ if has_condition => (Action::CompareAndDelete, flags),
         _ => (Action::Delete, flags),
     };
     let prev_value = prev_value.unwrap_or_default();
     let mut payload = Vec::new();
-    Change { action, flags, ttl_s, path: &path, value, prev_index, prev_value }.encode(&mut payload);
+    Change { action, flags, ttl_s, path: &path, value, prev_index, prev_value }
+        .encode(&mut payload);
     Ok(KeyRequest::Write { payload, omits_node })
 }

@@ -39,7 +39,8 @@ pub struct V2Error {
 }
 
 impl V2Error {
-    /// Creates an error that the door has detected without asking the realm. Such an error reports the index 0.
+    /// Creates an error that the door has detected without asking the realm. Such an error reports
+    /// the index 0.
     pub fn new(code: u16, cause: impl Into<String>) -> V2Error {
         V2Error { code, cause: cause.into(), index: 0 }
     }
@@ -81,10 +82,14 @@ impl V2Error {
     }
 }
 
-/// Encodes an event as JSON. If `omits_node` is true, the event of a set, create, update or swap has no `node` and no `prevNode`.
+/// Encodes an event as JSON. If `omits_node` is true, the event of a set, create, update or swap
+/// has no `node` and no `prevNode`.
 pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
     let name = ACTIONS[event.action as usize].1;
-    let is_write = matches!(event.action, Action::Set | Action::Create | Action::Update | Action::CompareAndSwap);
+    let is_write = matches!(
+        event.action,
+        Action::Set | Action::Create | Action::Update | Action::CompareAndSwap
+    );
     let mut out = format!("{{\"action\":\"{name}\"");
     if event.action == Action::Get {
         out.push_str(",\"node\":");
@@ -102,11 +107,15 @@ pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
 
 /// Encodes a node with its descendants. The event lists the nodes in preorder.
 fn write_tree(out: &mut String, event: &Event<'_>) {
-    // The path of each node whose JSON object is still open, and whether a child of that node has been written.
+    // The path of each node whose JSON object is still open, and whether a child of that node has
+    // been written.
     let mut open_dirs: Vec<(&[u8], bool)> = Vec::new();
-    let close_dir = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
+    let close_dir =
+        |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
     for (path, node) in event.nodes() {
-        while let Some((_, has_nodes)) = open_dirs.pop_if(|(ancestor, _)| strip_ancestor(path, ancestor).is_none()) {
+        while let Some((_, has_nodes)) =
+            open_dirs.pop_if(|(ancestor, _)| strip_ancestor(path, ancestor).is_none())
+        {
             close_dir(out, has_nodes);
         }
         if let Some((_, has_nodes)) = open_dirs.last_mut() {
@@ -120,13 +129,18 @@ fn write_tree(out: &mut String, event: &Event<'_>) {
     }
 }
 
-/// Appends a node as a JSON object without the closing brace. `now` is the time from which the remaining TTL is computed.
+/// Appends a node as a JSON object without the closing brace. `now` is the time from which the
+/// remaining TTL is computed.
 fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     let quote = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
     if path.is_empty() {
         return out.push_str("{\"dir\":true"); // The root has no key and no indexes.
     }
-    let _ = write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified_index, node.created_index);
+    let _ = write!(
+        out,
+        "{{\"modifiedIndex\":{},\"createdIndex\":{}",
+        node.modified_index, node.created_index
+    );
     let _ = write!(out, ",\"key\":{}", quote(path));
     match node.kind {
         NodeKind::File => _ = write!(out, ",\"value\":{}", quote(node.value)),
@@ -156,9 +170,11 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
 
 /// The body of `/v2/stats/store`.
 pub fn store_stats(counts: &ActionCounts, watcher_count: usize) -> Value {
-    let mut body = json!({ "watchers": watcher_count, "expireCount": counts[Action::Expire as usize][0] });
+    let mut body =
+        json!({ "watchers": watcher_count, "expireCount": counts[Action::Expire as usize][0] });
     for ((_, name), [success_count, failure_count]) in ACTIONS.iter().zip(counts).take(7) {
-        let name = if matches!(*name, "get" | "set") { format!("{name}s") } else { (*name).to_owned() };
+        let name =
+            if matches!(*name, "get" | "set") { format!("{name}s") } else { (*name).to_owned() };
         body[format!("{name}Success")] = json!(success_count);
         body[format!("{name}Fail")] = json!(failure_count);
     }

@@ -1,18 +1,20 @@
 //! Parses requests that change keys or leases, and encodes their responses.
 
 use quorate_realms::kv::ops::{
-    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step, TTL_S_MAX,
-    TXN_MAX, Target, Txn, flag, reply_flag,
+    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult,
+    Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
 };
 use quorate_realms::reply::Reply;
 use quorate_wire::etcd::{
-    self, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, EmptyResponse, LeaseGrantRequest,
-    PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+    self, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, EmptyResponse,
+    LeaseGrantRequest, PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest,
+    TxnResponse,
 };
 use quorate_wire::protobuf::{Value, fields, put_message, put_number, repeated_field};
 
 use crate::codec::grpc::{
-    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error,
+    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code,
+    rpc_error,
 };
 use crate::codec::range::{self, RangeOptions, check_key, check_parsed};
 use crate::codec::records::{put_record, put_revision};
@@ -21,7 +23,8 @@ pub fn parse_put(message: &[u8]) -> RpcResult<PutRef<'_>> {
     let mut put = PutRef::default();
     let mut reader = fields(message);
     for (number, value) in &mut reader {
-        let mut set_flag = |flag: u16| if value.number() != 0 { put.flags |= flag } else { put.flags &= !flag };
+        let mut set_flag =
+            |flag: u16| if value.number() != 0 { put.flags |= flag } else { put.flags &= !flag };
         match number {
             PutRequest::KEY => put.key = value.bytes(),
             PutRequest::VALUE => put.value = value.bytes(),
@@ -50,7 +53,9 @@ pub fn parse_delete(message: &[u8]) -> RpcResult<Delete> {
         match number {
             DeleteRangeRequest::KEY => delete.key = value.bytes().to_vec(),
             DeleteRangeRequest::RANGE_END => delete.end = value.bytes().to_vec(),
-            DeleteRangeRequest::PREV_KV => delete.flags = u16::from(value.number() != 0) * flag::PREV_KV,
+            DeleteRangeRequest::PREV_KV => {
+                delete.flags = u16::from(value.number() != 0) * flag::PREV_KV
+            }
             _ => {}
         }
     }
@@ -59,15 +64,17 @@ pub fn parse_delete(message: &[u8]) -> RpcResult<Delete> {
     Ok(delete)
 }
 
-/// Parses a `TxnRequest`. Adds the number of its compares and operations to `step_count`, even if parsing fails.
+/// Parses a `TxnRequest`. Adds the number of its compares and operations to `step_count`, even if
+/// parsing fails.
 pub fn parse_txn(message: &[u8], step_count: &mut usize) -> RpcResult<Txn> {
     let mut nodes = Vec::new();
     parse_node(message, TXN_MAX, &mut nodes, step_count)?;
     Ok(Txn { nodes })
 }
 
-/// Recognises a guarded put: a transaction that puts a key if the key has a given mod revision, and otherwise reads that key or
-/// does nothing. The result borrows from `message`. Returns `None` for any other transaction.
+/// Recognises a guarded put: a transaction that puts a key if the key has a given mod revision, and
+/// otherwise reads that key or does nothing. The result borrows from `message`. Returns `None` for
+/// any other transaction.
 pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     let [mut compare, mut then, mut otherwise] = [None; 3];
     let mut reader = fields(message);
@@ -104,8 +111,9 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
         None => false,
         Some(Some((RequestOp::RANGE, get))) => {
             let mut get = fields(get);
-            let is_same_key =
-                get.next().is_some_and(|(number, value)| number == RangeRequest::KEY && value.bytes() == put.key);
+            let is_same_key = get.next().is_some_and(|(number, value)| {
+                number == RangeRequest::KEY && value.bytes() == put.key
+            });
             if !is_same_key || get.next().is_some() || !get.is_valid() {
                 return None;
             }
@@ -117,9 +125,15 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     is_valid.then_some(GuardedPut { put, revision, get_on_failure })
 }
 
-/// Appends a transaction to `nodes`, followed by its nested transactions, and returns its index in `nodes`. `ops_max` limits the
-/// number of its compares and the number of operations in each of its branches.
-fn parse_node(message: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<u32> {
+/// Appends a transaction to `nodes`, followed by its nested transactions, and returns its index in
+/// `nodes`. `ops_max` limits the number of its compares and the number of operations in each of its
+/// branches.
+fn parse_node(
+    message: &[u8],
+    ops_max: usize,
+    nodes: &mut Vec<Node>,
+    step_count: &mut usize,
+) -> RpcResult<u32> {
     let mut reader = fields(message);
     // The number of compares and of operations in each branch, indexed by field number.
     let mut field_counts = [0; TxnRequest::FAILURE as usize + 1];
@@ -129,7 +143,8 @@ fn parse_node(message: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count:
         }
     }
     check_parsed(&reader)?;
-    let nested_ops_max = ops_max.checked_sub(field_counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
+    let nested_ops_max =
+        ops_max.checked_sub(field_counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
     *step_count += field_counts[1..].iter().sum::<usize>();
     if *step_count > ops::TXN_STEPS_MAX {
         return Err(TOO_MANY_OPS);
@@ -143,7 +158,8 @@ fn parse_node(message: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count:
         for op in repeated_field(message, field) {
             let step = parse_step(op, nested_ops_max, nodes, step_count)?;
             let node = &mut nodes[index];
-            if field == TxnRequest::SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
+            if field == TxnRequest::SUCCESS { &mut node.then } else { &mut node.otherwise }
+                .push(step);
         }
     }
     Ok(index as u32)
@@ -151,11 +167,17 @@ fn parse_node(message: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count:
 
 /// Returns the field number and the message of the `oneof` variant that is set in a `RequestOp`.
 fn parse_oneof(op: &[u8]) -> Option<(u64, &[u8])> {
-    let variants = fields(op).filter(|(number, _)| (RequestOp::RANGE..=RequestOp::TXN).contains(number));
+    let variants =
+        fields(op).filter(|(number, _)| (RequestOp::RANGE..=RequestOp::TXN).contains(number));
     variants.last().map(|(number, value)| (number, value.bytes()))
 }
 
-fn parse_step(op: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<Step> {
+fn parse_step(
+    op: &[u8],
+    ops_max: usize,
+    nodes: &mut Vec<Node>,
+    step_count: &mut usize,
+) -> RpcResult<Step> {
     Ok(match parse_oneof(op) {
         Some((RequestOp::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
@@ -190,7 +212,8 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
     }
     check_parsed(&reader)?;
     check_key(key)?;
-    // Each comparison target has its own variant in the operand's `oneof`. An operand in another variant counts as zero.
+    // Each comparison target has its own variant in the operand's `oneof`. An operand in another
+    // variant counts as zero.
     let value_in = |field| if operand.0 == field { operand.1 } else { Value::Varint(0) };
     let op = CompareResult::try_from(result).map(|result| match result {
         CompareResult::Equal => CompareOp::Equal,
@@ -198,20 +221,35 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
         CompareResult::Less => CompareOp::Less,
         CompareResult::NotEqual => CompareOp::NotEqual,
     });
-    // Versions and revisions are never negative, so a negative operand gives the same result for every key.
-    let unsigned_compare = |op, field, make_target: fn(u64) -> Target| match value_in(field).number() {
-        number if (number as i64) < 0 => constant_compare(matches!(op, CompareOp::Greater | CompareOp::NotEqual)),
-        number => (op, make_target(number)),
-    };
+    // Versions and revisions are never negative, so a negative operand gives the same result for
+    // every key.
+    let unsigned_compare =
+        |op, field, make_target: fn(u64) -> Target| match value_in(field).number() {
+            number if (number as i64) < 0 => {
+                constant_compare(matches!(op, CompareOp::Greater | CompareOp::NotEqual))
+            }
+            number => (op, make_target(number)),
+        };
     let (op, target) = match (op, CompareTarget::try_from(target)) {
-        // A comparison with an unknown operator is true, except that a comparison of values is false for a missing key.
+        // A comparison with an unknown operator is true, except that a comparison of values is
+        // false for a missing key.
         (Err(_), Ok(CompareTarget::Value)) => (CompareOp::NotEqual, Target::Version(0)),
         (Err(_), _) => constant_compare(true),
-        (Ok(op), Ok(CompareTarget::Version)) => unsigned_compare(op, etcd::Compare::VERSION, Target::Version),
-        (Ok(op), Ok(CompareTarget::Create)) => unsigned_compare(op, etcd::Compare::CREATE_REVISION, Target::Create),
-        (Ok(op), Ok(CompareTarget::Mod)) => unsigned_compare(op, etcd::Compare::MOD_REVISION, Target::Mod),
-        (Ok(op), Ok(CompareTarget::Value)) => (op, Target::Value(value_in(etcd::Compare::VALUE).bytes().to_vec())),
-        (Ok(op), Ok(CompareTarget::Lease)) => (op, Target::Lease(value_in(etcd::Compare::LEASE).number())),
+        (Ok(op), Ok(CompareTarget::Version)) => {
+            unsigned_compare(op, etcd::Compare::VERSION, Target::Version)
+        }
+        (Ok(op), Ok(CompareTarget::Create)) => {
+            unsigned_compare(op, etcd::Compare::CREATE_REVISION, Target::Create)
+        }
+        (Ok(op), Ok(CompareTarget::Mod)) => {
+            unsigned_compare(op, etcd::Compare::MOD_REVISION, Target::Mod)
+        }
+        (Ok(op), Ok(CompareTarget::Value)) => {
+            (op, Target::Value(value_in(etcd::Compare::VALUE).bytes().to_vec()))
+        }
+        (Ok(op), Ok(CompareTarget::Lease)) => {
+            (op, Target::Lease(value_in(etcd::Compare::LEASE).number()))
+        }
         (Ok(op), Err(_)) => constant_compare(op == CompareOp::Equal),
     };
     Ok(Compare { key: key.to_vec(), end: end.to_vec(), op, target })
@@ -222,7 +260,8 @@ fn constant_compare(result: bool) -> (CompareOp, Target) {
     (if result { CompareOp::NotEqual } else { CompareOp::Equal }, Target::Version(u64::MAX))
 }
 
-/// Encodes an operation as a command payload. Also runs the checks that need no state, such as the check for duplicate keys.
+/// Encodes an operation as a command payload. Also runs the checks that need no state, such as the
+/// check for duplicate keys.
 pub fn encode(op: Op) -> RpcResult<Vec<u8>> {
     let payload = op.encode();
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
@@ -232,7 +271,8 @@ pub fn encode(op: Op) -> RpcResult<Vec<u8>> {
     }
 }
 
-/// Encodes a put, delete or transaction request as a command payload. `op_field` is its field number in a `RequestOp`.
+/// Encodes a put, delete or transaction request as a command payload. `op_field` is its field
+/// number in a `RequestOp`.
 pub fn encode_command(op_field: u64, message: &[u8]) -> RpcResult<Vec<u8>> {
     match op_field {
         RequestOp::PUT => {
@@ -275,10 +315,12 @@ pub fn write_put_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let (deleted_count, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
     put_number(out, DeleteRangeResponse::DELETED, u64::from_le_bytes(*deleted_count));
-    Record::decode_all(records).for_each(|prev_kv| put_record(out, DeleteRangeResponse::PREV_KVS, &prev_kv));
+    Record::decode_all(records)
+        .for_each(|prev_kv| put_record(out, DeleteRangeResponse::PREV_KVS, &prev_kv));
 }
 
-/// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of each step's reply.
+/// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of
+/// each step's reply.
 pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
     put_number(out, TxnResponse::SUCCEEDED, u64::from(succeeded));
@@ -295,12 +337,17 @@ pub fn write_txn_response(out: &mut Vec<u8>, request: &[u8], reply: &Reply<'_>) 
 
 /// Whether the realm has truncated the result of any step of a transaction.
 pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
-    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 { TxnRequest::SUCCESS } else { TxnRequest::FAILURE };
+    let branch = if reply.flags & reply_flag::SUCCEEDED != 0 {
+        TxnRequest::SUCCESS
+    } else {
+        TxnRequest::FAILURE
+    };
     let mut steps = repeated_field(request, branch).filter_map(parse_oneof);
     let mut rest = reply.body;
     steps.any(|(op_field, request)| {
         Reply::decode(&mut rest).is_some_and(|step| {
-            step.flags & reply_flag::PARTIAL != 0 || op_field == RequestOp::TXN && is_txn_partial(request, &step)
+            step.flags & reply_flag::PARTIAL != 0
+                || op_field == RequestOp::TXN && is_txn_partial(request, &step)
         })
     })
 }
@@ -315,7 +362,9 @@ pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
         put_message(out, op_field, |out| {
             put_revision(out, step.revision);
             match RangeResult::parse(step.body).filter(|_| !succeeded) {
-                Some(result) => RangeOptions::default().put_response(out, result.bytes, result.count),
+                Some(result) => {
+                    RangeOptions::default().put_response(out, result.bytes, result.count)
+                }
                 None => write_put_response(out, &step),
             }
         });
@@ -332,7 +381,9 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
         RequestOp::PUT => write_put_response(out, step),
         RequestOp::DELETE_RANGE => write_delete_response(out, step),
         _ => {
-            if let (Ok((_, _, options)), Some(result)) = (range::parse(request), RangeResult::parse(step.body)) {
+            if let (Ok((_, _, options)), Some(result)) =
+                (range::parse(request), RangeResult::parse(step.body))
+            {
                 options.put_response(out, result.bytes, result.count);
             }
         }
@@ -351,7 +402,8 @@ mod tests {
     /// Generates a Kubernetes-style transaction, sometimes with an extra, missing or changed field.
     fn random_txn(rng: &mut Rng) -> Vec<u8> {
         let mut message = Vec::new();
-        let random_key = |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
+        let random_key =
+            |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
         let is_rare_case = |rng: &mut Rng| rng.chance(0.05);
         put_message(&mut message, TxnRequest::COMPARE, |out| {
             put_number(out, etcd::Compare::RESULT, u64::from(is_rare_case(rng)));
@@ -361,25 +413,41 @@ mod tests {
                 if is_rare_case(rng) { rng.below(5) } else { CompareTarget::Mod as u64 },
             );
             put_bytes(out, etcd::Compare::KEY, random_key(rng));
-            let operand = if is_rare_case(rng) { etcd::Compare::VERSION } else { etcd::Compare::MOD_REVISION };
+            let operand = if is_rare_case(rng) {
+                etcd::Compare::VERSION
+            } else {
+                etcd::Compare::MOD_REVISION
+            };
             put_number(out, operand, if is_rare_case(rng) { u64::MAX } else { rng.below(9) });
             put_bytes(out, etcd::Compare::RANGE_END, if is_rare_case(rng) { b"c" } else { b"" });
         });
         for _ in 0..if is_rare_case(rng) { 2 } else { 1 } {
             put_message(&mut message, TxnRequest::SUCCESS, |out| {
-                put_message(out, if is_rare_case(rng) { RequestOp::DELETE_RANGE } else { RequestOp::PUT }, |out| {
-                    put_bytes(out, PutRequest::KEY, random_key(rng));
-                    put_bytes(out, PutRequest::VALUE, &vec![7; rng.below(300) as usize]);
-                    put_number(out, PutRequest::LEASE, rng.below(2));
-                    put_number(out, PutRequest::PREV_KV + rng.below(3), u64::from(is_rare_case(rng)));
-                });
+                put_message(
+                    out,
+                    if is_rare_case(rng) { RequestOp::DELETE_RANGE } else { RequestOp::PUT },
+                    |out| {
+                        put_bytes(out, PutRequest::KEY, random_key(rng));
+                        put_bytes(out, PutRequest::VALUE, &vec![7; rng.below(300) as usize]);
+                        put_number(out, PutRequest::LEASE, rng.below(2));
+                        put_number(
+                            out,
+                            PutRequest::PREV_KV + rng.below(3),
+                            u64::from(is_rare_case(rng)),
+                        );
+                    },
+                );
             });
         }
         if rng.chance(0.7) {
             put_message(&mut message, TxnRequest::FAILURE, |out| {
                 put_message(out, RequestOp::RANGE, |out| {
                     put_bytes(out, RangeRequest::KEY, random_key(rng));
-                    put_number(out, RangeRequest::LIMIT + rng.below(6), u64::from(is_rare_case(rng)));
+                    put_number(
+                        out,
+                        RangeRequest::LIMIT + rng.below(6),
+                        u64::from(is_rare_case(rng)),
+                    );
                 });
             });
         }
@@ -397,10 +465,14 @@ mod tests {
             let message = random_txn(&mut rng);
             let Some(guarded_put) = parse_guarded(&message) else { continue };
             let txn = Op::Txn(parse_txn(&message, &mut 0).unwrap());
-            assert_eq!(GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()), Some(guarded_put));
+            assert_eq!(
+                GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()),
+                Some(guarded_put)
+            );
             guarded_count += 1;
 
-            // The encoders for guarded puts and for general transactions must produce the same response, for either branch.
+            // The encoders for guarded puts and for general transactions must produce the same
+            // response, for either branch.
             let mut body = Vec::new();
             let has_succeeded = rng.chance(0.5);
             let mut record = vec![0; RECORD_HEADER_BYTES];
@@ -425,6 +497,9 @@ mod tests {
             write_txn_response(&mut expected, &message, &reply);
             assert_eq!(actual, expected);
         }
-        assert!((5_000..18_000).contains(&guarded_count), "{guarded_count} transactions were guarded puts");
+        assert!(
+            (5_000..18_000).contains(&guarded_count),
+            "{guarded_count} transactions were guarded puts"
+        );
     }
 }

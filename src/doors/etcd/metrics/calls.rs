@@ -48,12 +48,19 @@ impl AllEdges<'_> {
     }
 
     fn in_flight_count(&self, method: Method) -> u64 {
-        let finished_count = (0..CODE_NAMES.len()).map(|code| self.finished_count(method, code)).sum();
+        let finished_count =
+            (0..CODE_NAMES.len()).map(|code| self.finished_count(method, code)).sum();
         self.started_count(method).saturating_sub(finished_count)
     }
 
-    fn durations(&self, method: Method, has_succeeded: bool) -> impl Iterator<Item = &Buckets> + Clone {
-        self.0.iter().map(move |edge| &edge.calls.0[method as usize].durations[usize::from(has_succeeded)])
+    fn durations(
+        &self,
+        method: Method,
+        has_succeeded: bool,
+    ) -> impl Iterator<Item = &Buckets> + Clone {
+        self.0
+            .iter()
+            .map(move |edge| &edge.calls.0[method as usize].durations[usize::from(has_succeeded)])
     }
 }
 
@@ -66,31 +73,66 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
     let edges = AllEdges(edges);
     let count_successes = |method| edges.finished_count(method, 0);
     let (buckets, read_count, _) = Buckets::aggregate(edges.durations(Method::Range, true));
-    let slow_reads = read_count - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(read_count, |bucket| bucket.1);
-    let mut write_total =
-        |name: &str, help, value: u64| writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
+    let slow_reads = read_count
+        - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(read_count, |bucket| bucket.1);
+    let mut write_total = |name: &str, help, value: u64| {
+        writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value)
+    };
     let leader_changes = edges.sum(|edge| &edge.leader_changes);
-    write_total("server_leader_changes_seen_total", "Leader changes that this node has seen.", leader_changes);
+    write_total(
+        "server_leader_changes_seen_total",
+        "Leader changes that this node has seen.",
+        leader_changes,
+    );
     let received_bytes = edges.sum(|edge| &edge.received_bytes);
-    write_total("network_client_grpc_received_bytes_total", "Message bytes from clients.", received_bytes);
+    write_total(
+        "network_client_grpc_received_bytes_total",
+        "Message bytes from clients.",
+        received_bytes,
+    );
     write_total(
         "network_client_grpc_sent_bytes_total",
         "Message bytes to clients.",
         edges.sum(|edge| &edge.sent_bytes),
     );
-    write_total("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events));
+    write_total(
+        "debugging_mvcc_events_total",
+        "Events sent to watchers.",
+        edges.sum(|edge| &edge.events),
+    );
     let range_count = count_successes(Method::Range) + count_successes(Method::RangeStream);
     write_total("mvcc_range_total", "Ranges that this member has served.", range_count);
-    write_total("mvcc_txn_total", "Transactions of this member's clients.", count_successes(Method::Txn));
-    write_total("server_slow_read_indexes_total", "Ranges that took more than half a second.", slow_reads);
+    write_total(
+        "mvcc_txn_total",
+        "Transactions of this member's clients.",
+        count_successes(Method::Txn),
+    );
+    write_total(
+        "server_slow_read_indexes_total",
+        "Ranges that took more than half a second.",
+        slow_reads,
+    );
     let promotion_count = count_successes(Method::MemberPromote);
-    write_total("server_learner_promote_successes", "Promotions by this member's clients.", promotion_count);
+    write_total(
+        "server_learner_promote_successes",
+        "Promotions by this member's clients.",
+        promotion_count,
+    );
 
-    let read_methods = [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
+    let read_methods =
+        [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
     let open_reads = read_methods.map(|method| edges.in_flight_count(method)).iter().sum();
     for (name, help, value) in [
-        ("debugging_mvcc_watcher_total", "Number of watches.", edges.sum(|edge| &edge.limits.watches)),
-        ("debugging_mvcc_watch_stream_total", "Number of watch streams.", edges.in_flight_count(Method::Watch)),
+        (
+            "debugging_mvcc_watcher_total",
+            "Number of watches.",
+            edges.sum(|edge| &edge.limits.watches),
+        ),
+        (
+            "debugging_mvcc_watch_stream_total",
+            "Number of watch streams.",
+            edges.in_flight_count(Method::Watch),
+        ),
         ("mvcc_db_open_read_transactions", "Reads in progress.", open_reads),
     ] {
         writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
@@ -105,18 +147,38 @@ fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     for (has_succeeded, success) in [(true, "true"), (false, "false")] {
         let durations_of = |method| edges.durations(method, has_succeeded);
         let labels = [("success", success)];
-        writer.merged_histogram("etcd_server_range_duration_seconds", help, &labels, durations_of(Method::Range));
+        writer.merged_histogram(
+            "etcd_server_range_duration_seconds",
+            help,
+            &labels,
+            durations_of(Method::Range),
+        );
         for (method, op) in LOGGED_METHODS {
             let labels = [("op", op), ("success", success), ("version", "v3")];
-            writer.merged_histogram("etcd_server_apply_duration_seconds", help, &labels, durations_of(method));
+            writer.merged_histogram(
+                "etcd_server_apply_duration_seconds",
+                help,
+                &labels,
+                durations_of(method),
+            );
         }
         for (method, kind) in LOGGED_METHODS.into_iter().chain([(Method::Range, "Range")]) {
             let labels = [("success", success), ("type", kind)];
-            writer.merged_histogram("etcd_server_request_duration_seconds", help, &labels, durations_of(method));
+            writer.merged_histogram(
+                "etcd_server_request_duration_seconds",
+                help,
+                &labels,
+                durations_of(method),
+            );
         }
     }
     for (method, name) in DURATION_METRICS {
-        writer.cumulative_histogram(name, help, &[], Buckets::aggregate(edges.durations(method, true)));
+        writer.cumulative_histogram(
+            name,
+            help,
+            &[],
+            Buckets::aggregate(edges.durations(method, true)),
+        );
     }
 }
 
@@ -128,14 +190,19 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             _ if method.is_server_stream() => "server_stream",
             _ => "unary",
         };
-        let mut labels = vec![("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
+        let mut labels =
+            vec![("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
         let started_count = edges.started_count(method);
         request_counts[usize::from(kind != "unary")] += started_count;
         let messages_received = edges.method_sum(method, |calls| &calls.messages_received);
         for (name, help, value) in [
             ("grpc_server_started_total", "Calls started.", started_count),
             ("grpc_server_msg_received_total", "Messages received.", messages_received),
-            ("grpc_server_msg_sent_total", "Messages sent.", edges.method_sum(method, |calls| &calls.messages_sent)),
+            (
+                "grpc_server_msg_sent_total",
+                "Messages sent.",
+                edges.method_sum(method, |calls| &calls.messages_sent),
+            ),
         ] {
             writer.unprefixed(Kind::Total, name, help, &labels, value);
         }
@@ -143,17 +210,34 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             continue; // Series for unused methods would fill most of the page.
         }
         let durations = edges.durations(method, true).chain(edges.durations(method, false));
-        writer.merged_histogram("grpc_server_handling_seconds", "Duration of calls.", &labels, durations);
+        writer.merged_histogram(
+            "grpc_server_handling_seconds",
+            "Duration of calls.",
+            &labels,
+            durations,
+        );
         labels.insert(0, ("grpc_code", ""));
         for (code, name) in CODE_NAMES.iter().enumerate() {
             labels[0].1 = name;
             let count = edges.finished_count(method, code);
-            writer.unprefixed(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, count);
+            writer.unprefixed(
+                Kind::Total,
+                "grpc_server_handled_total",
+                "Calls completed.",
+                &labels,
+                count,
+            );
         }
     }
     for (kind, count) in ["unary", "stream"].into_iter().zip(request_counts) {
         let labels = [("client_api_version", "unknown"), ("type", kind)];
-        writer.unprefixed(Kind::Total, "etcd_server_client_requests_total", "Calls of clients.", &labels, count);
+        writer.unprefixed(
+            Kind::Total,
+            "etcd_server_client_requests_total",
+            "Calls of clients.",
+            &labels,
+            count,
+        );
     }
 }
 
@@ -167,19 +251,42 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             total.fail_count += results.fail_count;
         }
     }
-    for ((endpoint, check), CheckResults { has_last_check_passed, pass_count, fail_count }) in totals {
+    for ((endpoint, check), CheckResults { has_last_check_passed, pass_count, fail_count }) in
+        totals
+    {
         if endpoint == "health" {
-            let mut write_total = |name, help, count: u64| writer.unprefixed(Kind::Total, name, help, &[], count);
-            write_total("etcd_server_health_success", "Requests for /health that passed.", pass_count);
-            write_total("etcd_server_health_failures", "Requests for /health that failed.", fail_count);
+            let mut write_total =
+                |name, help, count: u64| writer.unprefixed(Kind::Total, name, help, &[], count);
+            write_total(
+                "etcd_server_health_success",
+                "Requests for /health that passed.",
+                pass_count,
+            );
+            write_total(
+                "etcd_server_health_failures",
+                "Requests for /health that failed.",
+                fail_count,
+            );
             continue;
         }
         let labels = [("name", check), ("type", endpoint)];
         let help = "1 if the check passed last.";
-        writer.unprefixed(Kind::Gauge, "etcd_server_healthcheck", help, &labels, u8::from(has_last_check_passed));
+        writer.unprefixed(
+            Kind::Gauge,
+            "etcd_server_healthcheck",
+            help,
+            &labels,
+            u8::from(has_last_check_passed),
+        );
         for (status, count) in [("success", pass_count), ("error", fail_count)] {
             let labels = [("name", check), ("status", status), ("type", endpoint)];
-            writer.unprefixed(Kind::Total, "etcd_server_healthchecks_total", "Results of the check.", &labels, count);
+            writer.unprefixed(
+                Kind::Total,
+                "etcd_server_healthchecks_total",
+                "Results of the check.",
+                &labels,
+                count,
+            );
         }
     }
 }

@@ -4,10 +4,11 @@ use quorate_door::Cx;
 use quorate_realms::kv::ops::{AuthOp, Permission};
 use quorate_realms::reply::{Reply, Status};
 use quorate_wire::etcd::{
-    self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleListResponse, AuthRoleRequest,
-    AuthRoleRevokePermissionRequest, AuthStatusResponse, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
-    AuthenticateResponse, PermissionType,
+    self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleListResponse, AuthRoleRequest, AuthRoleRevokePermissionRequest, AuthStatusResponse,
+    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
+    AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest, AuthenticateResponse,
+    PermissionType,
 };
 use quorate_wire::protobuf::put_fields;
 
@@ -23,8 +24,8 @@ use crate::state::session::Session;
 /// The work of verifying a JWT's signature, in the units of `Cx::spend`.
 const SIGNATURE_COST: usize = 64 << 10;
 
-/// The length in bytes to which an auth token is truncated for a lookup. Every valid simple (non-JWT) token is shorter, so
-/// truncation cannot make a token valid.
+/// The length in bytes to which an auth token is truncated for a lookup. Every valid simple
+/// (non-JWT) token is shorter, so truncation cannot make a token valid.
 const TOKEN_MAX: usize = 128;
 /// The maximum size of a login request in bytes.
 const LOGIN_MAX: usize = 4 << 10;
@@ -33,19 +34,21 @@ pub(super) fn resolve_token_op(token: &[u8]) -> AuthOp {
     AuthOp::ResolveToken { token: token[..token.len().min(TOKEN_MAX)].to_vec() }
 }
 
-/// Converts a permission to the realm's type. Returns `None` if it is not a read, write or read-write permission.
+/// Converts a permission to the realm's type. Returns `None` if it is not a read, write or
+/// read-write permission.
 pub fn to_realm_permission(permission: etcd::Permission) -> Option<Permission> {
     let kind = PermissionType::try_from(permission.perm_type).ok()?;
     Some(Permission { key: permission.key, end: permission.range_end, kind: kind as u8 })
 }
 
-/// Parses the user name and password in a request to log in, add a user or change a password. These requests all begin with the
-/// same two fields.
+/// Parses the user name and password in a request to log in, add a user or change a password. These
+/// requests all begin with the same two fields.
 fn parse_credentials(message: &[u8]) -> RpcResult<(Vec<u8>, Vec<u8>)> {
     decode(message).map(|AuthenticateRequest { name, password }| (name.into(), password.into()))
 }
 
-/// Translates a request into the realm's operation. Returns `None` if a password must be hashed first.
+/// Translates a request into the realm's operation. Returns `None` if a password must be hashed
+/// first.
 fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Option<AuthOp>> {
     let decode_name = || decode(message).map(|AuthNameRequest { name }| name.into_bytes());
     let decode_role = || decode(message).map(|AuthRoleRequest { role }| role.into_bytes());
@@ -100,15 +103,16 @@ pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> RpcRes
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
     }
-    // `parse_auth_op` returns `None` for a request whose password is not hashed yet. Only root may set a password, for any
-    // user. So a password change with an empty name needs the same permission.
+    // `parse_auth_op` returns `None` for a request whose password is not hashed yet. Only root may
+    // set a password, for any user. So a password change with an empty name needs the same
+    // permission.
     let op = parse_auth_op(door, method, message)?;
     Ok(op.unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }
 
 impl Session {
-    /// Returns the user id of a call, which is 0 for an anonymous caller. If the user is not cached, returns 0 and the operation
-    /// that looks the user up.
+    /// Returns the user id of a call, which is 0 for an anonymous caller. If the user is not
+    /// cached, returns 0 and the operation that looks the user up.
     pub(crate) fn identify(
         &mut self,
         door: &Etcd,
@@ -118,7 +122,8 @@ impl Session {
         token: Option<&[u8]>,
     ) -> (u32, Option<AuthOp>) {
         let is_gateway_call = match self.conn().http_streams.get(&stream) {
-            Some(http_stream) if !http_stream.is_call() => return (0, None), // Probes are anonymous.
+            // Probes are anonymous.
+            Some(http_stream) if !http_stream.is_call() => return (0, None),
             http_stream => http_stream.is_some(),
         };
         match (&self.cert_user, token) {
@@ -134,15 +139,27 @@ impl Session {
                 (None, None) => (0, Some(resolve_token_op(token))),
                 (None, Some(jwt)) => {
                     cx.spend(SIGNATURE_COST);
-                    let lookup_user =
-                        |claims: Claims| AuthOp::LookupUser { name: claims.username.into_bytes(), hash: None };
-                    (0, Some(jwt.verify(token).map_or_else(|| resolve_token_op(token), lookup_user)))
+                    let lookup_user = |claims: Claims| AuthOp::LookupUser {
+                        name: claims.username.into_bytes(),
+                        hash: None,
+                    };
+                    (
+                        0,
+                        Some(
+                            jwt.verify(token).map_or_else(|| resolve_token_op(token), lookup_user),
+                        ),
+                    )
                 }
             },
         }
     }
 
-    pub(crate) fn execute_auth(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
+    pub(crate) fn execute_auth(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult {
         let Request { stream, method, message } = request;
         self.store_request(stream, message);
         let Some(op) = parse_auth_op(door, method, message)? else {
@@ -157,7 +174,13 @@ impl Session {
         Ok(())
     }
 
-    pub(crate) fn submit_job(&mut self, door: &mut Etcd, cx: &Cx<'_>, stream: u32, job: Job) -> RpcResult {
+    pub(crate) fn submit_job(
+        &mut self,
+        door: &mut Etcd,
+        cx: &Cx<'_>,
+        stream: u32,
+        job: Job,
+    ) -> RpcResult {
         let address = self.remote_ip;
         let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
         let Some(call) = self.call(stream) else { return Ok(()) };
@@ -169,7 +192,13 @@ impl Session {
     }
 
     /// Handles a result of the password thread. `issues_jwt` is true if this node issues JWTs.
-    pub fn on_job_done(&mut self, cx: &mut Cx<'_>, stream: u32, result: JobResult, issues_jwt: bool) {
+    pub fn on_job_done(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        result: JobResult,
+        issues_jwt: bool,
+    ) {
         if self.on_metrics_page(cx, stream, result.as_deref()) {
             return;
         }
@@ -188,13 +217,20 @@ impl Session {
             _ if issues_jwt => AuthOp::LookupUser { name, hash: Some(hash) },
             _ => AuthOp::Login { name, hash },
         };
-        let token = u64::from(stream) | if method == Method::Authenticate { TOKEN_LOGIN } else { 0 };
+        let token =
+            u64::from(stream) | if method == Method::Authenticate { TOKEN_LOGIN } else { 0 };
         let payload = op.encode();
         cx.write(&auth_command(user), token, |out| out.extend_from_slice(&payload));
     }
 
     /// Queues the comparison of the caller's password with the stored `hash`.
-    pub(crate) fn on_stored_hash(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, hash: &[u8]) -> RpcResult {
+    pub(crate) fn on_stored_hash(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        hash: &[u8],
+    ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         let (_, password) = parse_credentials(&call.message)?;
         if hash.is_empty() {
@@ -206,16 +242,24 @@ impl Session {
 }
 
 /// Signs the JWT for a successful login.
-pub(super) fn issue_jwt(cx: &mut Cx<'_>, jwt: &Jwt, request: &[u8], reply: &Reply<'_>) -> RpcResult<Vec<u8>> {
+pub(super) fn issue_jwt(
+    cx: &mut Cx<'_>,
+    jwt: &Jwt,
+    request: &[u8],
+    reply: &Reply<'_>,
+) -> RpcResult<Vec<u8>> {
     let AuthenticateRequest { name, .. } = decode(request)?;
     let (_, revision) = decode_user(reply.body);
     cx.spend(16 * SIGNATURE_COST); // Signing is much slower than verifying.
     let token = jwt.sign(&name, revision);
-    token.ok_or_else(|| rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key"))
+    token.ok_or_else(|| {
+        rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key")
+    })
 }
 
-/// Decodes the user id and the auth revision from the reply to a user lookup. For a simple (non-JWT) token, the second value is
-/// the token's age in nanoseconds. A value that the reply lacks is returned as 0.
+/// Decodes the user id and the auth revision from the reply to a user lookup. For a simple
+/// (non-JWT) token, the second value is the token's age in nanoseconds. A value that the reply
+/// lacks is returned as 0.
 pub fn decode_user(body: &[u8]) -> (u32, u64) {
     let revision = body.get(4..).and_then(|rest| rest.first_chunk::<8>());
     let user = body.first_chunk::<4>().map_or(0, |user| u32::from_le_bytes(*user));
@@ -235,10 +279,13 @@ fn to_text(bytes: &[u8]) -> String {
 /// Appends the response fields that follow the header.
 pub fn put_reply(out: &mut Vec<u8>, method: Method, mut body: &[u8]) {
     let header = None;
-    let mut take_names = || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
+    let mut take_names =
+        || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
     match method {
         Method::UserList => put_fields(out, &AuthUserListResponse { header, users: take_names() }),
-        Method::UserGet | Method::RoleList => put_fields(out, &AuthRoleListResponse { header, roles: take_names() }),
+        Method::UserGet | Method::RoleList => {
+            put_fields(out, &AuthRoleListResponse { header, roles: take_names() })
+        }
         Method::RoleGet => {
             let permissions = std::iter::from_fn(|| {
                 let perm_type = (*body.split_off_first()?).into();
@@ -252,7 +299,9 @@ pub fn put_reply(out: &mut Vec<u8>, method: Method, mut body: &[u8]) {
             let auth_revision = body.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
             put_fields(out, &AuthStatusResponse { header, enabled, auth_revision });
         }
-        Method::Authenticate => put_fields(out, &AuthenticateResponse { header, token: to_text(body) }),
+        Method::Authenticate => {
+            put_fields(out, &AuthenticateResponse { header, token: to_text(body) })
+        }
         _ => {}
     }
 }

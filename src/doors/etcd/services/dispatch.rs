@@ -12,8 +12,8 @@ use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 use quorate_wire::etcd::{
-    CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
+    CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
 };
 use quorate_wire::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
 
@@ -23,8 +23,8 @@ use crate::codec::range::{self, RangeOptions};
 use crate::codec::records::Header;
 use crate::codec::{cluster, schema, write};
 use crate::realm::{
-    TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view,
-    request_view,
+    TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read,
+    request_full_view, request_view,
 };
 use crate::services::{auth, election, lock, members, status};
 use crate::state::call::{Phase, Request};
@@ -35,12 +35,18 @@ use crate::state::session::Session;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
-/// The maximum number of concurrent `Snapshot` calls per connection. Each call holds a copy of all leases and users.
+/// The maximum number of concurrent `Snapshot` calls per connection. Each call holds a copy of all
+/// leases and users.
 const SNAPSHOTS_MAX: usize = 4;
 
 impl Session {
     /// Executes one complete request message.
-    pub(crate) fn execute(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
+    pub(crate) fn execute(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult {
         let Request { stream, method, message } = request;
         let token = u64::from(stream);
         let mut phase = Phase::Pending;
@@ -51,10 +57,15 @@ impl Session {
                 check_size(message)?;
                 let header = kv_write(cx.user);
                 match ops::PlainPut::new(put, cx.cluster_view().level) {
-                    Some(put) => {
-                        door.relays.write(cx, &WriteHeader { kind: ops::PUT, ..header }, token, |out| put.write(out))
-                    }
-                    None => door.relays.write(cx, &header, token, |out| ops::write_put(out, key, value, lease, flags)),
+                    Some(put) => door.relays.write(
+                        cx,
+                        &WriteHeader { kind: ops::PUT, ..header },
+                        token,
+                        |out| put.write(out),
+                    ),
+                    None => door.relays.write(cx, &header, token, |out| {
+                        ops::write_put(out, key, value, lease, flags)
+                    }),
                 }
             }
             Method::Range => {
@@ -62,7 +73,9 @@ impl Session {
                 options.is_sampled = door.relays.should_sample();
                 let consistency = options.consistency();
                 let params = options.range_params();
-                cx.read(RealmId::Kv, consistency, token, |out| ops::write_range(out, key, end, &params));
+                cx.read(RealmId::Kv, consistency, token, |out| {
+                    ops::write_range(out, key, end, &params)
+                });
                 phase = Phase::Range(options);
                 if !end.is_empty() || options.is_sampled {
                     self.store_request(stream, message);
@@ -98,7 +111,9 @@ impl Session {
                 propose(cx, token, Op::Compact { revision: revision.max(0) as u64 })?;
             }
             Method::Grant => propose(cx, token, Op::Grant(write::parse_grant(message)?))?,
-            Method::Revoke => propose(cx, token, Op::Revoke { lease: number_in(message, LeaseId::ID) })?,
+            Method::Revoke => {
+                propose(cx, token, Op::Revoke { lease: number_in(message, LeaseId::ID) })?
+            }
             Method::KeepAlive => {
                 self.renew(door, cx, stream, number_in(message, LeaseId::ID));
                 return Ok(());
@@ -107,21 +122,30 @@ impl Session {
                 self.store_request(stream, message);
                 self.on_remaining_time(cx, stream, &[]);
             }
-            Method::Leases => read(cx, Consistency::Linearizable, token, Query::Leases { after: 0 }),
+            Method::Leases => {
+                read(cx, Consistency::Linearizable, token, Query::Leases { after: 0 })
+            }
             Method::Watch => {
                 self.on_watch_message(door, cx, stream, message);
                 return Ok(());
             }
             Method::MemberList => {
                 let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
-                let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
-                // Only authenticated users may list members. To check the user, query lease 0, which never exists.
-                read(cx, consistency, token, Query::Lease { lease: 0, keys: false, from: Vec::new() });
+                let consistency =
+                    if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
+                // Only authenticated users may list members. To check the user, query lease 0,
+                // which never exists.
+                read(
+                    cx,
+                    consistency,
+                    token,
+                    Query::Lease { lease: 0, keys: false, from: Vec::new() },
+                );
             }
             _ if method.is_member_change() => {
                 members::validate(method, message)?;
-                // Only root may change the membership. To check the user, request a read view of all keys, which only root may
-                // have.
+                // Only root may change the membership. To check the user, request a read view of
+                // all keys, which only root may have.
                 request_full_view(cx, token);
                 self.store_request(stream, message);
             }
@@ -133,7 +157,9 @@ impl Session {
                 request_full_view(cx, token);
                 self.store_request(stream, message);
             }
-            Method::Health | Method::HealthWatch | Method::HealthList => return self.execute_health(cx, request),
+            Method::Health | Method::HealthWatch | Method::HealthList => {
+                return self.execute_health(cx, request);
+            }
             Method::Resign | Method::Proclaim => {
                 check_size(message)?;
                 propose(cx, token, election::leader_write(method, message)?)?
@@ -184,11 +210,13 @@ impl Session {
         if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 {
             return Err(rpc_error(code::UNKNOWN, "election: not leader"));
         }
-        // etcd's `DeleteRange` and `Txn` responses cannot mark a result as truncated, so return an error.
+        // etcd's `DeleteRange` and `Txn` responses cannot mark a result as truncated, so return an
+        // error.
         if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
             || method == Method::Txn && write::is_txn_partial(&request, &reply)
         {
-            let text = "the request took effect, but its result is too large to return; read large ranges with Range";
+            let text = "the request took effect, but its result is too large to return; read large \
+                ranges with Range";
             return Err(rpc_error(code::RESOURCE_EXHAUSTED, text));
         }
         let jwt = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate);
@@ -207,8 +235,14 @@ impl Session {
                     put_number(out, LeaseGrantResponse::ID, words.next().unwrap_or(0));
                     put_number(out, LeaseGrantResponse::TTL, words.next().unwrap_or(0));
                 }
-                Method::Revoke | Method::Compact | Method::Unlock | Method::Proclaim | Method::Resign => {}
-                Method::Alarm | Method::Downgrade => status::put_maintenance_reply(out, method, reply.body),
+                Method::Revoke
+                | Method::Compact
+                | Method::Unlock
+                | Method::Proclaim
+                | Method::Resign => {}
+                Method::Alarm | Method::Downgrade => {
+                    status::put_maintenance_reply(out, method, reply.body)
+                }
                 _ => auth::put_reply(out, method, signed_token.as_deref().unwrap_or(reply.body)),
             }
         });
@@ -216,17 +250,29 @@ impl Session {
     }
 
     /// Handles the realm's reply to a query.
-    pub(crate) fn on_query_reply(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult {
+    pub(crate) fn on_query_reply(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: &[u8],
+    ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         let method = call.method;
         cx.user = call.user; // The call may continue with another query.
         match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
             Phase::Contending(contender) => self.on_queue_page(door, cx, stream, contender, bytes),
-            Phase::Observing(observer) => self.on_candidates_page(door, cx, stream, observer, bytes),
+            Phase::Observing(observer) => {
+                self.on_candidates_page(door, cx, stream, observer, bytes)
+            }
             Phase::Unlocking => self.on_unlock_read(cx, stream, bytes),
             Phase::Authorized if method == Method::MemberList => {
-                let members = cluster::members(cx.cluster_view(), door.config.peer_scheme(), ok_reply(bytes)?.body);
+                let members = cluster::members(
+                    cx.cluster_view(),
+                    door.config.peer_scheme(),
+                    ok_reply(bytes)?.body,
+                );
                 let header = Header::new(cx.cluster_view()).to_message(0);
                 self.respond_with(cx, stream, &MemberListResponse { header, members });
                 Ok(())
@@ -235,8 +281,8 @@ impl Session {
             _ => match method {
                 Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
-                // The query for lease 0 serves only to check the user. That lease never exists, so `LeaseNotFound` means that the
-                // check has passed.
+                // The query for lease 0 serves only to check the user. That lease never exists, so
+                // `LeaseNotFound` means that the check has passed.
                 Method::MemberList => {
                     let status = Reply::decode(&mut &bytes[..]).ok_or(malformed_reply())?.status;
                     if !matches!(status, Status::Ok | Status::LeaseNotFound) {
@@ -250,7 +296,8 @@ impl Session {
         }
     }
 
-    /// Responds to a range request. If the reply is partial, scans the range from a read view instead.
+    /// Responds to a range request. If the reply is partial, scans the range from a read view
+    /// instead.
     fn on_range(
         &mut self,
         door: &Etcd,
@@ -283,11 +330,14 @@ impl Session {
         Ok(())
     }
 
-    /// Queries the members' names and client URLs, after the caller has passed the permission check.
+    /// Queries the members' names and client URLs, after the caller has passed the permission
+    /// check.
     fn read_announcements(&mut self, cx: &mut Cx<'_>, stream: u32, consistency: Consistency) {
         if let Some(call) = self.call(stream) {
             call.phase = Phase::Authorized;
-            cx.read(RealmId::Core, consistency, u64::from(stream), |out| out.push(core::ANNOUNCEMENTS));
+            cx.read(RealmId::Core, consistency, u64::from(stream), |out| {
+                out.push(core::ANNOUNCEMENTS)
+            });
         }
     }
 
@@ -295,12 +345,15 @@ impl Session {
         let mut count = 0;
         for (_, call) in self.conn().server.calls_mut() {
             cx.spend(quorate_base::work::RECORD_COST / 8);
-            count += usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)));
+            count += usize::from(
+                call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)),
+            );
         }
         count
     }
 
-    /// Asks the leader for a lease's remaining time, until its `reply` is not empty. Then reads the lease itself.
+    /// Asks the leader for a lease's remaining time, until its `reply` is not empty. Then reads the
+    /// lease itself.
     pub(crate) fn on_remaining_time(&mut self, cx: &mut Cx<'_>, stream: u32, reply: &[u8]) {
         let (token, Some(call)) = (u64::from(stream), self.call(stream)) else { return };
         cx.user = call.user;
@@ -312,17 +365,31 @@ impl Session {
             );
         }
         let query = lease_query(&call.message, Vec::new());
-        if let Some(remaining_ms) = ok_reply(reply).ok().and_then(|reply| reply.body.first_chunk()) {
-            put_number(&mut call.message, REMAINING_FIELD, u64::from_le_bytes(*remaining_ms).wrapping_add(1));
+        if let Some(remaining_ms) = ok_reply(reply).ok().and_then(|reply| reply.body.first_chunk())
+        {
+            put_number(
+                &mut call.message,
+                REMAINING_FIELD,
+                u64::from_le_bytes(*remaining_ms).wrapping_add(1),
+            );
             return read(cx, Consistency::Linearizable, token, query);
         }
-        // All renewals are in the log. An empty command advances the realm's clock, so that the query reports the current time.
+        // All renewals are in the log. An empty command advances the realm's clock, so that the
+        // query reports the current time.
         let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
-        cx.read_after(RealmId::Kv, write_sequence, token, |out| out.extend_from_slice(&query.encode()));
+        cx.read_after(RealmId::Kv, write_sequence, token, |out| {
+            out.extend_from_slice(&query.encode())
+        });
     }
 
     /// Continues a call when the read view that it requested arrives.
-    pub(crate) fn on_view(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, view: &Arc<ReadView>) -> RpcResult {
+    pub(crate) fn on_view(
+        &mut self,
+        door: &Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        view: &Arc<ReadView>,
+    ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::RangeScan(scan) = &mut call.phase {
             scan.resume(view)?;
@@ -334,7 +401,11 @@ impl Session {
         let message = std::mem::take(&mut call.message);
         let scan_phase = match method {
             Method::Hash | Method::HashKv => {
-                let revision = if method == Method::Hash { 0 } else { decode::<HashKvRequest>(&message)?.revision };
+                let revision = if method == Method::Hash {
+                    0
+                } else {
+                    decode::<HashKvRequest>(&message)?.revision
+                };
                 call.message = message;
                 let Some(permit) = HashPermit::try_acquire(&door.config) else {
                     self.queue_hash(cx, stream, cx.now);
@@ -342,7 +413,9 @@ impl Session {
                 };
                 Phase::HistoryScan(HistoryScan::hash(view, permit, revision)?.into())
             }
-            Method::Snapshot if self.count_running_snapshots(cx) >= SNAPSHOTS_MAX => return Err(TOO_MANY_REQUESTS),
+            Method::Snapshot if self.count_running_snapshots(cx) >= SNAPSHOTS_MAX => {
+                return Err(TOO_MANY_REQUESTS);
+            }
             Method::Snapshot => Phase::HistoryScan(HistoryScan::snapshot(view, cx).into()),
             _ if method.is_member_change() => {
                 self.store_request(stream, &message);
@@ -361,11 +434,14 @@ impl Session {
                     _ if self.is_http(stream) => Pass::Json,
                     _ => Pass::Measure,
                 };
-                Phase::RangeScan(RangeScan::new(view.clone(), key, end, options, cx.now, pass)?.into())
+                Phase::RangeScan(
+                    RangeScan::new(view.clone(), key, end, options, cx.now, pass)?.into(),
+                )
             }
         };
         if let Phase::HistoryScan(_) = scan_phase {
-            // Use up the budget of this turn, because a snapshot starts by copying all leases and users.
+            // Use up the budget of this turn, because a snapshot starts by copying all leases and
+            // users.
             cx.spend(quorate_base::work::TURN_BUDGET);
         }
         self.schedule_scan(stream, scan_phase);
@@ -397,23 +473,32 @@ impl Session {
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
         let [_, granted_s, remaining_ms, packed_counts] =
             std::array::from_fn(|index| u64::from_le_bytes(fixed_fields.as_chunks().0[index]));
-        // The reply ends with the first key of the next page. The upper 32 bits of `packed_counts` hold the length of that key.
+        // The reply ends with the first key of the next page. The upper 32 bits of `packed_counts`
+        // hold the length of that key.
         let next_key = &rest[rest.len().saturating_sub((packed_counts >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
         // Collect the keys by appending them to the stored request, under an unused field number.
-        Record::decode_all(records).for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
+        Record::decode_all(records)
+            .for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
         if reply.flags & reply_flag::PARTIAL != 0 {
-            read(cx, Consistency::Local, u64::from(stream), lease_query(&request, next_key.to_vec()));
+            read(
+                cx,
+                Consistency::Local,
+                u64::from(stream),
+                lease_query(&request, next_key.to_vec()),
+            );
             self.store_request(stream, &request);
             return Ok(());
         }
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
             put_number(out, LeaseTimeToLiveResponse::ID, lease);
-            let remaining_ms = number_in(&request, REMAINING_FIELD).checked_sub(1).unwrap_or(remaining_ms);
+            let remaining_ms =
+                number_in(&request, REMAINING_FIELD).checked_sub(1).unwrap_or(remaining_ms);
             put_number(out, LeaseTimeToLiveResponse::TTL, remaining_ms / 1000);
             put_number(out, LeaseTimeToLiveResponse::GRANTED_TTL, granted_s);
-            repeated_field(&request, KEYS_FIELD).for_each(|key| put_field(out, LeaseTimeToLiveResponse::KEYS, key));
+            repeated_field(&request, KEYS_FIELD)
+                .for_each(|key| put_field(out, LeaseTimeToLiveResponse::KEYS, key));
         });
         Ok(())
     }
@@ -431,7 +516,12 @@ impl Session {
         if reply.flags & reply_flag::PARTIAL != 0
             && let Some(last_lease) = leases.last()
         {
-            read(cx, Consistency::Local, u64::from(stream), Query::Leases { after: u64::from_le_bytes(*last_lease) });
+            read(
+                cx,
+                Consistency::Local,
+                u64::from(stream),
+                Query::Leases { after: u64::from_le_bytes(*last_lease) },
+            );
             return Ok(());
         }
         let header = Header::new(cx.cluster_view());
@@ -444,21 +534,28 @@ impl Session {
     }
 }
 
-/// The field number under which `on_lease` collects a lease's keys in the stored request. `LeaseTimeToLiveRequest` does not use
-/// it.
+/// The field number under which `on_lease` collects a lease's keys in the stored request.
+/// `LeaseTimeToLiveRequest` does not use it.
 const KEYS_FIELD: u64 = 15;
 /// Like `KEYS_FIELD`, for the milliseconds that remain on the leader's timer, plus one.
 const REMAINING_FIELD: u64 = 14;
 
 fn lease_query(request: &[u8], start_key: Vec<u8>) -> Query {
     let lease = number_in(request, LeaseTimeToLiveRequest::ID);
-    Query::Lease { lease, keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0, from: start_key }
+    Query::Lease {
+        lease,
+        keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0,
+        from: start_key,
+    }
 }
 
-/// Validates a message against its schema. Skips the most frequent methods, whose hand-written parsers do their own validation.
+/// Validates a message against its schema. Skips the most frequent methods, whose hand-written
+/// parsers do their own validation.
 pub(super) fn validate(method: Method, message: &[u8]) -> RpcResult {
-    let is_self_validating =
-        matches!(method, Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream);
+    let is_self_validating = matches!(
+        method,
+        Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream
+    );
     let schema = schema::request(method).filter(|_| !is_self_validating);
     let result = schema.map_or(Ok(()), |schema| schema.validate(message));
     result.map_err(|error| grpc::unmarshal_error(method.is_bidi_stream(), error))

@@ -1,11 +1,15 @@
-//! `Leader`, `Observe`, `Proclaim` and `Resign`. A campaign works like a lock, so the module `lock` has it.
+//! `Leader`, `Observe`, `Proclaim` and `Resign`. A campaign works like a lock, so the module `lock`
+//! has it.
 //!
-//! The candidate with the oldest key is the leader. `Leader` searches for that key. `Observe` then follows the changes under the
-//! election's prefix, and sends each value of the leader. When the leader's key is deleted, it searches again at that revision.
+//! The candidate with the oldest key is the leader. `Leader` searches for that key. `Observe` then
+//! follows the changes under the election's prefix, and sends each value of the leader. When the
+//! leader's key is deleted, it searches again at that revision.
 
 use quorate_door::Cx;
 use quorate_realms::kv::ops::{Delete, Op, Put, RangeParams, Record, Step};
-use quorate_wire::etcd::{Event, EventType, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest};
+use quorate_wire::etcd::{
+    Event, EventType, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+};
 use quorate_wire::protobuf::{bytes_field, number_in, put_field};
 
 use crate::codec::grpc::{RpcResult, code, decode, rpc_error};
@@ -14,11 +18,13 @@ use crate::codec::range::check_key;
 use crate::codec::records::{Header, put_record};
 use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
-use crate::state::recipe::{LeaderSearch, Observer, PrefixScan, is_created_at, prefix_range, txn_if};
+use crate::state::recipe::{
+    LeaderSearch, Observer, PrefixScan, is_created_at, prefix_range, txn_if,
+};
 use crate::state::session::Session;
 
-/// An observer that is more than this many revisions behind when a leader's key is deleted skips to the current leader, as in etcd.
-/// Otherwise it could fall further and further behind.
+/// An observer that is more than this many revisions behind when a leader's key is deleted skips to
+/// the current leader, as in etcd. Otherwise it could fall further and further behind.
 const LAG_MAX: u64 = 100_000;
 
 /// Returns the write of a `Proclaim` or `Resign` call.
@@ -47,12 +53,22 @@ pub(super) fn start_observer(cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult
 impl Observer {
     /// Starts to search for the leader at `revision`, or at the current revision if that is 0.
     fn start_search(&mut self, cx: &mut Cx<'_>, stream: u32, revision: u64) {
-        let scan = PrefixScan::start(cx, stream, &self.name, RangeParams { revision, ..RangeParams::default() });
+        let scan = PrefixScan::start(
+            cx,
+            stream,
+            &self.name,
+            RangeParams { revision, ..RangeParams::default() },
+        );
         self.search = Some(LeaderSearch { scan, ..LeaderSearch::default() });
     }
 
     /// Handles one page of the search. Returns the search if it is complete.
-    fn on_page(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult<Option<LeaderSearch>> {
+    fn on_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: &[u8],
+    ) -> RpcResult<Option<LeaderSearch>> {
         let Some(search) = &mut self.search else { return Ok(None) };
         let is_first_page = !std::mem::replace(&mut search.has_page, true);
         let page = search.scan.accept(bytes)?.filter(|page| !is_first_page || page.lag <= LAG_MAX);
@@ -73,9 +89,11 @@ impl Observer {
         Ok(None)
     }
 
-    /// Records the leader. Returns false if the client has received this version of the leader's key already.
+    /// Records the leader. Returns false if the client has received this version of the leader's
+    /// key already.
     fn set_leader(&mut self, key: &[u8], mod_revision: u64) -> bool {
-        let is_new = self.leader_key.as_deref() != Some(key) || self.leader_revision != mod_revision;
+        let is_new =
+            self.leader_key.as_deref() != Some(key) || self.leader_revision != mod_revision;
         self.leader_key = Some(key.to_vec());
         self.leader_revision = mod_revision;
         is_new

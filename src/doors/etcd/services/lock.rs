@@ -1,24 +1,29 @@
 //! `Lock`, `Campaign` and `Unlock`.
 //!
-//! Each contender creates the key `NAME/LEASE`, attached to its lease, and waits until all older keys with that prefix are deleted.
-//! The owner of the oldest key holds the lock or is the leader. If a waiting call ends, the door deletes its key.
+//! Each contender creates the key `NAME/LEASE`, attached to its lease, and waits until all older
+//! keys with that prefix are deleted. The owner of the oldest key holds the lock or is the leader.
+//! If a waiting call ends, the door deletes its key.
 //!
-//! A client that times out retries at another member with the same lease, so several calls can share one key. The deletion for the
-//! first call may enter the log at any later time. Three rules keep it from releasing the lock of the retry:
+//! A client that times out retries at another member with the same lease, so several calls can
+//! share one key. The deletion for the first call may enter the log at any later time. Three rules
+//! keep it from releasing the lock of the retry:
 //!
-//! 1. A call gets the lock only if it has written the key last. A call that finds the key therefore *claims* it by writing it again.
+//! 1. A call gets the lock only if it has written the key last. A call that finds the key therefore
+//!    *claims* it by writing it again.
 //! 2. The deletion for a call takes effect only if that call has written the key last.
-//! 3. The door deletes a call's key only if the call created that key, or if an older key existed at the call's claim. In any other
-//!    case, an earlier call may hold the lock with that key.
+//! 3. The door deletes a call's key only if the call created that key, or if an older key existed
+//!    at the call's claim. In any other case, an earlier call may hold the lock with that key.
 
 use quorate_door::{Consistency, Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops::{
-    self, CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target, Txn, flag,
-    reply_flag,
+    self, CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target,
+    Txn, flag, reply_flag,
 };
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
-use quorate_wire::etcd::{CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest};
+use quorate_wire::etcd::{
+    CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest,
+};
 use quorate_wire::protobuf::Message;
 
 use crate::codec::grpc::{Rejection, RpcResult, TIMED_OUT, code, decode, rpc_error};
@@ -30,20 +35,23 @@ use crate::realm::{TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propos
 use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::recipe::{
-    Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition, compare, is_created_at,
-    txn_if,
+    Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition,
+    compare, is_created_at, txn_if,
 };
 use crate::state::session::Session;
 
 /// The TTL of the lease that the door grants when the client supplies none.
 const LOCK_TTL_S: u64 = 60;
-/// The door gives up the deletion of an orphaned key after this many unknown outcomes. The key then ends with its lease.
+/// The door gives up the deletion of an orphaned key after this many unknown outcomes. The key then
+/// ends with its lease.
 const DELETE_ATTEMPTS_MAX: u8 = 10;
 
 /// Returns the first write of a `Lock`, `Campaign` or `Unlock` call, for the permission check.
 pub(super) fn first_write(method: Method, message: &[u8]) -> RpcResult<Op> {
     match method {
-        Method::Unlock => Ok(Op::Delete(Delete { key: parse_unlock(message)?, ..Delete::default() })),
+        Method::Unlock => {
+            Ok(Op::Delete(Delete { key: parse_unlock(message)?, ..Delete::default() }))
+        }
         _ => Ok(Contender::parse(method, message)?.first_write()),
     }
 }
@@ -60,7 +68,10 @@ fn delete_step(key: &[u8]) -> Step {
 
 /// The error of an `Unlock` whose compare has failed.
 pub(super) fn locked_again() -> Rejection {
-    rpc_error(code::UNAVAILABLE, "mutex: another call with the same lease wrote the key during Unlock; try again")
+    rpc_error(
+        code::UNAVAILABLE,
+        "mutex: another call with the same lease wrote the key during Unlock; try again",
+    )
 }
 
 impl Contender {
@@ -74,20 +85,24 @@ impl Contender {
         };
 
         if contender.lease != 0 {
-            contender.key = [&contender.name[..], format!("/{:x}", contender.lease).as_bytes()].concat();
+            contender.key =
+                [&contender.name[..], format!("/{:x}", contender.lease).as_bytes()].concat();
             check_key(&contender.key)?;
         }
         Ok(contender)
     }
 
-    /// Grants a lease if the client has supplied none. Otherwise creates the key if it is absent, and reads it if it exists.
+    /// Grants a lease if the client has supplied none. Otherwise creates the key if it is absent,
+    /// and reads it if it exists.
     fn first_write(&self) -> Op {
         if self.lease == 0 {
             return Op::Grant(Grant { lease: 0, ttl_s: LOCK_TTL_S });
         }
         let compares = vec![is_created_at(&self.key, 0)];
         let get_step = Step::Range(ops::Range { key: self.key.clone(), ..ops::Range::default() });
-        Op::Txn(Txn { nodes: vec![Node { compares, then: vec![self.put_step()], otherwise: vec![get_step] }] })
+        Op::Txn(Txn {
+            nodes: vec![Node { compares, then: vec![self.put_step()], otherwise: vec![get_step] }],
+        })
     }
 
     fn put_step(&self) -> Step {
@@ -95,8 +110,8 @@ impl Contender {
         Step::Put(Put { key: self.key.clone(), value, lease: self.lease, flags: 0 })
     }
 
-    /// Writes the key again, unless the key or its predecessor has been deleted since the scan. A repeated campaign also updates
-    /// the candidate's value.
+    /// Writes the key again, unless the key or its predecessor has been deleted since the scan. A
+    /// repeated campaign also updates the candidate's value.
     fn claim(&self) -> Op {
         let mut compares = vec![is_created_at(&self.key, self.create_revision)];
         if let Some(predecessor) = &self.queue.predecessor {
@@ -105,9 +120,11 @@ impl Contender {
 
         let step = match self.value {
             Some(_) => self.put_step(),
-            None => {
-                Step::Put(Put { key: self.key.clone(), flags: flag::KEEP_VALUE | flag::KEEP_LEASE, ..Put::default() })
-            }
+            None => Step::Put(Put {
+                key: self.key.clone(),
+                flags: flag::KEEP_VALUE | flag::KEEP_LEASE,
+                ..Put::default()
+            }),
         };
         txn_if(compares, step)
     }
@@ -123,7 +140,11 @@ impl Contender {
 
     /// Starts to read the keys that are no newer than the caller's.
     fn start_scan(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let params = RangeParams { max_create: self.create_revision, flags: flag::KEYS_ONLY, ..RangeParams::default() };
+        let params = RangeParams {
+            max_create: self.create_revision,
+            flags: flag::KEYS_ONLY,
+            ..RangeParams::default()
+        };
         self.scan = PrefixScan::start(cx, stream, &self.name, params);
         self.queue = QueuePosition::default();
         self.step = ContenderStep::Reading;
@@ -133,15 +154,18 @@ impl Contender {
         if record.create_revision == self.create_revision && record.key == self.key {
             self.queue.mod_revision = Some(record.mod_revision);
         }
-        let newest_revision = self.queue.predecessor.as_ref().map_or(0, |predecessor| predecessor.create_revision);
-        if record.create_revision > newest_revision && record.create_revision < self.create_revision {
+        let newest_revision =
+            self.queue.predecessor.as_ref().map_or(0, |predecessor| predecessor.create_revision);
+        if record.create_revision > newest_revision && record.create_revision < self.create_revision
+        {
             let key = record.key.to_vec();
-            self.queue.predecessor = Some(Predecessor { key, create_revision: record.create_revision });
+            self.queue.predecessor =
+                Some(Predecessor { key, create_revision: record.create_revision });
         }
     }
 
-    /// The key to delete if the call ends now. A call that claims the oldest key never gets here afterwards, because that claim
-    /// grants it the lock.
+    /// The key to delete if the call ends now. A call that claims the oldest key never gets here
+    /// afterwards, because that claim grants it the lock.
     pub(crate) fn orphaned_key(&self, user: u32) -> Option<OrphanedKey> {
         (self.written_revision != 0).then(|| self.key_written_at(self.written_revision, user))
     }
@@ -160,7 +184,11 @@ enum Progress {
 
 impl Etcd {
     /// Starts a call of `Lock` or `Campaign`. Returns the call's next phase.
-    pub(crate) fn start_contender(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult<Phase> {
+    pub(crate) fn start_contender(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult<Phase> {
         let mut contender = Contender::parse(request.method, request.message)?;
         if contender.lease == 0 {
             propose(cx, u64::from(request.stream), contender.first_write())?;
@@ -182,7 +210,8 @@ impl Etcd {
     fn claim_key(&mut self, cx: &mut Cx<'_>, stream: u32, contender: &mut Contender) -> RpcResult {
         let payload = write::encode(contender.claim())?;
         // Without a predecessor, an earlier call may hold the lock with this key.
-        let orphan = contender.queue.predecessor.is_some().then(|| contender.key_written_at(0, cx.user));
+        let orphan =
+            contender.queue.predecessor.is_some().then(|| contender.key_written_at(0, cx.user));
 
         self.write_key(cx, cx.user, &payload, KeyWrite::Put { conn: cx.conn, stream, orphan });
         contender.step = ContenderStep::ClaimingKey;
@@ -204,12 +233,19 @@ impl Etcd {
     }
 
     /// Handles the outcome of the write that `id` identifies in `key_writes`.
-    pub(crate) fn on_key_outcome(&mut self, id: u32, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
+    pub(crate) fn on_key_outcome(
+        &mut self,
+        id: u32,
+        outcome: Outcome<'_>,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         let reply = reply_of(outcome);
         match self.key_writes.remove(&id) {
             Some(KeyWrite::Put { conn, stream, orphan }) => {
                 let mut is_running = false;
-                sessions.with_session(conn, |session, cx| is_running = session.on_key_written(self, cx, stream, reply));
+                sessions.with_session(conn, |session, cx| {
+                    is_running = session.on_key_written(self, cx, stream, reply)
+                });
 
                 if !is_running
                     && let Some(orphan) = orphan
@@ -219,9 +255,13 @@ impl Etcd {
                     self.orphaned_keys.push(OrphanedKey { mod_revision: reply.revision, ..orphan });
                 }
             }
-            // The deletion may have expired while this node was cut off. It is safe at any later time.
-            Some(KeyWrite::Delete(orphan)) if reply.is_none() && orphan.failed_attempts < DELETE_ATTEMPTS_MAX => {
-                self.orphaned_keys.push(OrphanedKey { failed_attempts: orphan.failed_attempts + 1, ..orphan });
+            // The deletion may have expired while this node was cut off. It is safe at any later
+            // time.
+            Some(KeyWrite::Delete(orphan))
+                if reply.is_none() && orphan.failed_attempts < DELETE_ATTEMPTS_MAX =>
+            {
+                self.orphaned_keys
+                    .push(OrphanedKey { failed_attempts: orphan.failed_attempts + 1, ..orphan });
             }
             Some(KeyWrite::Delete(_)) | None => {}
         }
@@ -241,13 +281,29 @@ impl Session {
         let Some(method) = self.method(stream) else { return Ok(()) };
         let lease = u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?);
 
-        // This message also serves a `Lock` call: with an empty value, a `CampaignRequest` is encoded like a `LockRequest`.
-        let request = CampaignRequest { name: contender.name, lease, value: contender.value.unwrap_or_default() };
-        self.check_and_execute(door, cx, Request { stream, method, message: &request.encode_to_vec() })
+        // This message also serves a `Lock` call: with an empty value, a `CampaignRequest` is
+        // encoded like a `LockRequest`.
+        let request = CampaignRequest {
+            name: contender.name,
+            lease,
+            value: contender.value.unwrap_or_default(),
+        };
+        self.check_and_execute(
+            door,
+            cx,
+            Request { stream, method, message: &request.encode_to_vec() },
+        )
     }
 
-    /// Continues a call after it has tried to create or to claim its key. Returns false if the call has ended in the meantime.
-    fn on_key_written(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: Option<&[u8]>) -> bool {
+    /// Continues a call after it has tried to create or to claim its key. Returns false if the call
+    /// has ended in the meantime.
+    fn on_key_written(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        reply: Option<&[u8]>,
+    ) -> bool {
         let Some(call) = self.call(stream) else { return false };
         cx.user = call.user;
         let mut contender = match std::mem::replace(&mut call.phase, Phase::Pending) {
@@ -258,10 +314,11 @@ impl Session {
             }
         };
 
-        let result = reply.ok_or(TIMED_OUT).and_then(ok_reply).and_then(|reply| match contender.step {
-            ContenderStep::CreatingKey => on_created(cx, stream, &mut contender, &reply),
-            _ => self.on_claimed(door, cx, stream, &mut contender, &reply),
-        });
+        let result =
+            reply.ok_or(TIMED_OUT).and_then(ok_reply).and_then(|reply| match contender.step {
+                ContenderStep::CreatingKey => on_created(cx, stream, &mut contender, &reply),
+                _ => self.on_claimed(door, cx, stream, &mut contender, &reply),
+            });
         if let Err(rejection) = self.finish_step(cx, stream, contender, result) {
             self.fail(door, cx, stream, &rejection);
         }
@@ -301,7 +358,9 @@ impl Session {
             };
             Record::decode_all(page.records).for_each(|record| contender.add_to_queue(&record));
 
-            let Some(next_key) = page.next_key else { return self.on_queue_read(door, cx, stream, &mut contender) };
+            let Some(next_key) = page.next_key else {
+                return self.on_queue_read(door, cx, stream, &mut contender);
+            };
             contender.scan.read_next(cx, stream, &contender.name, next_key);
             Ok(Progress::Pending)
         });
@@ -327,7 +386,8 @@ impl Session {
         };
 
         let has_predecessor = contender.queue.predecessor.is_some();
-        let needs_claim = if has_predecessor { !has_written } else { mod_revision != contender.written_revision };
+        let needs_claim =
+            if has_predecessor { !has_written } else { mod_revision != contender.written_revision };
         if needs_claim {
             return door.claim_key(cx, stream, contender).map(|()| Progress::Pending);
         }
@@ -336,7 +396,8 @@ impl Session {
         self.wait_for_predecessor(door, cx, stream, contender, revision)
     }
 
-    /// Watches the key that was just ahead of the caller's at `revision`. If there was none, the caller has the lock.
+    /// Watches the key that was just ahead of the caller's at `revision`. If there was none, the
+    /// caller has the lock.
     fn wait_for_predecessor(
         &mut self,
         door: &mut Etcd,
@@ -345,14 +406,17 @@ impl Session {
         contender: &mut Contender,
         revision: u64,
     ) -> RpcResult<Progress> {
-        let Some(predecessor) = contender.queue.predecessor.take() else { return Ok(Progress::Granted(revision)) };
+        let Some(predecessor) = contender.queue.predecessor.take() else {
+            return Ok(Progress::Granted(revision));
+        };
 
         self.open_internal_watch(door, cx, stream, (&predecessor.key, &[]), revision)?;
         contender.step = ContenderStep::Waiting;
         Ok(Progress::Pending)
     }
 
-    /// Responds to a contender that has the lock. Otherwise stores the contender in its call, so that a failure deletes its key.
+    /// Responds to a contender that has the lock. Otherwise stores the contender in its call, so
+    /// that a failure deletes its key.
     fn finish_step(
         &mut self,
         cx: &mut Cx<'_>,
@@ -376,7 +440,8 @@ impl Session {
         Ok(())
     }
 
-    /// Makes a waiting contender read the queue again, because its predecessor was deleted or its watch has ended.
+    /// Makes a waiting contender read the queue again, because its predecessor was deleted or its
+    /// watch has ended.
     pub(crate) fn wake_contender(&mut self, cx: &mut Cx<'_>, stream: u32) {
         if let Some(call) = self.call(stream)
             && let Phase::Contending(contender) = &mut call.phase
@@ -389,9 +454,13 @@ impl Session {
 
     /// Starts an `Unlock` by reading the current revision.
     ///
-    /// The key is the same each time that a client locks with one lease. A plain deletion that enters the log late could therefore
-    /// release a later lock.
-    pub(crate) fn start_unlock(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult<Phase> {
+    /// The key is the same each time that a client locks with one lease. A plain deletion that
+    /// enters the log late could therefore release a later lock.
+    pub(crate) fn start_unlock(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult<Phase> {
         let key = parse_unlock(request.message)?;
         let params = RangeParams { flags: flag::KEYS_ONLY, ..RangeParams::default() };
 
@@ -402,29 +471,43 @@ impl Session {
     }
 
     /// Deletes the key of an `Unlock`, unless a call writes it after this read.
-    pub(crate) fn on_unlock_read(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult {
+    pub(crate) fn on_unlock_read(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: &[u8],
+    ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         let key = std::mem::take(&mut call.message);
 
-        // As in etcd, the permission to write the key is enough. A compare would need the permission to read it.
+        // As in etcd, the permission to write the key is enough. A compare would need the
+        // permission to read it.
         if Reply::decode(&mut &bytes[..]).is_some_and(|reply| reply.status == Status::Denied) {
             return propose(cx, u64::from(stream), Op::Delete(Delete { key, ..Delete::default() }));
         }
 
-        let is_unchanged = compare(&key, CompareOp::Less, Target::Mod(ok_reply(bytes)?.revision + 1));
+        let is_unchanged =
+            compare(&key, CompareOp::Less, Target::Mod(ok_reply(bytes)?.revision + 1));
         call.phase = Phase::Unlocking;
         propose(cx, u64::from(stream), txn_if(vec![is_unchanged], delete_step(&key)))
     }
 }
 
 /// Handles the reply to `Contender::first_write`.
-fn on_created(cx: &mut Cx<'_>, stream: u32, contender: &mut Contender, reply: &Reply<'_>) -> RpcResult<Progress> {
+fn on_created(
+    cx: &mut Cx<'_>,
+    stream: u32,
+    contender: &mut Contender,
+    reply: &Reply<'_>,
+) -> RpcResult<Progress> {
     if reply.flags & reply_flag::SUCCEEDED != 0 {
         contender.create_revision = reply.revision;
         contender.on_written(reply.revision);
     } else {
         let range_reply = ok_reply(reply.body)?;
-        let record = RangeResult::parse(range_reply.body).and_then(|result| result.first()).ok_or(malformed_reply())?;
+        let record = RangeResult::parse(range_reply.body)
+            .and_then(|result| result.first())
+            .ok_or(malformed_reply())?;
         contender.create_revision = record.create_revision;
     }
 

@@ -1,8 +1,10 @@
-//! Ranges that are too large for one reply of the realm. They are scanned from a read view, at the client's pace.
+//! Ranges that are too large for one reply of the realm. They are scanned from a read view, at the
+//! client's pace.
 //!
-//! A gRPC response starts with its length, so the range is scanned twice: once to measure the response and once to write it. Each
-//! turn scans only one part of the range, which keeps other calls running and bounds the buffered output. A JSON response needs
-//! no length, so the gateway scans the range only once.
+//! A gRPC response starts with its length, so the range is scanned twice: once to measure the
+//! response and once to write it. Each turn scans only one part of the range, which keeps other
+//! calls running and bounds the buffered output. A JSON response needs no length, so the gateway
+//! scans the range only once.
 
 use quorate_base::Nanos;
 use quorate_door::Cx;
@@ -45,15 +47,20 @@ impl Session {
         let Some(call) = conn.server.call_mut(stream) else { return };
         let mut scan = match std::mem::replace(&mut call.phase, Phase::Pending) {
             Phase::RangeScan(scan) => scan,
-            Phase::HistoryScan(history_scan) => return self.resume_history(door, cx, stream, history_scan),
+            Phase::HistoryScan(history_scan) => {
+                return self.resume_history(door, cx, stream, history_scan);
+            }
             _ => return,
         };
         if cx.now.since(scan.started_at) > SCAN_TIMEOUT {
             return self.reject(cx, stream, &TIMED_OUT);
         }
-        if is_congested || unsent_bytes > UNSENT_BYTES_MAX && scan.pass != Pass::Measure && !scan.is_sorting {
+        if is_congested
+            || unsent_bytes > UNSENT_BYTES_MAX && scan.pass != Pass::Measure && !scan.is_sorting
+        {
             scan.stalled_since.get_or_insert(cx.now);
-            conn.next_timeout = conn.next_timeout.min(scan.release_if_stalled(cx.now).unwrap_or(Nanos::MAX));
+            conn.next_timeout =
+                conn.next_timeout.min(scan.release_if_stalled(cx.now).unwrap_or(Nanos::MAX));
             call.phase = Phase::RangeScan(scan);
             return self.park(cx, stream);
         }
@@ -77,12 +84,14 @@ impl Session {
     }
 
     pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &Unreadable) {
-        let code = if *error == Unreadable::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
+        let code =
+            if *error == Unreadable::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
         let error = error.clone().for_client(cx.cluster_view().live.auth_revision.read() > 0);
         self.reject(cx, stream, &rpc_error(code, error.to_string()));
     }
 
-    /// Runs one step of the `Measure` pass, which computes the length of the response. Returns true when the call has ended.
+    /// Runs one step of the `Measure` pass, which computes the length of the response. Returns true
+    /// when the call has ended.
     fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let options = scan.options;
         let mut length = 0;
@@ -106,7 +115,8 @@ impl Session {
         scan.put_tail(&mut tail);
         let length = (head.len() + tail.len()) as u64 + scan.encoded_len;
         if length > MESSAGE_SIZE_MAX {
-            let text = format!("trying to send message larger than max ({length} vs. {MESSAGE_SIZE_MAX})");
+            let text =
+                format!("trying to send message larger than max ({length} vs. {MESSAGE_SIZE_MAX})");
             self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
             return true;
         }
@@ -123,7 +133,8 @@ impl Session {
         false
     }
 
-    /// Sends the next part of the response whose length `measure` has computed. Returns true when the call has ended.
+    /// Sends the next part of the response whose length `measure` has computed. Returns true when
+    /// the call has ended.
     fn write_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let (mut part, is_last) = scan.encode_part();
         if is_last {
@@ -136,8 +147,9 @@ impl Session {
         is_last
     }
 
-    /// Sends the next part of a range as JSON. Each part is encoded as a whole response, and its brackets are then trimmed so
-    /// that the parts join into one response. Returns true when the call has ended.
+    /// Sends the next part of a range as JSON. Each part is encoded as a whole response, and its
+    /// brackets are then trimmed so that the parts join into one response. Returns true when the
+    /// call has ended.
     fn send_json_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let is_first = scan.returned_count == 0;
         let (mut part, is_last) = scan.encode_part();
@@ -160,7 +172,8 @@ impl Session {
         match (is_first, has_records) {
             (true, _) => self.begin_json(cx, stream, scan),
             (false, true) => text.replace_range(..r#"{"kvs":["#.len(), ","),
-            (false, false) => text.replace_range(..1, "],"), // The comma is valid, because the count always follows.
+            // The comma is valid, because the count always follows.
+            (false, false) => text.replace_range(..1, "],"),
         }
         if !is_last {
             text.truncate(text.len() - "]}".len());
@@ -182,14 +195,15 @@ impl Session {
         self.conn().metrics.on_response(Method::Range);
         self.send_http_head(cx, stream, STREAMED_JSON);
         if let Some(call) = self.call(stream) {
-            // Extend the deadline, because the ordinary request timeout does not allow for the time that the client needs to
-            // read.
+            // Extend the deadline, because the ordinary request timeout does not allow for the time
+            // that the client needs to read.
             call.deadline = scan.started_at.plus(SCAN_TIMEOUT);
             call.headers_sent = true;
         }
     }
 
-    /// Sends the next part of a range as one `RangeStream` message. Returns true when the call has ended.
+    /// Sends the next part of a range as one `RangeStream` message. Returns true when the call has
+    /// ended.
     fn stream_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let (part, is_last) = scan.encode_part();
         if part.is_empty() && !is_last {

@@ -1,4 +1,5 @@
-//! The `Hash`, `HashKV` and `Snapshot` calls. A worker thread scans a read view in steps, at the client's pace.
+//! The `Hash`, `HashKV` and `Snapshot` calls. A worker thread scans a read view in steps, at the
+//! client's pace.
 
 use quorate_base::Nanos;
 use quorate_bolt::Writer;
@@ -23,20 +24,31 @@ use crate::state::session::Session;
 const HASH_RESTARTS_MAX: u8 = 3;
 /// Before a hash starts again, the node gets this long to evict pages.
 const HASH_RESTART_DELAY: Nanos = Nanos(500_000_000);
-/// The number of snapshot bytes in one response message. The final checksum is sent in a message of its own.
+/// The number of snapshot bytes in one response message. The final checksum is sent in a message of
+/// its own.
 const CHUNK_SIZE: usize = 32 << 10;
 const CHECKSUM_SIZE: usize = 32;
 
 impl Session {
     /// Sends the output of a scan's last step, and starts the next step.
-    pub(crate) fn resume_history(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, mut scan: Box<HistoryScan>) {
+    pub(crate) fn resume_history(
+        &mut self,
+        door: &Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut scan: Box<HistoryScan>,
+    ) {
         if let Some(error) = scan.view.error() {
             return self.reject_unreadable(cx, stream, error);
         }
         let mut pass = scan.pass();
         match std::mem::take(&mut *pass) {
-            HistoryPass::Hashed { hash, revision } => return self.send_hash(cx, stream, &scan.view, hash, revision),
-            HistoryPass::Written(mut export, writer) => return self.finish_snapshot(cx, stream, &mut export, *writer),
+            HistoryPass::Hashed { hash, revision } => {
+                return self.send_hash(cx, stream, &scan.view, hash, revision);
+            }
+            HistoryPass::Written(mut export, writer) => {
+                return self.finish_snapshot(cx, stream, &mut export, *writer);
+            }
             _ if scan.is_revoked => return self.restart_hash(cx, stream),
             unfinished => *pass = unfinished,
         }
@@ -50,7 +62,9 @@ impl Session {
         let caller = Caller { edge_index: door.edge_index, conn: cx.conn, stream };
         match &door.config.scan_queue {
             // A hash has no output yet, and must not keep its permit while the client is slow.
-            _ if scan.hash_permit.is_none() && !self.can_continue_scan(cx, stream) => self.park(cx, stream),
+            _ if scan.hash_permit.is_none() && !self.can_continue_scan(cx, stream) => {
+                self.park(cx, stream)
+            }
             Some(queue) if queue.submit(self.remote_ip, caller, &scan.job) => {}
             Some(_) => return self.reject(cx, stream, &TOO_MANY_REQUESTS),
             None => {
@@ -62,8 +76,10 @@ impl Session {
     }
 
     fn restart_hash(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let Some(call) = self.call(stream).filter(|call| call.hash_restarts < HASH_RESTARTS_MAX) else {
-            let text = "too much data changed during the hash; retry under less load, or raise --memory and --disk";
+        let Some(call) = self.call(stream).filter(|call| call.hash_restarts < HASH_RESTARTS_MAX)
+        else {
+            let text = "too much data changed during the hash; retry under less load, or raise \
+                --memory and --disk";
             return self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, text));
         };
         call.hash_restarts += 1;
@@ -79,7 +95,9 @@ impl Session {
 
     /// Requests a new read view for a queued hash, unless another hash is running.
     pub(crate) fn retry_hash(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32) {
-        if let Some(call) = self.call(stream).filter(|_| HashPermit::try_acquire(&door.config).is_some()) {
+        if let Some(call) =
+            self.call(stream).filter(|_| HashPermit::try_acquire(&door.config).is_some())
+        {
             call.phase = Phase::Pending;
             cx.user = call.user;
             request_full_view(cx, stream.into());
@@ -94,17 +112,31 @@ impl Session {
         }
     }
 
-    fn send_hash(&mut self, cx: &mut Cx<'_>, stream: u32, view: &ReadView, hash: u32, revision: u64) {
+    fn send_hash(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        view: &ReadView,
+        hash: u32,
+        revision: u64,
+    ) {
         let header = Header::new(cx.cluster_view()).to_message(view.revision());
         let mut response = HashKvResponse { header, hash, ..HashKvResponse::default() };
         if self.method(stream) == Some(Method::HashKv) {
-            response.compact_revision = compact_revision(view).map_or(-1, |revision| revision as i64);
+            response.compact_revision =
+                compact_revision(view).map_or(-1, |revision| revision as i64);
             response.hash_revision = revision;
         }
         self.respond_with(cx, stream, &response);
     }
 
-    fn finish_snapshot(&mut self, cx: &mut Cx<'_>, stream: u32, export: &mut SnapshotExport, writer: Writer) {
+    fn finish_snapshot(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        export: &mut SnapshotExport,
+        writer: Writer,
+    ) {
         match writer.finish() {
             Ok(rest) => {
                 let (rest, checksum) = rest.split_at(rest.len().saturating_sub(CHECKSUM_SIZE));
@@ -116,12 +148,19 @@ impl Session {
         }
     }
 
-    fn send_chunks(&mut self, cx: &mut Cx<'_>, stream: u32, export: &mut SnapshotExport, bytes: &[u8]) {
+    fn send_chunks(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        export: &mut SnapshotExport,
+        bytes: &[u8],
+    ) {
         for chunk in bytes.chunks(CHUNK_SIZE) {
             export.remaining_bytes = export.remaining_bytes.saturating_sub(chunk.len() as u64);
             let remaining_bytes = export.remaining_bytes;
             let version = export.storage_version.clone();
-            let response = SnapshotResponse { header: None, remaining_bytes, blob: chunk.into(), version };
+            let response =
+                SnapshotResponse { header: None, remaining_bytes, blob: chunk.into(), version };
             self.send_message(cx, stream, |out| put_fields(out, &response));
         }
     }

@@ -1,8 +1,9 @@
 //! Checks the permission for a call before the call writes to the log.
 //!
-//! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A user who may write at least
-//! one key could fill the log anyway. Once such a user has passed a precheck, the user's later writes on the same connection skip
-//! it, until a call is denied or a user or role changes.
+//! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A
+//! user who may write at least one key could fill the log anyway. Once such a user has passed a
+//! precheck, the user's later writes on the same connection skip it, until a call is denied or a
+//! user or role changes.
 
 use quorate_base::Nanos;
 use quorate_door::{Cx, WriteHeader};
@@ -14,17 +15,21 @@ use quorate_wire::protobuf::number_in;
 use crate::codec::grpc::{BAD_TOKEN, RpcResult};
 use crate::codec::methods::Method;
 use crate::codec::write;
-use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
+use crate::realm::{
+    TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply,
+};
 use crate::services::dispatch::{check_size, validate};
 use crate::services::{auth, election, lock, status};
 use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
-/// The number of users that a connection remembers. A proxy sends the requests of several users on one connection.
+/// The number of users that a connection remembers. A proxy sends the requests of several users on
+/// one connection.
 const VERIFIED_WRITERS_MAX: usize = 32;
 
-/// Builds the command with which the precheck tests the permission for a request. Returns the command's kind and payload.
+/// Builds the command with which the precheck tests the permission for a request. Returns the
+/// command's kind and payload.
 fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, Vec<u8>)> {
     validate(method, message)?;
     let payload = match method {
@@ -38,9 +43,15 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, 
         Method::Compact => Op::Compact { revision: 0 }.encode(),
         Method::Revoke => Op::Revoke { lease: number_in(message, LeaseId::ID) }.encode(),
         Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these methods.
-        Method::Alarm | Method::Downgrade => return Ok((ops::MAINTAIN, status::parse(method, message)?.encode())),
-        _ if method.is_auth_method() => return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode())),
-        Method::Proclaim | Method::Resign => write::encode(election::leader_write(method, message)?)?,
+        Method::Alarm | Method::Downgrade => {
+            return Ok((ops::MAINTAIN, status::parse(method, message)?.encode()));
+        }
+        _ if method.is_auth_method() => {
+            return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode()));
+        }
+        Method::Proclaim | Method::Resign => {
+            write::encode(election::leader_write(method, message)?)?
+        }
         _ => write::encode(lock::first_write(method, message)?)?,
     };
     Ok((ops::WRITE, payload))
@@ -61,7 +72,12 @@ impl Session {
 
     /// Executes a request for `cx.user`, after a precheck if necessary.
     #[inline]
-    pub(crate) fn check_and_execute(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
+    pub(crate) fn check_and_execute(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        request: Request<'_>,
+    ) -> RpcResult {
         use Method::*;
         let Request { stream, method, message } = request;
         let needs_precheck = match method {
@@ -69,7 +85,8 @@ impl Session {
             Put | Txn | DeleteRange | Grant | Revoke | TimeToLive => !self.can_skip_precheck(cx),
             Lock | Unlock | Campaign | Proclaim | Resign => !self.can_skip_precheck(cx),
             Compact | Alarm | Downgrade => cx.cluster_view().is_auth_enabled(),
-            // For these methods, the precheck's reply contains the password hash or the auth status.
+            // For these methods, the precheck's reply contains the password hash or the auth
+            // status.
             Authenticate | AuthStatus => true,
             _ if method.sets_password() => true,
             _ => method.is_auth_method() && cx.cluster_view().is_auth_enabled(),
@@ -78,19 +95,25 @@ impl Session {
             return self.execute(door, cx, request);
         }
         if method == Txn {
-            // Charge for parsing the transaction. Each step takes at least five bytes, so the message length bounds the number of
-            // steps.
-            cx.spend((message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST);
+            // Charge for parsing the transaction. Each step takes at least five bytes, so the
+            // message length bounds the number of steps.
+            cx.spend(
+                (message.len() / 5).min(ops::TXN_STEPS_MAX) * quorate_base::work::COMMAND_COST,
+            );
         }
         let (kind, payload) = build_command(door, method, message)?;
-        cx.precheck(&WriteHeader { kind, ..kv_write(cx.user) }, TOKEN_PRECHECK | u64::from(stream), &payload);
+        cx.precheck(
+            &WriteHeader { kind, ..kv_write(cx.user) },
+            TOKEN_PRECHECK | u64::from(stream),
+            &payload,
+        );
         self.store_request(stream, message);
         self.set_phase(stream, Phase::Authorizing { is_compressed: false });
         Ok(())
     }
 
-    /// Adds a lease renewal to the next batch of renewals, after a precheck if necessary. The renewals of one stream stay in
-    /// order.
+    /// Adds a lease renewal to the next batch of renewals, after a precheck if necessary. The
+    /// renewals of one stream stay in order.
     pub(crate) fn renew(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, lease: u64) {
         let can_skip = self.can_skip_precheck(cx);
         let Some(call) = self.call(stream) else { return };
@@ -103,14 +126,23 @@ impl Session {
         call.unchecked_renewals.push_back(lease);
     }
 
-    pub(crate) fn on_precheck(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, response: &[u8]) -> RpcResult {
+    pub(crate) fn on_precheck(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        response: &[u8],
+    ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         cx.user = call.user;
         match PrecheckResult::decode(response).ok_or(malformed_reply())? {
-            // A denial must not end the stream before earlier renewals have their responses. The denied renewal follows them
-            // through the log, where the realm denies it again.
-            PrecheckResult::Reply(_) if call.pending_renewals as usize > call.unchecked_renewals.len() => {}
-            PrecheckResult::Reply(reply) => return self.on_write_reply(door, cx, stream, false, reply),
+            // A denial must not end the stream before earlier renewals have their responses. The
+            // denied renewal follows them through the log, where the realm denies it again.
+            PrecheckResult::Reply(_)
+                if call.pending_renewals as usize > call.unchecked_renewals.len() => {}
+            PrecheckResult::Reply(reply) => {
+                return self.on_write_reply(door, cx, stream, false, reply);
+            }
             PrecheckResult::Writer { auth_revision } => {
                 let writers = &mut self.conn().verified_writers;
                 writers.retain(|(user, _)| *user != cx.user);
@@ -141,9 +173,10 @@ impl Session {
         Ok(())
     }
 
-    /// Handles the reply to a read that has looked up a user. `is_simple_token` is true for the lookup of a simple (non-JWT)
-    /// token. A read yields only a lower bound for the age of such a token. If the token seems valid, the lookup is therefore
-    /// repeated as a write, because only a command in the log carries the current time.
+    /// Handles the reply to a read that has looked up a user. `is_simple_token` is true for the
+    /// lookup of a simple (non-JWT) token. A read yields only a lower bound for the age of such a
+    /// token. If the token seems valid, the lookup is therefore repeated as a write, because only a
+    /// command in the log carries the current time.
     pub(crate) fn on_lookup(
         &mut self,
         door: &mut Etcd,
@@ -163,10 +196,13 @@ impl Session {
             return self.on_user_resolved(door, cx, stream, Some(reply));
         }
         let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none());
-        if idle_tokens.is_some_and(|idle_tokens| idle_tokens.has_expired(token, Nanos(age), cx.now)) {
+        if idle_tokens.is_some_and(|idle_tokens| idle_tokens.has_expired(token, Nanos(age), cx.now))
+        {
             return self.reject(cx, stream, &BAD_TOKEN);
         }
         let payload = auth::resolve_token_op(token).encode();
-        cx.write(&auth_command(0), TOKEN_RESOLVE | u64::from(stream), |out| out.extend_from_slice(&payload));
+        cx.write(&auth_command(0), TOKEN_RESOLVE | u64::from(stream), |out| {
+            out.extend_from_slice(&payload)
+        });
     }
 }

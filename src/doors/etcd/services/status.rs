@@ -3,9 +3,9 @@
 use quorate_door::{Cx, WriteHeader};
 use quorate_realms::kv::ops::{self, Alarm, MaintenanceOp, StoragePolicy};
 use quorate_wire::etcd::{
-    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DowngradeAction, DowngradeInfo, DowngradeRequest,
-    DowngradeResponse, HealthCheckRequest, HealthCheckResponse, HealthListEntry, HealthListResponse, ServingStatus,
-    StatusResponse,
+    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DowngradeAction, DowngradeInfo,
+    DowngradeRequest, DowngradeResponse, HealthCheckRequest, HealthCheckResponse, HealthListEntry,
+    HealthListResponse, ServingStatus, StatusResponse,
 };
 use quorate_wire::protobuf::put_fields;
 
@@ -57,7 +57,8 @@ pub fn parse(method: Method, message: &[u8]) -> RpcResult<MaintenanceOp> {
 /// Parses the major and minor version from `3.6`, or from `3.6.0` with an optional suffix.
 fn parse_version(text: &str) -> Option<(u64, u64)> {
     let version_core = text.split(['-', '+']).next()?;
-    let parts: Vec<u64> = version_core.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
+    let parts: Vec<u64> =
+        version_core.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
     match parts[..] {
         [major, minor] if version_core == text => Some((major, minor)),
         [major, minor, _] => Some((major, minor)),
@@ -65,7 +66,8 @@ fn parse_version(text: &str) -> Option<(u64, u64)> {
     }
 }
 
-/// Appends the fields of an `AlarmResponse` or a `DowngradeResponse`, given the body of the realm's reply.
+/// Appends the fields of an `AlarmResponse` or a `DowngradeResponse`, given the body of the realm's
+/// reply.
 pub fn put_maintenance_reply(out: &mut Vec<u8>, method: Method, body: &[u8]) {
     if method == Method::Downgrade {
         let version = cluster_version().trim_end_matches(".0").into();
@@ -84,15 +86,22 @@ impl Session {
         let cluster_view = cx.cluster_view();
         let header = Header::new(cluster_view);
         let [size, quota, downgrade_minor] =
-            [Totals::DB_SIZE, Totals::QUOTA, Totals::DOWNGRADE_MINOR].map(|index| totals.word(index));
+            [Totals::DB_SIZE, Totals::QUOTA, Totals::DOWNGRADE_MINOR]
+                .map(|index| totals.word(index));
         let size = size.max(1); // etcdctl divides by the size.
-        let is_learner =
-            cluster_view.members.iter().any(|member| member.node == cluster_view.node_id && !member.is_voter);
+        let is_learner = cluster_view
+            .members
+            .iter()
+            .any(|member| member.node == cluster_view.node_id && !member.is_voter);
         let leader = cluster_view.leader.map_or(0, |leader| member_id(header.cluster, leader.0));
         let mut errors = Vec::from_iter((leader == 0).then(|| "etcdserver: no leader".to_owned()));
         for Alarm { kind, member } in totals.alarms() {
-            let name = ALARMS.iter().find(|(alarm_kind, _)| *alarm_kind == kind).map_or("", |(_, name)| name);
-            let member_prefix = if member == 0 { String::new() } else { format!("memberID:{member} ") };
+            let name = ALARMS
+                .iter()
+                .find(|(alarm_kind, _)| *alarm_kind == kind)
+                .map_or("", |(_, name)| name);
+            let member_prefix =
+                if member == 0 { String::new() } else { format!("memberID:{member} ") };
             errors.push(format!("{member_prefix}alarm:{name}"));
         }
         let downgrade_info = match downgrade_minor {
@@ -118,17 +127,20 @@ impl Session {
         Ok(())
     }
 
-    /// Serves `grpc.health.v1.Health`. It knows only the empty service name, which stands for the whole server.
+    /// Serves `grpc.health.v1.Health`. It knows only the empty service name, which stands for the
+    /// whole server.
     pub(crate) fn execute_health(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
         let Request { stream, method, message } = request;
-        let is_known = method == Method::HealthList || decode::<HealthCheckRequest>(message)?.service.is_empty();
+        let is_known = method == Method::HealthList
+            || decode::<HealthCheckRequest>(message)?.service.is_empty();
         let status = if is_known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
         let response = HealthCheckResponse { status: status.into() };
         match method {
             // The stream stays open. The status never changes while the server runs.
             Method::HealthWatch => self.send_message(cx, stream, |out| put_fields(out, &response)),
             Method::HealthList => {
-                let statuses = vec![HealthListEntry { key: Some(Vec::new()), value: Some(response) }];
+                let statuses =
+                    vec![HealthListEntry { key: Some(Vec::new()), value: Some(response) }];
                 self.respond_with(cx, stream, &HealthListResponse { statuses });
             }
             _ if is_known => self.respond_with(cx, stream, &response),

@@ -30,13 +30,20 @@ fn member_id_text(cluster_view: &ClusterView, node: NodeId) -> String {
 
 impl Session {
     /// Executes a complete v2 request.
-    pub(crate) fn execute_v2(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, body: &[u8]) {
+    pub(crate) fn execute_v2(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        body: &[u8],
+    ) {
         let Some(V2Request { method, target, .. }) = self.v2_request(stream) else { return };
         let method = std::mem::take(method);
         let target = std::mem::take(target);
         let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let path = path.trim_end_matches('/');
-        let key = path.strip_prefix("/v2/keys").filter(|key| key.is_empty() || key.starts_with('/'));
+        let key =
+            path.strip_prefix("/v2/keys").filter(|key| key.is_empty() || key.starts_with('/'));
         let is_allowed = match path {
             _ if key.is_some() => matches!(&method[..], "GET" | "HEAD" | "PUT" | "POST" | "DELETE"),
             "/v2/machines" => matches!(&method[..], "GET" | "HEAD"),
@@ -61,7 +68,9 @@ impl Session {
             (KeyRequest::Get { is_quorum_read: true, .. }, Some(query)) => {
                 cx.read(RealmId::V2, Consistency::Linearizable, token, |out| query.encode(out));
             }
-            (_, Some(query)) => cx.read(RealmId::V2, Consistency::Local, token, |out| query.encode(out)),
+            (_, Some(query)) => {
+                cx.read(RealmId::V2, Consistency::Local, token, |out| query.encode(out))
+            }
             (_, None) => {}
         }
         if let Some(v2) = self.v2_request(stream) {
@@ -78,10 +87,18 @@ impl Session {
         match path {
             "/v2/machines" | "/v2/members" | "/v2/members/leader" => {
                 self.v2_request(stream).into_iter().for_each(|v2| v2.target = path.into());
-                cx.read(RealmId::Core, Consistency::Local, token, |out| out.push(core::ANNOUNCEMENTS));
+                cx.read(RealmId::Core, Consistency::Local, token, |out| {
+                    out.push(core::ANNOUNCEMENTS)
+                });
             }
             "/v2/stats/store" => {
-                let query = Query { kind: QueryKind::Stats, flags: 0, path: b"", wait_index: 0, live_index: 0 };
+                let query = Query {
+                    kind: QueryKind::Stats,
+                    flags: 0,
+                    path: b"",
+                    wait_index: 0,
+                    live_index: 0,
+                };
                 cx.read(RealmId::V2, Consistency::Local, token, |out| query.encode(out));
             }
             "/v2/stats/self" => {
@@ -95,17 +112,27 @@ impl Session {
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
             "/v2/stats/leader" if leader == Some(local_id) => {
-                let stats = json!({ "leader": member_id_text(cluster_view, local_id), "followers": {} });
+                let stats =
+                    json!({ "leader": member_id_text(cluster_view, local_id), "followers": {} });
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
-            "/v2/stats/leader" => self.respond_http(cx, stream, 403, JSON, "{\"message\":\"not current leader\"}\n"),
+            "/v2/stats/leader" => {
+                self.respond_http(cx, stream, 403, JSON, "{\"message\":\"not current leader\"}\n")
+            }
             _ => self.respond_http(cx, stream, 404, TEXT, "404 page not found\n"),
         }
     }
 
     /// Handles a realm's reply. `bytes` is `None` if the outcome is unknown.
-    pub(crate) fn on_v2_reply(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: Option<&[u8]>) {
-        let Some(V2Request { request, watch_start_index, target, .. }) = self.v2_request(stream) else {
+    pub(crate) fn on_v2_reply(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        bytes: Option<&[u8]>,
+    ) {
+        let Some(V2Request { request, watch_start_index, target, .. }) = self.v2_request(stream)
+        else {
             return;
         };
         let Some(bytes) = bytes else {
@@ -134,7 +161,12 @@ impl Session {
                 *flags |= flag::AFTER_CLOCK;
                 let query = request.query(0).expect("a read has a query");
                 let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
-                cx.read_after(RealmId::V2, write_sequence, TOKEN_V2_API | u64::from(stream), |out| query.encode(out));
+                cx.read_after(
+                    RealmId::V2,
+                    write_sequence,
+                    TOKEN_V2_API | u64::from(stream),
+                    |out| query.encode(out),
+                );
             }
             KeyRequest::Wait { .. } => self.on_event(door, cx, stream, &reply, event),
             request => {
@@ -149,7 +181,14 @@ impl Session {
     }
 
     /// Sends the next event of a v2 watch. If there is no event yet, adds the watch to `V2Waiters`.
-    fn on_event(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: &Reply<'_>, event: Option<Event<'_>>) {
+    fn on_event(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        reply: &Reply<'_>,
+        event: Option<Event<'_>>,
+    ) {
         let Some(v2) = self.v2_request(stream) else { return };
         let waiter = v2.waiter(cx.conn, stream);
         let Some(KeyRequest::Wait { wait_index, is_stream, .. }) = &mut v2.request else { return };
@@ -182,36 +221,61 @@ impl Session {
 
     /// Queries the next event of a watch.
     pub(crate) fn poll_v2_watch(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let Some(V2Request { request: Some(request), watch_start_index, .. }) = self.v2_request(stream) else {
+        let Some(V2Request { request: Some(request), watch_start_index, .. }) =
+            self.v2_request(stream)
+        else {
             return;
         };
         let Some(query) = request.query(watch_start_index.unwrap_or(0)) else { return };
-        cx.read(RealmId::V2, Consistency::Local, TOKEN_V2_API | u64::from(stream), |out| query.encode(out));
+        cx.read(RealmId::V2, Consistency::Local, TOKEN_V2_API | u64::from(stream), |out| {
+            query.encode(out)
+        });
     }
 
     /// Responds to a request outside `/v2/keys`.
-    fn send_v2_info(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str, reply: &Reply<'_>) {
+    fn send_v2_info(
+        &mut self,
+        door: &Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        path: &str,
+        reply: &Reply<'_>,
+    ) {
         let cluster_view = cx.cluster_view();
         let members = v2_response::members(cluster_view, door.config.peer_scheme(), reply.body);
         let leader = cluster_view.leader.map(|leader| member_id_text(cluster_view, leader));
         match path {
             "/v2/machines" => {
-                let urls = members.iter().flat_map(|member| member["clientURLs"].as_array().into_iter().flatten());
+                let urls = members
+                    .iter()
+                    .flat_map(|member| member["clientURLs"].as_array().into_iter().flatten());
                 let urls: Vec<&str> = urls.filter_map(Value::as_str).collect();
                 self.respond_http(cx, stream, 200, TEXT, &urls.join(", "));
             }
             "/v2/members" => {
                 self.add_headers(stream, vec![cluster_header(cx)]);
-                self.respond_http(cx, stream, 200, JSON, &format!("{}\n", json!({ "members": members })));
+                self.respond_http(
+                    cx,
+                    stream,
+                    200,
+                    JSON,
+                    &format!("{}\n", json!({ "members": members })),
+                );
             }
-            "/v2/members/leader" => match members.iter().find(|member| member["id"].as_str() == leader.as_deref()) {
+            "/v2/members/leader" => match members
+                .iter()
+                .find(|member| member["id"].as_str() == leader.as_deref())
+            {
                 Some(leader) => self.respond_http(cx, stream, 200, JSON, &format!("{leader}\n")),
-                None => self.respond_http(cx, stream, 503, JSON, "{\"message\":\"During election\"}\n"),
+                None => {
+                    self.respond_http(cx, stream, 503, JSON, "{\"message\":\"During election\"}\n")
+                }
             },
             _ => {
                 let (words, _) = reply.body.as_chunks::<8>();
                 let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-                let counts: ActionCounts = std::array::from_fn(|_| [0; 2].map(|_| words.next().unwrap_or(0)));
+                let counts: ActionCounts =
+                    std::array::from_fn(|_| [0; 2].map(|_| words.next().unwrap_or(0)));
                 let stats = v2_response::store_stats(&counts, door.v2_waiters.len());
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
@@ -223,6 +287,11 @@ impl Session {
 fn index_headers(cx: &Cx<'_>, index: u64) -> Vec<ExtraHeader> {
     let applied_index = cx.applied().0;
     let term = cx.cluster_view().epoch.0;
-    let index_fields = [("X-Etcd-Index", index), ("X-Raft-Index", applied_index), ("X-Raft-Term", term)];
-    index_fields.into_iter().map(|(name, number)| (name, number.to_string())).chain([cluster_header(cx)]).collect()
+    let index_fields =
+        [("X-Etcd-Index", index), ("X-Raft-Index", applied_index), ("X-Raft-Term", term)];
+    index_fields
+        .into_iter()
+        .map(|(name, number)| (name, number.to_string()))
+        .chain([cluster_header(cx)])
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! The Watch service. One stream carries many watches, each with an id that is unique on that stream.
+//! The Watch service. One stream carries many watches, each with an id that is unique on that
+//! stream.
 
 use quorate_base::Nanos;
 use quorate_door::watch::{Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
@@ -6,7 +7,9 @@ use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, KEY_MAX, Record};
 use quorate_realms::reply::{Reply, Status};
 use quorate_wire::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
-use quorate_wire::protobuf::{Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint};
+use quorate_wire::protobuf::{
+    Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
+};
 
 use crate::codec::grpc::{self, RpcResult, code, rpc_error};
 use crate::codec::methods::Method;
@@ -20,8 +23,8 @@ use crate::state::watches::{DeferredResponse, WatchState};
 /// The size in bytes at which a watch response is split into fragments, if the client allows that.
 const FRAGMENT_SIZE_MAX: usize = 2 << 20;
 
-/// Marks the token of a query for the compaction revision, which a watch that was cancelled by a compaction must report. The low
-/// bits hold the watch's number (see `WatchTable`).
+/// Marks the token of a query for the compaction revision, which a watch that was cancelled by a
+/// compaction must report. The low bits hold the watch's number (see `WatchTable`).
 const TOKEN_COMPACTED: u64 = 1 << 62;
 /// Marks the token of a query for the revision that the periodic progress notifications report.
 const TOKEN_TICK: u64 = 1 << 61;
@@ -31,7 +34,12 @@ pub(crate) const TOKEN_WATCH_MASK: u64 = TOKEN_COMPACTED | TOKEN_TICK | TOKEN_DE
 
 impl Session {
     /// Passes the encoded events of an internal watch to its lock or election call.
-    fn on_internal_events<'a>(&mut self, cx: &mut Cx<'_>, stream: u32, mut events: impl Iterator<Item = &'a [u8]>) {
+    fn on_internal_events<'a>(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        mut events: impl Iterator<Item = &'a [u8]>,
+    ) {
         if self.method(stream) == Some(Method::Observe) {
             events.for_each(|event| self.on_candidate_event(cx, stream, event));
         } else if events.any(election::is_deletion) {
@@ -39,7 +47,8 @@ impl Session {
         }
     }
 
-    /// Makes a lock or election call read its keys again after its watch has ended, for example because of a compaction.
+    /// Makes a lock or election call read its keys again after its watch has ended, for example
+    /// because of a compaction.
     fn on_internal_watch_ended(&mut self, cx: &mut Cx<'_>, stream: u32) {
         match self.method(stream) {
             Some(Method::Observe) => self.wake_observer(cx, stream),
@@ -47,10 +56,18 @@ impl Session {
         }
     }
 
-    pub(crate) fn on_watch_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
+    pub(crate) fn on_watch_message(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        message: &[u8],
+    ) {
         // If several variants of a `oneof` are present, protobuf uses the last one.
         let variant = fields(message)
-            .filter(|(number, _)| (etcd::WatchRequest::CREATE..=etcd::WatchRequest::PROGRESS).contains(number))
+            .filter(|(number, _)| {
+                (etcd::WatchRequest::CREATE..=etcd::WatchRequest::PROGRESS).contains(number)
+            })
             .last();
         match variant {
             Some((etcd::WatchRequest::CREATE, create)) => {
@@ -63,7 +80,12 @@ impl Session {
                     door.watches.cancel(self, watch_number);
                     self.defer_response(
                         cx,
-                        DeferredResponse::Canceled { stream, id, created: false, reason: "".into() },
+                        DeferredResponse::Canceled {
+                            stream,
+                            id,
+                            created: false,
+                            reason: "".into(),
+                        },
                     );
                 }
             }
@@ -75,7 +97,13 @@ impl Session {
         }
     }
 
-    fn create_watch(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, create: CreateRequest<'_>) {
+    fn create_watch(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        create: CreateRequest<'_>,
+    ) {
         let CreateRequest { key, end, start_revision, prev_kv, mut watch } = create;
         let key = if key.is_empty() { &[0] } else { key };
         let watches = &mut self.conn().watches;
@@ -111,10 +139,20 @@ impl Session {
             self.set_alarm(cx);
         }
         let revision = start_revision as u64;
-        let request = WatchRequest { key, end, revision, sub_revision: 0, with_previous: prev_kv, user: cx.user };
+        let request = WatchRequest {
+            key,
+            end,
+            revision,
+            sub_revision: 0,
+            with_previous: prev_kv,
+            user: cx.user,
+        };
         if self.open_watch(door, cx, WatchState { stream, is_idle: true, ..watch }, &request) == 0 {
             let reason = "too many watches: see the server's limits".into();
-            self.defer_response(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason });
+            self.defer_response(
+                cx,
+                DeferredResponse::Canceled { stream, id: -1, created: true, reason },
+            );
         }
     }
 
@@ -128,17 +166,36 @@ impl Session {
         revision: u64,
     ) -> RpcResult {
         let id = self.conn().watches.last_number as i64 + 1;
-        let request =
-            WatchRequest { key, end, revision: revision + 1, sub_revision: 0, with_previous: false, user: cx.user };
-        match self.open_watch(door, cx, WatchState { stream, id, is_internal: true, ..WatchState::default() }, &request)
-        {
-            0 => Err(rpc_error(code::RESOURCE_EXHAUSTED, "too many watches: see the server's limits")),
+        let request = WatchRequest {
+            key,
+            end,
+            revision: revision + 1,
+            sub_revision: 0,
+            with_previous: false,
+            user: cx.user,
+        };
+        match self.open_watch(
+            door,
+            cx,
+            WatchState { stream, id, is_internal: true, ..WatchState::default() },
+            &request,
+        ) {
+            0 => Err(rpc_error(
+                code::RESOURCE_EXHAUSTED,
+                "too many watches: see the server's limits",
+            )),
             _ => Ok(()),
         }
     }
 
     /// Opens a watch. Returns its number (see `WatchTable`), or 0 if there are too many watches.
-    fn open_watch(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, watch: WatchState, request: &WatchRequest<'_>) -> u64 {
+    fn open_watch(
+        &mut self,
+        door: &mut Etcd,
+        cx: &mut Cx<'_>,
+        watch: WatchState,
+        request: &WatchRequest<'_>,
+    ) -> u64 {
         let watches = &mut self.conn().watches;
         watches.last_number += 1;
         let watch_number = watches.last_number;
@@ -181,20 +238,29 @@ impl Session {
             return;
         }
         let wants_progress = watches.by_number.values().any(|watch| watch.progress_notify);
-        watches.next_progress_at = if wants_progress { cx.now.plus(door.config.progress_interval) } else { Nanos(0) };
+        watches.next_progress_at =
+            if wants_progress { cx.now.plus(door.config.progress_interval) } else { Nanos(0) };
         if wants_progress {
             read_revision(cx, TOKEN_TICK);
         }
     }
 
     /// Sends the watch responses that waited for the current revision or the compaction revision.
-    pub(crate) fn on_watch_totals(&mut self, door: &Etcd, cx: &mut Cx<'_>, token: u64, mut bytes: &[u8]) {
-        let Some(Reply { status: Status::Ok, revision, body, .. }) = Reply::decode(&mut bytes) else {
+    pub(crate) fn on_watch_totals(
+        &mut self,
+        door: &Etcd,
+        cx: &mut Cx<'_>,
+        token: u64,
+        mut bytes: &[u8],
+    ) {
+        let Some(Reply { status: Status::Ok, revision, body, .. }) = Reply::decode(&mut bytes)
+        else {
             return;
         };
         if token & TOKEN_COMPACTED != 0 {
             let Some(watch) = self.drop_watch(token & !TOKEN_COMPACTED) else { return };
-            let compact_revision = body.first_chunk::<8>().map_or(0, |word| u64::from_le_bytes(*word));
+            let compact_revision =
+                body.first_chunk::<8>().map_or(0, |word| u64::from_le_bytes(*word));
             return self.send_watch_response(cx, watch.stream, 0, watch.id, |out| {
                 put_number(out, WatchResponse::CANCELED, 1);
                 put_number(out, WatchResponse::COMPACT_REVISION, compact_revision);
@@ -210,13 +276,18 @@ impl Session {
                     });
                 }
                 Some(DeferredResponse::Progress { stream, last_number }) => {
-                    // The client takes the revision as the progress of every watch whose creation has been confirmed, even after
-                    // its progress request. So send the response only if all those watches have caught up.
+                    // The client takes the revision as the progress of every watch whose creation
+                    // has been confirmed, even after its progress request. So send the response
+                    // only if all those watches have caught up.
                     let watches = &self.conn().watches;
-                    let is_covered =
-                        |watch_number: &u64| *watch_number <= last_number || watches.by_number[watch_number].is_created;
-                    let watch_numbers: Vec<u64> = watches.watch_numbers(stream).filter(is_covered).collect();
-                    let is_live = |watch_number: &u64| door.watches.is_live(&self.watch_set, *watch_number, revision);
+                    let is_covered = |watch_number: &u64| {
+                        *watch_number <= last_number || watches.by_number[watch_number].is_created
+                    };
+                    let watch_numbers: Vec<u64> =
+                        watches.watch_numbers(stream).filter(is_covered).collect();
+                    let is_live = |watch_number: &u64| {
+                        door.watches.is_live(&self.watch_set, *watch_number, revision)
+                    };
                     if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
                         self.send_watch_response(cx, stream, revision, -1, |_| {});
                     }
@@ -277,7 +348,9 @@ impl Session {
             self.send_watch_response(cx, stream, revision, id, |out| {
                 let start = out.len();
                 while let Some(event) = rest.next_if(|event| {
-                    !fragment || out.len() == start || out.len() - start + event.len() < FRAGMENT_SIZE_MAX
+                    !fragment
+                        || out.len() == start
+                        || out.len() - start + event.len() < FRAGMENT_SIZE_MAX
                 }) {
                     put_prefix(out, WatchResponse::EVENTS, event.len());
                     out.extend_from_slice(event);
@@ -306,7 +379,9 @@ fn parse_create(message: &[u8]) -> CreateRequest<'_> {
         match (number, value) {
             (WatchCreateRequest::KEY, _) => create.key = value.bytes(),
             (WatchCreateRequest::RANGE_END, _) => create.end = value.bytes(),
-            (WatchCreateRequest::START_REVISION, _) => create.start_revision = value.number() as i64,
+            (WatchCreateRequest::START_REVISION, _) => {
+                create.start_revision = value.number() as i64
+            }
             (WatchCreateRequest::PROGRESS_NOTIFY, _) => create.watch.progress_notify = is_set,
             (WatchCreateRequest::FILTERS, Value::Bytes(mut packed)) => {
                 while let Some(filter) = take_varint(&mut packed) {
@@ -323,8 +398,8 @@ fn parse_create(message: &[u8]) -> CreateRequest<'_> {
     create
 }
 
-/// Queries the current revision and the compaction revision. The reply arrives only after all watch events up to that current
-/// revision.
+/// Queries the current revision and the compaction revision. The reply arrives only after all watch
+/// events up to that current revision.
 fn read_revision(cx: &mut Cx<'_>, token: u64) {
     cx.user = ops::INTERNAL_USER;
     read(cx, Consistency::Local, token, ops::Query::Totals);
@@ -337,11 +412,12 @@ impl Watcher for Session {
         &mut self.watch_set
     }
 
-    /// Whether the connection, or the stream of the given watch, has too much unsent output. A client that reads one stream
-    /// slowly blocks only that stream.
+    /// Whether the connection, or the stream of the given watch, has too much unsent output. A
+    /// client that reads one stream slowly blocks only that stream.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_number: u64) -> bool {
         let conn = self.conn();
-        let watch_stream = || conn.watches.by_number.get(&watch_number).map_or(0, |watch| watch.stream);
+        let watch_stream =
+            || conn.watches.by_number.get(&watch_number).map_or(0, |watch| watch.stream);
         cx.out_len() > UNSENT_BYTES_MAX
             || conn.server.unsent_bytes() > UNSENT_BYTES_MAX
                 && conn.server.stream_unsent_bytes(watch_stream()) > UNSENT_BYTES_MAX
@@ -351,7 +427,13 @@ impl Watcher for Session {
         put_event(out, event, prev_kv)
     }
 
-    fn send_created(&mut self, cx: &mut Cx<'_>, watch_number: u64, _next: u64, current_revision: Option<u64>) {
+    fn send_created(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        _next: u64,
+        current_revision: Option<u64>,
+    ) {
         let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
         watch.is_created = true;
         if watch.is_internal {
@@ -364,7 +446,13 @@ impl Watcher for Session {
         });
     }
 
-    fn send_events(&mut self, cx: &mut Cx<'_>, watch_number: u64, revision: u64, events: Events<'_>) {
+    fn send_events(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        revision: u64,
+        events: Events<'_>,
+    ) {
         let Some(watch) = self.conn().watches.by_number.get(&watch_number) else { return };
         let WatchState { no_puts, no_deletions, .. } = *watch;
         let apply_filters = move |(is_deletion, bytes)| {
@@ -391,23 +479,42 @@ impl Watcher for Session {
         }
         if page.sub_revision > 0 {
             watches.buffered_bytes += events_buffer.capacity();
-            watch.buffered_events = events_buffer; // Wait for the remaining events: a revision is never split.
+            // Wait for the remaining events: a revision is never split.
+            watch.buffered_events = events_buffer;
             return;
         }
-        self.send_events(cx, watch_number, page.revision, fields(&events_buffer).map(|(_, event)| event.bytes()));
+        self.send_events(
+            cx,
+            watch_number,
+            page.revision,
+            fields(&events_buffer).map(|(_, event)| event.bytes()),
+        );
     }
 
-    fn send_canceled(&mut self, cx: &mut Cx<'_>, watch_number: u64, status: Option<Status>, _next: u64) {
-        let is_internal = self.conn().watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
+    fn send_canceled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        watch_number: u64,
+        status: Option<Status>,
+        _next: u64,
+    ) {
+        let is_internal =
+            self.conn().watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
         if status == Some(Status::Compacted) && !is_internal {
             return read_revision(cx, TOKEN_COMPACTED | watch_number);
         }
-        let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(watch_number) else { return };
+        let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(watch_number) else {
+            return;
+        };
         if is_internal {
             return self.on_internal_watch_ended(cx, stream);
         }
-        let reason = status.map_or(grpc::TIMED_OUT, grpc::Rejection::from).to_rpc_error_string().into();
+        let reason =
+            status.map_or(grpc::TIMED_OUT, grpc::Rejection::from).to_rpc_error_string().into();
         let id = if is_created { id } else { -1 };
-        self.defer_response(cx, DeferredResponse::Canceled { stream, id, created: !is_created, reason });
+        self.defer_response(
+            cx,
+            DeferredResponse::Canceled { stream, id, created: !is_created, reason },
+        );
     }
 }

@@ -34,20 +34,22 @@ pub(crate) struct Call {
     pub accepts_gzip: bool,
     /// The id of the authenticated user, or 0 for an anonymous caller.
     pub user: u32,
-    /// The auth token, held only while its user is being looked up. During that time the call buffers all its input.
+    /// The auth token, held only while its user is being looked up. During that time the call
+    /// buffers all its input.
     pub token: Option<Vec<u8>>,
     /// Whether the client has half-closed the stream.
     pub is_half_closed: bool,
     /// The number of lease renewals on a keep-alive stream that await a response.
     pub pending_renewals: u32,
-    /// The lease ids of the renewals that wait for a permission check. Only the first renewal's check is in progress.
+    /// The lease ids of the renewals that wait for a permission check. Only the first renewal's
+    /// check is in progress.
     pub unchecked_renewals: VecDeque<u64>,
     /// How often a hash has started again because its read view was revoked.
     pub hash_restarts: u8,
     /// The next watch id to assign on a watch stream.
     pub next_watch_id: i64,
-    /// The part of a request message that has arrived so far. While the call runs, this field holds the complete request if it is
-    /// needed for the response.
+    /// The part of a request message that has arrived so far. While the call runs, this field holds
+    /// the complete request if it is needed for the response.
     pub message: Vec<u8>,
     pub phase: Phase,
     /// The job that the call has queued for the password thread.
@@ -58,7 +60,8 @@ pub(crate) struct Call {
 pub(crate) enum Phase {
     /// The call awaits more input.
     Receiving,
-    /// The request is complete. It waits until the edge admits more requests, or until the client has read its pending output.
+    /// The request is complete. It waits until the edge admits more requests, or until the client
+    /// has read its pending output.
     Parked,
     /// The request waits like a `Parked` one, and has not been decompressed yet.
     Compressed,
@@ -68,9 +71,11 @@ pub(crate) enum Phase {
     },
     /// The call awaits one reply from the realm.
     Pending,
-    /// The call awaits the reply to a transaction that puts a key only if the key has a given mod revision.
+    /// The call awaits the reply to a transaction that puts a key only if the key has a given mod
+    /// revision.
     GuardedPut,
-    /// The call awaits the reply to a range query, which holds either the whole result or its first part.
+    /// The call awaits the reply to a range query, which holds either the whole result or its first
+    /// part.
     Range(RangeOptions),
     RangeScan(Box<RangeScan>),
     HistoryScan(Box<HistoryScan>),
@@ -82,7 +87,8 @@ pub(crate) enum Phase {
     Observing(Box<Observer>),
     /// An `Unlock` awaits the current revision, or the reply to its conditional deletion.
     Unlocking,
-    /// The caller has passed the permission check. The call awaits the members' names and client URLs.
+    /// The caller has passed the permission check. The call awaits the members' names and client
+    /// URLs.
     Authorized,
     /// The call awaits the leader's response to a membership change.
     MemberChange(Box<PendingChange>),
@@ -96,7 +102,8 @@ pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     }
 }
 
-/// A membership change that was sent to the leader. `announcements` holds the members' names and client URLs for the response.
+/// A membership change that was sent to the leader. `announcements` holds the members' names and
+/// client URLs for the response.
 pub struct PendingChange {
     pub change: MemberChange,
     pub announcements: Vec<u8>,

@@ -1,4 +1,5 @@
-//! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances it.
+//! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances
+//! it.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,8 +17,8 @@ use crate::codec::grpc::RpcResult;
 use crate::config::{Config, cluster_version};
 use crate::jobs::Job;
 
-/// The maximum number of key changes that a scan of the history visits in one turn. A change with a large value counts as
-/// several.
+/// The maximum number of key changes that a scan of the history visits in one turn. A change with a
+/// large value counts as several.
 const CHANGES_PER_TURN: usize = 1_000;
 /// One job of the worker has this many steps of a hash, which cover about a megabyte.
 const HASH_STEPS_PER_JOB: usize = 4;
@@ -104,7 +105,9 @@ impl HistoryPass {
     pub fn memory_bytes(&self) -> usize {
         match self {
             HistoryPass::Hash(hasher) => hasher.hash.memory_bytes(),
-            HistoryPass::Plan(export, _) | HistoryPass::Write(export, _) => export.cursor.memory_bytes(),
+            HistoryPass::Plan(export, _) | HistoryPass::Write(export, _) => {
+                export.cursor.memory_bytes()
+            }
             _ => 0,
         }
     }
@@ -140,7 +143,9 @@ impl HistoryPass {
                 HistoryPass::Write(export, writer)
             }
             HistoryPass::Write(mut export, mut writer) => {
-                if writer.output().len() >= OUTPUT_BYTES_MAX || !write_slice(view, &mut export.cursor, &mut writer) {
+                if writer.output().len() >= OUTPUT_BYTES_MAX
+                    || !write_slice(view, &mut export.cursor, &mut writer)
+                {
                     return HistoryPass::Write(export, writer);
                 }
                 write_buckets(&mut writer, &export.trailing_buckets);
@@ -151,7 +156,8 @@ impl HistoryPass {
     }
 }
 
-/// The state of a snapshot that is being sent, including the bbolt buckets that come before and after its key bucket.
+/// The state of a snapshot that is being sent, including the bbolt buckets that come before and
+/// after its key bucket.
 pub struct SnapshotExport {
     cursor: HistoryCursor,
     pub leading_buckets: Vec<(&'static str, Vec<Pair>)>,
@@ -180,7 +186,8 @@ impl HistoryScan {
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
     pub fn hash(view: &Arc<ReadView>, permit: HashPermit, revision: u64) -> RpcResult<HistoryScan> {
         let revision = view.resolve_revision(revision)?;
-        let pass = HistoryPass::Hash(ViewHasher::new(view, revision, permit.0.hash_bytes_max).into());
+        let pass =
+            HistoryPass::Hash(ViewHasher::new(view, revision, permit.0.hash_bytes_max).into());
         Ok(HistoryScan { hash_permit: Some(permit), ..HistoryScan::new(view, pass) })
     }
 
@@ -202,7 +209,16 @@ fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
     if key_change.is_deletion {
         return Change { revision, is_deletion: true, key, ..Change::default() };
     }
-    Change { revision, is_deletion: false, key, create_revision, mod_revision: main, version, value, lease }
+    Change {
+        revision,
+        is_deletion: false,
+        key,
+        create_revision,
+        mod_revision: main,
+        version,
+        value,
+        lease,
+    }
 }
 
 /// Adds one slice of the history to a snapshot's layout. Returns true after the last slice.
@@ -255,13 +271,15 @@ impl SnapshotExport {
         let settings = records::Auth { enabled: auth.is_enabled(), revision: auth.revision() };
         let users = auth.users().map(|(name, password, roles)| {
             let options = Some(UserAddOptions { no_password: password.is_empty() });
-            User { name: name.into(), password: password.into(), roles: roles.into(), options }.to_entry()
+            User { name: name.into(), password: password.into(), roles: roles.into(), options }
+                .to_entry()
         });
         let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
         let cluster_view = cx.cluster_view();
-        // The snapshot has the current storage version unless a downgrade is enabled. Only in that case can an older etcd open
-        // it.
-        let storage_version = view.downgrade().map_or_else(cluster_version, |minor| format!("3.{minor}.0"));
+        // The snapshot has the current storage version unless a downgrade is enabled. Only in that
+        // case can an older etcd open it.
+        let storage_version =
+            view.downgrade().map_or_else(cluster_version, |minor| format!("3.{minor}.0"));
         let meta = records::Meta {
             conf_state: Some(cluster::conf_state(cluster_view)),
             consistent_index: cx.applied().0.max(1),

@@ -27,7 +27,8 @@ pub enum Route {
     Probe(Probe),
     /// The metrics page. It is rendered after `Query::Totals` has returned the store's statistics.
     Metrics,
-    /// A call through the JSON gateway. `response` holds the JSON of a unary call's response until the call ends.
+    /// A call through the JSON gateway. `response` holds the JSON of a unary call's response until
+    /// the call ends.
     Call { call: GatewayRoute, headers_sent: bool, response: Option<String> },
     /// A request of the v2 API.
     V2(Box<V2Request>),
@@ -49,7 +50,8 @@ pub(crate) struct V2Request {
     pub method: String,
     pub target: String,
     pub request: Option<KeyRequest>,
-    /// For a watch, the v2 index of the first write after the watch began. It is set when the response headers are sent.
+    /// For a watch, the v2 index of the first write after the watch began. It is set when the
+    /// response headers are sent.
     pub watch_start_index: Option<u64>,
 }
 
@@ -65,7 +67,12 @@ impl V2Request {
     }
 
     pub fn new(method: &str, target: &str) -> V2Request {
-        V2Request { method: method.into(), target: target.into(), request: None, watch_start_index: None }
+        V2Request {
+            method: method.into(),
+            target: target.into(),
+            request: None,
+            watch_start_index: None,
+        }
     }
 
     /// Whether the request is exempt from the request timeout.

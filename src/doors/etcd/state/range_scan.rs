@@ -15,13 +15,15 @@ use crate::state::sorted::SortedRecords;
 
 /// The maximum number of records that one turn visits.
 const RECORDS_PER_TURN: usize = 1_000;
-/// How long a scan keeps its read view while the client is stalled. A view pins old pages in memory.
+/// How long a scan keeps its read view while the client is stalled. A view pins old pages in
+/// memory.
 const VIEW_STALL_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
 /// The state of a long range response.
 #[derive(Debug)]
 pub struct RangeScan {
-    /// The read view, or `None` if it was released because the client stopped reading, or because all records are sorted.
+    /// The read view, or `None` if it was released because the client stopped reading, or because
+    /// all records are sorted.
     pub view: Option<Arc<ReadView>>,
     /// The store's revision when the range started.
     pub revision: u64,
@@ -33,9 +35,11 @@ pub struct RangeScan {
     params: RangeParams,
     pub started_at: Nanos,
     pub pass: Pass,
-    /// The key at which the scan continues: the start of the remaining range, or its end in a descending scan.
+    /// The key at which the scan continues: the start of the remaining range, or its end in a
+    /// descending scan.
     pub resume_key: Option<Vec<u8>>,
-    /// The number of keys in the range that have been counted so far, including those that the response omits.
+    /// The number of keys in the range that have been counted so far, including those that the
+    /// response omits.
     pub count: u64,
     /// The number of records included in the response so far.
     pub returned_count: u64,
@@ -46,7 +50,8 @@ pub struct RangeScan {
     pub tail: Vec<u8>,
     /// The sorted records, if the request asks for an order other than by key.
     sorted_records: SortedRecords,
-    /// Whether the scan is still filling `sorted_records`. The work of `pass` begins only afterwards.
+    /// Whether the scan is still filling `sorted_records`. The work of `pass` begins only
+    /// afterwards.
     pub is_sorting: bool,
 }
 
@@ -66,7 +71,10 @@ pub enum Pass {
 impl RangeScan {
     /// The memory that the scan uses, in bytes, excluding its read view.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted_records.memory_bytes()
+        size_of::<RangeScan>()
+            + self.key.len()
+            + self.end.len()
+            + self.sorted_records.memory_bytes()
     }
 
     pub fn new(
@@ -100,22 +108,24 @@ impl RangeScan {
         })
     }
 
-    /// Resumes with a new read view. Fails if the range's revision has been compacted in the meantime.
+    /// Resumes with a new read view. Fails if the range's revision has been compacted in the
+    /// meantime.
     pub fn resume(&mut self, view: &Arc<ReadView>) -> RpcResult {
         view.resolve_revision(self.params.revision)?;
         self.view = Some(view.clone());
         Ok(())
     }
 
-    /// Records that the client is reading again. Returns the key range if the scan needs a new read view.
+    /// Records that the client is reading again. Returns the key range if the scan needs a new read
+    /// view.
     pub fn clear_stall(&mut self) -> Option<(&[u8], &[u8])> {
         self.stalled_since = None;
         let needs_view = self.is_sorting || self.options.is_key_order();
         (needs_view && self.view.is_none()).then_some((&self.key, &self.end))
     }
 
-    /// Releases the read view if the client has been stalled for `VIEW_STALL_TIMEOUT`. Returns the time at which to check again,
-    /// if the scan is stalled and still holds its view.
+    /// Releases the read view if the client has been stalled for `VIEW_STALL_TIMEOUT`. Returns the
+    /// time at which to check again, if the scan is stalled and still holds its view.
     pub fn release_if_stalled(&mut self, now: Nanos) -> Option<Nanos> {
         let deadline = self.stalled_since?.plus(VIEW_STALL_TIMEOUT);
         if now >= deadline {
@@ -124,22 +134,28 @@ impl RangeScan {
         self.view.is_some().then_some(deadline)
     }
 
-    /// Scans the next part of the range, and calls `emit` for each record that belongs in the response. `emit` returns the
-    /// record's encoded size, and the part ends once these sizes add up to `bytes_max`. Returns true after the last part.
-    pub fn scan_part(&mut self, bytes_max: usize, mut emit: impl FnMut(&Record<'_>) -> usize) -> bool {
+    /// Scans the next part of the range, and calls `emit` for each record that belongs in the
+    /// response. `emit` returns the record's encoded size, and the part ends once these sizes add
+    /// up to `bytes_max`. Returns true after the last part.
+    pub fn scan_part(
+        &mut self,
+        bytes_max: usize,
+        mut emit: impl FnMut(&Record<'_>) -> usize,
+    ) -> bool {
         let Some(view) = self.view.clone() else { return false };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
         let is_count_only = self.options.count_only;
         let is_write_pass = self.pass == Pass::Write;
         let mut emitted_bytes = 0;
-        // `overflow_key` is the key at which the output reached `bytes_max`. From `count_start_key` on, records are counted but
-        // not emitted.
+        // `overflow_key` is the key at which the output reached `bytes_max`. From `count_start_key`
+        // on, records are counted but not emitted.
         let mut overflow_key = None;
         let mut count_start_key = None;
         let mut budget = view.visit_budget(RECORDS_PER_TURN);
         let is_descending = self.params.flags & flag::DESCEND != 0;
         let has_filters = self.params.has_filters();
-        let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
+        let range =
+            remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
         let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
             let is_included = is_match && !is_count_only && self.returned_count < limit;
             if is_included && emitted_bytes >= bytes_max {
@@ -156,10 +172,12 @@ impl RangeScan {
                 emitted_bytes += emit(record);
                 self.returned_count += 1;
             }
-            !(is_write_pass && self.returned_count == limit) // The `Measure` pass has already counted the rest.
+            // The `Measure` pass has already counted the rest.
+            !(is_write_pass && self.returned_count == limit)
         });
         if let Some(count_start_key) = count_start_key {
-            let range = remaining_range(&self.key, &self.end, is_descending, Some(&count_start_key));
+            let range =
+                remaining_range(&self.key, &self.end, is_descending, Some(&count_start_key));
             let (count, resume_key) = view.count(range, &self.params, &mut budget);
             self.count += count;
             next_key = resume_key;
@@ -188,7 +206,8 @@ impl RangeScan {
         self.sorted_records = sorted_records;
     }
 
-    /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether this part is the last.
+    /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether this part is the
+    /// last.
     pub fn encode_part(&mut self) -> (Vec<u8>, bool) {
         let options = self.options;
         let mut part = Vec::new();

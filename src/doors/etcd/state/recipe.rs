@@ -1,10 +1,13 @@
-//! The state of calls to the Lock and Election services. ZooKeeper's documentation calls locks and elections recipes.
+//! The state of calls to the Lock and Election services. ZooKeeper's documentation calls locks and
+//! elections recipes.
 //!
 //! The modules `services::lock` and `services::election` describe the calls.
 
 use quorate_base::ConnId;
 use quorate_door::{Consistency, Cx};
-use quorate_realms::kv::ops::{self, Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn};
+use quorate_realms::kv::ops::{
+    self, Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn,
+};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
@@ -59,7 +62,8 @@ pub struct Predecessor {
 #[derive(Debug, Default)]
 pub struct Observer {
     pub name: Vec<u8>,
-    /// The search for the leader, while it runs. The call ignores the events of its watch meanwhile.
+    /// The search for the leader, while it runs. The call ignores the events of its watch
+    /// meanwhile.
     pub search: Option<LeaderSearch>,
     /// The leader's key in the last response, or `None` if the election has no leader.
     pub leader_key: Option<Vec<u8>>,
@@ -93,9 +97,12 @@ pub struct Page<'a> {
 impl PrefixScan {
     /// Requests the first page. Without a revision in `params`, the read is linearizable.
     pub fn start(cx: &mut Cx<'_>, stream: u32, name: &[u8], params: RangeParams) -> PrefixScan {
-        let consistency = if params.revision == 0 { Consistency::Linearizable } else { Consistency::Local };
+        let consistency =
+            if params.revision == 0 { Consistency::Linearizable } else { Consistency::Local };
         let (key, end) = prefix_range(name);
-        cx.read(RealmId::Kv, consistency, u64::from(stream), |out| ops::write_range(out, &key, &end, &params));
+        cx.read(RealmId::Kv, consistency, u64::from(stream), |out| {
+            ops::write_range(out, &key, &end, &params)
+        });
         PrefixScan { params }
     }
 
@@ -106,7 +113,8 @@ impl PrefixScan {
         cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), write_query);
     }
 
-    /// Decodes a reply. Returns `None` if this node cannot read the scan's revision, so that the caller must start a new scan.
+    /// Decodes a reply. Returns `None` if this node cannot read the scan's revision, so that the
+    /// caller must start a new scan.
     pub fn accept<'a>(&mut self, bytes: &'a [u8]) -> RpcResult<Option<Page<'a>>> {
         let status = Reply::decode(&mut &bytes[..]).map(|reply| reply.status);
         if matches!(status, Some(Status::Compacted | Status::FutureRevision)) {
@@ -148,8 +156,8 @@ pub fn txn_if(compares: Vec<Compare>, step: Step) -> Op {
     Op::Txn(Txn { nodes: vec![Node { compares, then: vec![step], otherwise: Vec::new() }] })
 }
 
-/// A pending write of a contender's key. Its outcome goes to the door instead of the session, because the client may disconnect
-/// before the write ends.
+/// A pending write of a contender's key. Its outcome goes to the door instead of the session,
+/// because the client may disconnect before the write ends.
 #[derive(Debug)]
 pub enum KeyWrite {
     /// Creates or claims the key. If the call has ended by then, the door deletes `orphan`.
@@ -165,7 +173,8 @@ pub enum KeyWrite {
 #[derive(Debug)]
 pub struct OrphanedKey {
     pub key: Vec<u8>,
-    /// The revision of the call's write. If the key has another mod revision, a later call has claimed it, and it must stay.
+    /// The revision of the call's write. If the key has another mod revision, a later call has
+    /// claimed it, and it must stay.
     pub mod_revision: u64,
     /// The caller, whose permissions apply to the deletion.
     pub user: u32,

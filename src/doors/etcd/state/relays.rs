@@ -1,4 +1,5 @@
-//! Tracks the requests that this edge has forwarded to the mover while the source etcd cluster is the primary.
+//! Tracks the requests that this edge has forwarded to the mover while the source etcd cluster is
+//! the primary.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,10 +9,12 @@ use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
 use quorate_door::{Budget, Charge, Cx, WriteHeader};
 use quorate_realms::kv::move_state::ForwardedRequest;
 
-/// The maximum number and total size of the forwarded requests that await a result. Further requests fail without being executed.
+/// The maximum number and total size of the forwarded requests that await a result. Further
+/// requests fail without being executed.
 const PENDING_MAX: usize = 16 << 10;
 const PENDING_BYTES_MAX: usize = 64 << 20;
-/// The number of copies of a forwarded request that count towards its memory: one on the edge and four in the mover.
+/// The number of copies of a forwarded request that count towards its memory: one on the edge and
+/// four in the mover.
 const REQUEST_COPIES: usize = 5;
 /// The estimated memory of the mover's task for one forwarded request.
 const TASK_BYTES: usize = 2 << 10;
@@ -29,7 +32,8 @@ pub struct Relays {
     /// The channels to the mover, or `None` if this node is not configured for a move.
     pub mover: Option<Arc<MoverChannels>>,
     edge_index: u8,
-    /// The caller, the encoded `ForwardedRequest` and the reserved memory of each pending request, by request id.
+    /// The caller, the encoded `ForwardedRequest` and the reserved memory of each pending request,
+    /// by request id.
     pending_requests: BTreeMap<u64, (Caller, Vec<u8>, Charge)>,
     budget: Budget,
     pending_bytes: usize,
@@ -54,10 +58,13 @@ impl Relays {
         self.pending_requests.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
     }
 
-    /// Forwards a request to the mover. Returns false if there is no mover, too many requests are pending, or the request is
-    /// malformed.
+    /// Forwards a request to the mover. Returns false if there is no mover, too many requests are
+    /// pending, or the request is malformed.
     pub fn forward(&mut self, caller: Caller, request: &[u8]) -> bool {
-        if self.mover.is_none() || !self.has_capacity() || ForwardedRequest::parse(request).is_none() {
+        if self.mover.is_none()
+            || !self.has_capacity()
+            || ForwardedRequest::parse(request).is_none()
+        {
             return false;
         }
         let mut charge = self.budget.charge();
@@ -75,14 +82,25 @@ impl Relays {
         true
     }
 
-    /// Proposes a write. If the realm is known to reply that the write must go to the source cluster, skips the log and forwards
-    /// the write to the mover at once.
+    /// Proposes a write. If the realm is known to reply that the write must go to the source
+    /// cluster, skips the log and forwards the write to the mover at once.
     #[inline]
-    pub fn write(&mut self, cx: &mut Cx<'_>, header: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) {
+    pub fn write(
+        &mut self,
+        cx: &mut Cx<'_>,
+        header: &WriteHeader,
+        token: u64,
+        payload: impl FnOnce(&mut Vec<u8>),
+    ) {
         if self.mover.as_ref().is_some_and(|mover| mover.is_direct()) && self.has_capacity() {
             let mut request = Vec::new();
-            ForwardedRequest { kind: header.kind, is_auth_enabled: false, user: header.principal, payload: &[] }
-                .write(&mut request);
+            ForwardedRequest {
+                kind: header.kind,
+                is_auth_enabled: false,
+                user: header.principal,
+                payload: &[],
+            }
+            .write(&mut request);
             let start = request.len();
             payload(&mut request);
             if !self.forward(Caller { conn: Some(cx.conn), token }, &request) {
@@ -100,7 +118,8 @@ impl Relays {
     }
 
     pub fn has_messages(&self) -> bool {
-        !self.inbox.is_empty() || self.mover.as_ref().is_some_and(|mover| mover.has_messages(self.edge_index))
+        !self.inbox.is_empty()
+            || self.mover.as_ref().is_some_and(|mover| mover.has_messages(self.edge_index))
     }
 
     pub fn next_message(&mut self) -> Option<ToEdge> {
@@ -110,7 +129,8 @@ impl Relays {
         self.inbox.pop_front()
     }
 
-    /// Counts a read. Returns true if the read's response should be verified against the source cluster.
+    /// Counts a read. Returns true if the read's response should be verified against the source
+    /// cluster.
     #[inline]
     pub fn should_sample(&mut self) -> bool {
         let sample_interval = self.mover.as_ref().map_or(0, |mover| mover.sample_interval());
@@ -131,7 +151,8 @@ mod tests {
             [0, 1].map(|edge_index| Relays::new(edge_index, Some(mover.clone()), budget.clone()));
         let caller = Caller { conn: None, token: 0 };
         let mut request = Vec::new();
-        ForwardedRequest { kind: 1, is_auth_enabled: false, user: 0, payload: &[0; 100_000] }.write(&mut request);
+        ForwardedRequest { kind: 1, is_auth_enabled: false, user: 0, payload: &[0; 100_000] }
+            .write(&mut request);
         assert!(first_relays.forward(caller, &request) && !second_relays.forward(caller, &request));
         first_relays.take(1);
         assert!(second_relays.forward(caller, &request));

@@ -1,7 +1,7 @@
 //! Batches lease renewals, and sends them to the leader's timers.
 //!
-//! One request is in flight at a time. If it fails, its renewals go through the log. Later renewals then follow them there, because
-//! the responses must keep their order.
+//! One request is in flight at a time. If it fails, its renewals go through the log. Later renewals
+//! then follow them there, because the responses must keep their order.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,13 @@ use quorate_realms::machine::STORAGE_LEVEL;
 
 use crate::realm::{TOKEN_LEASE, kv_command};
 
-/// While a command is in flight, the next one follows after this time. A renewal that is in the log prevents the expiry, even if
-/// the apply stage is slow.
+/// While a command is in flight, the next one follows after this time. A renewal that is in the log
+/// prevents the expiry, even if the apply stage is slow.
 const COMMAND_INTERVAL: Nanos = Nanos(100_000_000);
 /// A backlog of this many renewals goes through the log, which takes several batches at once.
 const BACKLOG_MAX: usize = 16 * BATCH_MAX;
-/// The maximum number of renewals in one command. It is limited because one turn writes the responses to all of them.
+/// The maximum number of renewals in one command. It is limited because one turn writes the
+/// responses to all of them.
 const BATCH_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +43,9 @@ pub struct RenewalBatcher {
 
 fn encode(batch: &[Renewal], out: &mut Vec<u8>) {
     for renewal in batch {
-        out.extend_from_slice([renewal.lease, renewal.user.into()].map(u64::to_le_bytes).as_flattened());
+        out.extend_from_slice(
+            [renewal.lease, renewal.user.into()].map(u64::to_le_bytes).as_flattened(),
+        );
     }
 }
 
@@ -52,7 +55,8 @@ impl RenewalBatcher {
         self.next_batch.push(Renewal { lease, user, conn, stream });
     }
 
-    /// Moves the renewals of the command with `token` into the next batch, because that command was not executed.
+    /// Moves the renewals of the command with `token` into the next batch, because that command was
+    /// not executed.
     pub fn requeue(&mut self, token: u64) {
         self.next_batch.extend(self.pending_batches.remove(&token).unwrap_or_default());
     }
@@ -81,7 +85,11 @@ impl RenewalBatcher {
 
     /// Sends all waiting renewals through the log.
     pub fn propose(&mut self, cx: &mut Cx<'_>) {
-        for batch in [&mut self.requested_batch, &mut self.next_batch].map(std::mem::take).concat().chunks(BATCH_MAX) {
+        for batch in [&mut self.requested_batch, &mut self.next_batch]
+            .map(std::mem::take)
+            .concat()
+            .chunks(BATCH_MAX)
+        {
             self.last_token = self.last_token.wrapping_add(1);
             cx.write(&kv_command(ops::RENEW), self.last_token.into(), |out| encode(batch, out));
             self.pending_batches.insert(self.last_token.into(), batch.to_vec());

@@ -19,7 +19,8 @@ use crate::state::http::{HttpStream, V2Request};
 use crate::state::users::CertificateUser;
 use crate::state::watches::WatchTable;
 
-/// One client connection. It stays small until the first bytes arrive, because many connections are idle.
+/// One client connection. It stays small until the first bytes arrive, because many connections are
+/// idle.
 pub struct Session {
     pub(crate) remote_ip: IpAddr,
     pub(crate) watch_set: WatchSet,
@@ -31,21 +32,23 @@ pub struct Session {
 
 /// The state of a connection whose protocol is known.
 pub(crate) struct Connection {
-    /// The HTTP/1.1 state, or `None` for HTTP/2. Each HTTP/1.1 request is also given a stream in the HTTP/2 `server`, so that
-    /// both protocols share the code for calls. Such a stream never appears on the wire.
+    /// The HTTP/1.1 state, or `None` for HTTP/2. Each HTTP/1.1 request is also given a stream in
+    /// the HTTP/2 `server`, so that both protocols share the code for calls. Such a stream never
+    /// appears on the wire.
     pub http1: Option<Http1>,
     pub server: Server<Call>,
     /// The streams that carry plain HTTP instead of gRPC.
     pub http_streams: BTreeMap<u32, HttpStream>,
     /// The stream id of the latest HTTP/1.1 request.
     pub last_http1_stream: u32,
-    /// The streams whose calls wait until the edge admits more requests, or until the client has read its pending output.
+    /// The streams whose calls wait until the edge admits more requests, or until the client has
+    /// read its pending output.
     pub parked_streams: VecDeque<u32>,
-    /// Whether a request that cannot wait has run although the edge was not admitting requests. The connection's input then
-    /// pauses until the edge admits requests again.
+    /// Whether a request that cannot wait has run although the edge was not admitting requests. The
+    /// connection's input then pauses until the edge admits requests again.
     pub needs_permit: bool,
-    /// The users whose writes may skip the permission check in `services::precheck`, and the auth revision at which each last
-    /// passed the check.
+    /// The users whose writes may skip the permission check in `services::precheck`, and the auth
+    /// revision at which each last passed the check.
     pub verified_writers: Vec<(u32, u64)>,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
@@ -92,8 +95,13 @@ impl Session {
 
     pub(crate) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
         let conn = self.conn();
-        // A ready scan continues in the next turn instead of this one, so that other connections are served in between.
-        cx.set_alarm(if conn.ready_scans.is_empty() { conn.next_timeout.min(conn.watches.deadline()) } else { cx.now });
+        // A ready scan continues in the next turn instead of this one, so that other connections
+        // are served in between.
+        cx.set_alarm(if conn.ready_scans.is_empty() {
+            conn.next_timeout.min(conn.watches.deadline())
+        } else {
+            cx.now
+        });
     }
 
     /// Stores a copy of the request in its call, for a later step of the call that needs it.
@@ -143,7 +151,8 @@ impl Connection {
         self.http_streams.get(&stream).is_none_or(HttpStream::is_call)
     }
 
-    /// Counts a finished call. `now` is `None` if the connection has closed, in which case no latency is recorded.
+    /// Counts a finished call. `now` is `None` if the connection has closed, in which case no
+    /// latency is recorded.
     pub fn record_call_end(&mut self, now: Option<Nanos>, stream: u32, code: u8) {
         if self.is_grpc_call(stream)
             && let Some(call) = self.server.call_mut(stream)
@@ -157,7 +166,8 @@ impl Connection {
         self.server.unsent_bytes() + cx.out_len() > 4 * UNSENT_BYTES_MAX
     }
 
-    /// Whether input must pause, either until the edge admits requests again or because the turn has used up its work budget.
+    /// Whether input must pause, either until the edge admits requests again or because the turn
+    /// has used up its work budget.
     pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
         self.needs_permit = self.needs_permit && !cx.can_admit();
         self.needs_permit || cx.has_spent_turn()

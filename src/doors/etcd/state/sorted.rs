@@ -1,4 +1,5 @@
-//! Sorts the records of a long range while they are scanned, so that no single turn has to sort all records.
+//! Sorts the records of a long range while they are scanned, so that no single turn has to sort all
+//! records.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +10,16 @@ use crate::codec::range::RangeOptions;
 /// The estimated memory of an entry in `SortedRecords`, in addition to its sort key and its record.
 const ENTRY_BYTES: usize = 128;
 
-/// The two values of `RangeOptions::sort_key`, and a sequence number that keeps records with equal values in key order.
+/// The two values of `RangeOptions::sort_key`, and a sequence number that keeps records with equal
+/// values in key order.
 type SortKey = (u64, Box<[u8]>, u64);
 
 #[derive(Debug, Default)]
 pub struct SortedRecords {
     /// The encoded records.
     records: BTreeMap<SortKey, Box<[u8]>>,
-    /// The number of records that were added, including those that were dropped because of the request's limit.
+    /// The number of records that were added, including those that were dropped because of the
+    /// request's limit.
     pub added_count: u64,
     /// The total size of the encoded records, in bytes.
     pub encoded_len: usize,
@@ -33,8 +36,8 @@ impl SortedRecords {
         self.records.is_empty()
     }
 
-    /// Adds a record. If the request's limit is then exceeded, drops the record that sorts last. Returns the number of bytes that
-    /// the new entry uses.
+    /// Adds a record. If the request's limit is then exceeded, drops the record that sorts last.
+    /// Returns the number of bytes that the new entry uses.
     pub fn add(&mut self, options: &RangeOptions, record: &Record<'_>, kv_bytes: &[u8]) -> usize {
         let (number, bytes) = options.sort_key(record);
         let sequence = if options.is_descending() { !self.added_count } else { self.added_count };
@@ -48,9 +51,11 @@ impl SortedRecords {
         ENTRY_BYTES + bytes.len() + kv_bytes.len()
     }
 
-    /// Removes and returns the record with the greatest sort key if `from_back` is true, and otherwise the one with the least.
+    /// Removes and returns the record with the greatest sort key if `from_back` is true, and
+    /// otherwise the one with the least.
     pub fn pop(&mut self, from_back: bool) -> Option<Box<[u8]>> {
-        let (sort_key, kv_bytes) = if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
+        let (sort_key, kv_bytes) =
+            if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
         self.encoded_len -= kv_bytes.len();
         self.sort_key_bytes -= sort_key.1.len();
         Some(kv_bytes)

@@ -15,27 +15,36 @@ use crate::state::watches::{DeferredResponse, WatchState};
 const SCAN_BYTES: usize = 64 << 10;
 
 impl Session {
-    /// Returns whether the connection must be closed. A hash has sent nothing yet, so it starts again instead.
+    /// Returns whether the connection must be closed. A hash has sent nothing yet, so it starts
+    /// again instead.
     pub fn holds_revoked_view(&mut self, revoked_views: &RevokedViews) -> bool {
-        self.conn.iter_mut().flat_map(|conn| conn.server.calls_mut()).any(|(_, call)| match &mut call.phase {
-            Phase::RangeScan(scan) => scan.view.as_ref().is_some_and(|view| revoked_views.contains(view)),
-            Phase::HistoryScan(scan) if scan.hash_permit.is_some() => {
-                scan.is_revoked |= revoked_views.contains(&scan.view);
-                false
+        self.conn.iter_mut().flat_map(|conn| conn.server.calls_mut()).any(|(_, call)| {
+            match &mut call.phase {
+                Phase::RangeScan(scan) => {
+                    scan.view.as_ref().is_some_and(|view| revoked_views.contains(view))
+                }
+                Phase::HistoryScan(scan) if scan.hash_permit.is_some() => {
+                    scan.is_revoked |= revoked_views.contains(&scan.view);
+                    false
+                }
+                Phase::HistoryScan(scan) => revoked_views.contains(&scan.view),
+                _ => false,
             }
-            Phase::HistoryScan(scan) => revoked_views.contains(&scan.view),
-            _ => false,
         })
     }
 
     pub fn usage(&mut self) -> Usage {
-        let Some(Connection { server, http_streams, http1, watches, parked_streams, .. }) = self.conn.as_deref_mut()
+        let Some(Connection { server, http_streams, http1, watches, parked_streams, .. }) =
+            self.conn.as_deref_mut()
         else {
             return Usage::default();
         };
         let call_usage = server.memory_usage(|stream, call| {
             let memory = call_memory(call);
-            MemoryUsage { input: memory.input + http_streams.get(&stream).map_or(0, http_memory), ..memory }
+            MemoryUsage {
+                input: memory.input + http_streams.get(&stream).map_or(0, http_memory),
+                ..memory
+            }
         });
         Usage {
             requests: call_usage.input
@@ -44,8 +53,10 @@ impl Session {
             responses: call_usage.output
                 + watches.buffered_bytes
                 + watches.deferred_responses.capacity() * size_of::<DeferredResponse>(),
-            // Each watch has entries in two B-trees whose nodes may be half empty, so estimate three times the size of its state.
-            watches: self.watch_set.size_bytes() + watches.by_number.len() * 3 * size_of::<WatchState>(),
+            // Each watch has entries in two B-trees whose nodes may be half empty, so estimate
+            // three times the size of its state.
+            watches: self.watch_set.size_bytes()
+                + watches.by_number.len() * 3 * size_of::<WatchState>(),
             blocking_queries: 0,
         }
     }
@@ -65,7 +76,10 @@ fn call_memory(call: &Call) -> MemoryUsage {
         Phase::Contending(contender) => {
             let key_bytes = 4 * contender.name.len();
             let value_bytes = contender.value.as_ref().map_or(0, Vec::len);
-            MemoryUsage { input: input + size_of::<Contender>() + key_bytes + value_bytes, output: 0 }
+            MemoryUsage {
+                input: input + size_of::<Contender>() + key_bytes + value_bytes,
+                output: 0,
+            }
         }
         Phase::Observing(observer) => MemoryUsage {
             input: input
@@ -79,7 +93,8 @@ fn call_memory(call: &Call) -> MemoryUsage {
 }
 
 fn http_memory(stream: &HttpStream) -> usize {
-    let header_bytes: usize = stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
+    let header_bytes: usize =
+        stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
     let route_bytes = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
     2 * size_of::<HttpStream>() + stream.body.capacity() + header_bytes + route_bytes
 }

@@ -7,7 +7,8 @@ use quorate_base::{Identity, Nanos};
 
 /// How long the user of a token or certificate stays cached.
 pub const USER_CACHE_TTL: Nanos = Nanos(30_000_000_000);
-/// How long a token that identifies no user stays cached. The time is short because authentication may be enabled at any moment.
+/// How long a token that identifies no user stays cached. The time is short because authentication
+/// may be enabled at any moment.
 const ANONYMOUS_CACHE_TTL: Nanos = Nanos(1_000_000_000);
 const CACHED_TOKENS_MAX: usize = 10_000;
 const CACHED_BYTES_MAX: usize = 4 << 20;
@@ -30,16 +31,18 @@ impl TokenCache {
             *self = TokenCache::default();
         }
         self.token_bytes += token.len();
-        self.users.insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
+        self.users
+            .insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
     }
 }
 
-/// Expires simple (non-JWT) tokens that have not been used on this node within the TTL. As in etcd, each member tracks expiry
-/// independently.
+/// Expires simple (non-JWT) tokens that have not been used on this node within the TTL. As in etcd,
+/// each member tracks expiry independently.
 #[derive(Debug)]
 pub struct IdleTokens {
     ttl: Nanos,
-    /// The expiry time of each token. An edge consults this map only for a token that is not in its `TokenCache`.
+    /// The expiry time of each token. An edge consults this map only for a token that is not in its
+    /// `TokenCache`.
     expiries: Mutex<BTreeMap<Vec<u8>, Nanos>>,
 }
 
@@ -65,7 +68,8 @@ impl IdleTokens {
         if is_valid {
             let mut expiries = self.expiries.lock().expect("the lock is not poisoned");
             if expiries.len() >= CACHED_TOKENS_MAX {
-                // Evict the half of the tokens that expire first. Their clients may have to log in again.
+                // Evict the half of the tokens that expire first. Their clients may have to log in
+                // again.
                 let mut expiry_times: Vec<Nanos> = expiries.values().copied().collect();
                 let median = *expiry_times.select_nth_unstable(CACHED_TOKENS_MAX / 2).1;
                 expiries.retain(|_, expiry| *expiry > median);
@@ -86,6 +90,10 @@ pub struct CertificateUser {
 
 impl CertificateUser {
     pub fn new(identity: &Identity) -> Option<CertificateUser> {
-        Some(CertificateUser { name: identity.common_name()?.into_bytes(), user: 0, expires_at: Nanos(0) })
+        Some(CertificateUser {
+            name: identity.common_name()?.into_bytes(),
+            user: 0,
+            expires_at: Nanos(0),
+        })
     }
 }

@@ -1,8 +1,8 @@
 //! The waiting v2 watches of one edge, by path.
 //!
-//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if there is none. Query
-//! replies and changes arrive in the order in which the apply stage produced them, so a watch misses no event while it is not
-//! waiting.
+//! This module delivers no events. A woken watch queries the realm for its next event, and waits
+//! again if there is none. Query replies and changes arrive in the order in which the apply stage
+//! produced them, so a watch misses no event while it is not waiting.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
@@ -44,8 +44,8 @@ impl V2Waiters {
         }
     }
 
-    /// Wakes the watches that a change affects. The first byte of `changes` is 1 if a directory was deleted, and the rest is the
-    /// changed path.
+    /// Wakes the watches that a change affects. The first byte of `changes` is 1 if a directory was
+    /// deleted, and the rest is the changed path.
     pub fn on_changes(&mut self, changes: &[u8]) {
         let Some((is_dir_deleted, path)) = changes.split_first() else { return };
         self.wake((path.to_vec(), false), (path.to_vec(), true));
@@ -56,7 +56,8 @@ impl V2Waiters {
             }
         }
         if *is_dir_deleted == 1 {
-            self.wake(([path, b"/"].concat(), false), ([path, b"0"].concat(), false)); // "0" follows "/" in ASCII.
+            // "0" follows "/" in ASCII.
+            self.wake(([path, b"/"].concat(), false), ([path, b"0"].concat(), false));
         }
     }
 
@@ -73,7 +74,9 @@ impl V2Waiters {
     pub fn pop_woken(&mut self) -> Option<(ConnId, u32)> {
         loop {
             let (from, to) = self.wake_ranges.front_mut()?;
-            let Some(waiter) = self.waiters.range((Excluded(&*from), Included(&*to))).next().cloned() else {
+            let Some(waiter) =
+                self.waiters.range((Excluded(&*from), Included(&*to))).next().cloned()
+            else {
                 self.wake_ranges.pop_front();
                 continue;
             };
@@ -92,8 +95,15 @@ mod tests {
     /// The streams that a change wakes.
     fn woken_streams(changes: &[u8]) -> Vec<u32> {
         let mut waiters = V2Waiters::default();
-        let watches =
-            [("", true), ("", false), ("/a", true), ("/a", false), ("/a/b", false), ("/a/b/c", true), ("/ab", true)];
+        let watches = [
+            ("", true),
+            ("", false),
+            ("/a", true),
+            ("/a", false),
+            ("/a/b", false),
+            ("/a/b/c", true),
+            ("/ab", true),
+        ];
         for ((path, is_recursive), stream) in watches.into_iter().zip(1..) {
             waiters.add((path.into(), is_recursive, CONN_MIN, stream));
         }
@@ -114,7 +124,11 @@ mod tests {
     fn a_change_wakes_only_matching_waiters() {
         assert_eq!(woken_streams(b"\0/a/b"), [1, 3, 5]);
         assert_eq!(woken_streams(b"\0/a"), [1, 3, 4]);
-        assert_eq!(woken_streams(b"\x01/a"), [1, 3, 4, 5, 6], "deleting a directory wakes the watches below it");
+        assert_eq!(
+            woken_streams(b"\x01/a"),
+            [1, 3, 4, 5, 6],
+            "deleting a directory wakes the watches below it"
+        );
         assert_eq!(woken_streams(b"\0/a/_b/c"), [0u32; 0]);
         assert_eq!(woken_streams(b"\0/_x"), [0u32; 0]);
     }

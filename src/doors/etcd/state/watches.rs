@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_base::Nanos;
 use quorate_wire::etcd::FilterType;
 
-/// The watches of one connection. Each watch has an id, which the client sees and which is unique on its stream, and a watch
-/// number, which only the server uses and which is unique on the connection.
+/// The watches of one connection. Each watch has an id, which the client sees and which is unique
+/// on its stream, and a watch number, which only the server uses and which is unique on the
+/// connection.
 #[derive(Debug, Default)]
 pub(crate) struct WatchTable {
     /// The watches, by watch number.
@@ -20,7 +21,8 @@ pub(crate) struct WatchTable {
     pub buffered_bytes: usize,
     /// The time of the next progress notification, or 0 if no watch has asked for notifications.
     pub next_progress_at: Nanos,
-    /// Responses that wait for a read of the current revision. The queue keeps them in order with each other and with events.
+    /// Responses that wait for a read of the current revision. The queue keeps them in order with
+    /// each other and with events.
     pub deferred_responses: VecDeque<DeferredResponse>,
 }
 
@@ -28,9 +30,9 @@ pub(crate) struct WatchTable {
 pub enum DeferredResponse {
     /// A watch was cancelled or rejected.
     Canceled { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
-    /// The response to a progress request. `last_number` is the number of the newest watch at the time of the request. The
-    /// response is sent only if the stream's watches have caught up. A newer watch counts only once its creation has been
-    /// confirmed.
+    /// The response to a progress request. `last_number` is the number of the newest watch at the
+    /// time of the request. The response is sent only if the stream's watches have caught up. A
+    /// newer watch counts only once its creation has been confirmed.
     Progress { stream: u32, last_number: u64 },
 }
 
@@ -45,11 +47,13 @@ pub struct WatchState {
     pub progress_notify: bool,
     /// Whether the `created` response has been sent.
     pub is_created: bool,
-    /// Whether the watch is internal: its events wake a lock or election call instead of going to the client.
+    /// Whether the watch is internal: its events wake a lock or election call instead of going to
+    /// the client.
     pub is_internal: bool,
     /// Whether no event has been sent since the last round of periodic progress notifications.
     pub is_idle: bool,
-    /// The encoded events that are held back because only a part of their revision has been read from the history.
+    /// The encoded events that are held back because only a part of their revision has been read
+    /// from the history.
     pub buffered_events: Vec<u8>,
 }
 

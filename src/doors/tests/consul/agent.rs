@@ -30,10 +30,12 @@ fn an_unchanged_refresh_is_not_logged() {
     let server_timer = world.machine().catalog_view(&[QUERY_STATE]).server_timer("node-1").unwrap();
     let mut keep_alives = std::mem::take(&mut world.keep_alives);
     keep_alives.retain(|(_, timer)| *timer != server_timer);
-    let [(realm, timer)] = keep_alives[..] else { panic!("expected one keep-alive: {keep_alives:?}") };
+    let [(realm, timer)] = keep_alives[..] else {
+        panic!("expected one keep-alive: {keep_alives:?}")
+    };
     assert!(world.apply_stage.machine_mut().keep_alive(realm, timer, world.now));
-    // The leader now reports that the check's TTL had already expired. The door has acknowledged the update, so it must write the
-    // update to the log after all.
+    // The leader now reports that the check's TTL had already expired. The door has acknowledged
+    // the update, so it must write the update to the log after all.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     world.send_to_edge(EdgeOut::Expired(vec![(RealmId::Catalog as u8, timer)]));
     world.run_until_idle();
@@ -46,7 +48,8 @@ fn an_unchanged_refresh_is_not_logged() {
 /// The member status that clients see for `node-1`.
 fn member_status(world: &mut World, conn: ConnId) -> Value {
     let rows = get(world, conn, "members").1;
-    rows.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"].clone()
+    rows.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"]
+        .clone()
 }
 
 #[test]
@@ -61,7 +64,12 @@ fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
         assert_eq!(member_status(&mut world, conn), status_before);
         // Query another server after the first has stopped.
         world.send_to_edge(EdgeOut::ClusterView(cluster_view(2, 2, &[1, 2]).into()));
-        call(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"node-1","ServiceID":"consul"}"#);
+        call(
+            &mut world,
+            conn,
+            "PUT /v1/catalog/deregister",
+            r#"{"Node":"node-1","ServiceID":"consul"}"#,
+        );
         assert_eq!(member_status(&mut world, conn), status_after);
     }
 }
@@ -72,7 +80,8 @@ fn equal_names_on_two_hosts_are_two_services() {
     world.client_address = "10.0.0.7:1".parse().unwrap();
     let remote_conn = connect(&mut world, 2);
     for (conn, port) in [(local_conn, 1), (remote_conn, 2)] {
-        let service_json = format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
+        let service_json =
+            format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
         put(&mut world, conn, "service/register", &service_json);
     }
     let rows = parse_json(&call(&mut world, local_conn, "GET /v1/catalog/service/web", "").1);
@@ -83,21 +92,28 @@ fn equal_names_on_two_hosts_are_two_services() {
     assert_eq!(get(&mut world, remote_conn, "services").1, serde_json::json!({}));
     assert_eq!(get(&mut world, remote_conn, "self").1["Config"]["NodeName"], "ip-10-0-0-7");
     assert_eq!(get(&mut world, local_conn, "checks?node=ip-10-0-0-7").1, serde_json::json!({}));
-    assert_eq!(call(&mut world, local_conn, "PUT /v1/agent/check/pass/service:web?node=nobody", "").0, 404);
+    assert_eq!(
+        call(&mut world, local_conn, "PUT /v1/agent/check/pass/service:web?node=nobody", "").0,
+        404
+    );
 }
 
 #[test]
 fn local_health_is_the_worst_status() {
     let (mut world, conn) = setup();
-    let service_json =
-        |id: &str, status: &str| format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#);
+    let service_json = |id: &str, status: &str| {
+        format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#)
+    };
     put(&mut world, conn, "service/register", &service_json("w1", "passing"));
     put(&mut world, conn, "service/register", &service_json("w2", "warning"));
     assert_eq!(get(&mut world, conn, "health/service/id/w1?format=text"), (200, "passing".into()));
     let (status, rows) = get(&mut world, conn, "health/service/name/web");
     assert_eq!((status, rows.as_array().unwrap().len()), (429, 2));
     put(&mut world, conn, "service/maintenance/w1?enable=true&reason=new+disk", "");
-    assert_eq!(get(&mut world, conn, "health/service/name/web?format=text"), (503, "maintenance".into()));
+    assert_eq!(
+        get(&mut world, conn, "health/service/name/web?format=text"),
+        (503, "maintenance".into())
+    );
     assert_eq!(get(&mut world, conn, "checks").1["_service_maintenance:w1"]["Notes"], "new disk");
     put(&mut world, conn, "service/maintenance/w1?enable=false", "");
     put(&mut world, conn, "maintenance?enable=true", "");
@@ -126,12 +142,23 @@ fn invalid_check_is_rejected_with_reason() {
         (r#"{"Name":"c"}"#, 400, "Invalid check: TTL must be > 0 for TTL checks"),
         (r#"{"TTL":"1s"}"#, 400, "Missing check name"),
         (r#"{"Name":"c","TTL":"1s","ServiceID":"no"}"#, 404, "ServiceID \"no\" does not exist"),
-        (r#"{"Name":"c","Args":["true"],"Interval":"1s"}"#, 500, "Scripts are disabled on this agent"),
-        (r#"{"Name":"c","DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#, 500, "Docker checks are not"),
+        (
+            r#"{"Name":"c","Args":["true"],"Interval":"1s"}"#,
+            500,
+            "Scripts are disabled on this agent",
+        ),
+        (
+            r#"{"Name":"c","DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#,
+            500,
+            "Docker checks are not",
+        ),
         (r#"{"Name":"c","OSService":"x","Interval":"1s"}"#, 500, "checks of OS services are not"),
     ] {
         let (actual_status, text, _) = call(&mut world, conn, "PUT /v1/agent/check/register", body);
-        assert!(actual_status == status && text.starts_with(error), "{body}: {actual_status} {text}");
+        assert!(
+            actual_status == status && text.starts_with(error),
+            "{body}: {actual_status} {text}"
+        );
     }
     put(&mut world, conn, "check/register", r#"{"Name":"c","TCP":"a:1","Interval":"1s"}"#);
     let (status, text, _) = call(&mut world, conn, "PUT /v1/agent/check/pass/c", "");
@@ -141,7 +168,9 @@ fn invalid_check_is_rejected_with_reason() {
 #[test]
 fn the_log_is_streamed_as_it_is_written() {
     let (mut world, conn) = setup();
-    let push_line = |level, text: &str| recent_log::push(LogLine { level, time: "now".into(), text: text.into() });
+    let push_line = |level, text: &str| {
+        recent_log::push(LogLine { level, time: "now".into(), text: text.into() })
+    };
     push_line(Level::WARN, "a house burns");
     send_get(&mut world, conn, "/v1/agent/monitor?loglevel=warn");
     assert!(receive(&mut world, conn).ends_with("Transfer-Encoding: chunked\r\n\r\n"));
@@ -176,9 +205,15 @@ fn metrics_are_streamed_periodically() {
 #[test]
 fn an_unresponsive_node_can_be_removed() {
     let (mut world, conn) = setup();
-    let registration = r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
+    let registration =
+        r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
     for (status, should_remain) in [("passing", true), ("critical", false)] {
-        call(&mut world, conn, "PUT /v1/catalog/register", &registration.replace("passing", status));
+        call(
+            &mut world,
+            conn,
+            "PUT /v1/catalog/register",
+            &registration.replace("passing", status),
+        );
         put(&mut world, conn, "force-leave/n", "");
         let (_, nodes, _) = call(&mut world, conn, "GET /v1/catalog/nodes", "");
         assert_eq!(nodes.contains("10.0.0.8"), should_remain, "{status}");
@@ -195,7 +230,8 @@ fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
     for sidecar in ["SidecarService", "sidecar_service"] {
         let check = r#"{"HTTP":"http://a","Interval":"10s","Header":{"Authorization":["secret"]}}"#;
         let sidecar = format!(r#"{{"{sidecar}":{{"Token":"secret","Check":{check}}}}}"#);
-        let service_json = format!(r#"{{"Name":"web","Token":"secret","Check":{check},"Connect":{sidecar}}}"#);
+        let service_json =
+            format!(r#"{{"Name":"web","Token":"secret","Check":{check},"Connect":{sidecar}}}"#);
         put(&mut world, conn, "service/register", &service_json);
         for path in [
             "agent/services",

@@ -39,14 +39,21 @@ fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64
 #[test]
 fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     let (mut source, conn) = setup();
-    let session = call(&mut source, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
+    let session =
+        call(&mut source, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
     call(&mut source, conn, "PUT /v1/kv/a/1?flags=3", "one");
     call(&mut source, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
     let registration = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},"Service":{"Service":"web","Port":80},
         "Check":{"CheckID":"c","ServiceID":"web","Status":"passing","Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
     assert_eq!(call(&mut source, conn, "PUT /v1/catalog/register", registration).1, "true");
     call(&mut source, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
-    let paths = ["/v1/kv/?recurse", "/v1/health/service/web", "/v1/query", "/v1/session/list", "/v1/coordinate/nodes"];
+    let paths = [
+        "/v1/kv/?recurse",
+        "/v1/health/service/web",
+        "/v1/query",
+        "/v1/session/list",
+        "/v1/coordinate/nodes",
+    ];
     let responses = paths.map(|path| call(&mut source, conn, &format!("GET {path}"), "").1);
     let archive = save(&mut source, conn);
 
@@ -59,10 +66,16 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     assert_eq!((status, &response[..]), (200, ""));
     assert_eq!(parse(&receive(&mut target, waiter)).0, 404, "the restore wakes the blocking query");
     assert_eq!(paths.map(|path| call(&mut target, conn, &format!("GET {path}"), "").1), responses);
-    assert_eq!(call(&mut target, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
+    assert_eq!(
+        call(&mut target, conn, "GET /v1/catalog/services", "").1,
+        r#"{"consul":[],"web":[]}"#
+    );
     let (_, _, new_index) = call(&mut target, conn, "GET /v1/catalog/nodes", "");
     let conn = connect(&mut source, 2);
-    assert!(new_index > call(&mut source, conn, "GET /v1/kv/?recurse", "").2, "indexes continue above the old ones");
+    assert!(
+        new_index > call(&mut source, conn, "GET /v1/kv/?recurse", "").2,
+        "indexes continue above the old ones"
+    );
 }
 
 #[test]
@@ -73,8 +86,12 @@ fn the_name_of_a_former_server_can_be_reused() {
             r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"00000000-0000-0000-0000-00000000000{id}"{extra_fields}}}"#
         )
     };
-    let server_fields = r#","Service":{"Service":"consul"},"Check":{"CheckID":"serfHealth","Status":"passing"}"#;
-    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node_json(1, server_fields)).1, "true");
+    let server_fields =
+        r#","Service":{"Service":"consul"},"Check":{"CheckID":"serfHealth","Status":"passing"}"#;
+    assert_eq!(
+        call(&mut world, conn, "PUT /v1/catalog/register", &node_json(1, server_fields)).1,
+        "true"
+    );
     let (_, error, _) = call(&mut world, conn, "PUT /v1/catalog/register", &node_json(2, ""));
     assert!(error.contains("is reserved by node"), "{error}");
     let archive = save(&mut world, conn);
@@ -99,18 +116,22 @@ fn a_broken_archive_changes_nothing() {
     assert_eq!(call(&mut world, conn, "GET /v1/kv/a?raw", "").1, "x");
 }
 
-/// Checks that the import skips records of the wrong type, such as a string in place of a registration, instead of panicking.
+/// Checks that the import skips records of the wrong type, such as a string in place of a
+/// registration, instead of panicking.
 #[test]
 fn malformed_snapshot_records_are_skipped() {
     let mut importer = Importer::new("dc1", vec!["node-1".into()], false, true);
-    for bytes in [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"] {
+    for bytes in
+        [&b"\xa1x"[..], b"\x90", b"\x91\xa1x", b"\x07", b"\xc0", b"\x80", b"\x81\xa7Service\xa1x"]
+    {
         let value = Value::take(&mut &bytes[..]).unwrap().unwrap();
         (0..=u8::MAX).for_each(|kind| importer.import_record(kind, &value));
     }
     assert_eq!(importer.skipped["registrations"], 7);
 }
 
-/// Checks that a long record is not parsed again from its start whenever another part of it arrives.
+/// Checks that a long record is not parsed again from its start whenever another part of it
+/// arrives.
 #[test]
 fn a_long_record_is_parsed_in_linear_time() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
@@ -123,10 +144,15 @@ fn a_long_record_is_parsed_in_linear_time() {
     let mut reader = ArchiveReader::new(Importer::new("dc1", vec![], false, true));
     let start = std::time::Instant::now();
     archive.chunks(1000).for_each(|part| reader.feed(part).unwrap());
-    assert!(reader.verify().is_err() && start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
+    assert!(
+        reader.verify().is_err() && start.elapsed().as_secs() < 5,
+        "it took {:?}",
+        start.elapsed()
+    );
 }
 
-/// Checks that a stalled upload is aborted, because the records uploaded so far occupy every server's catalog until it ends.
+/// Checks that a stalled upload is aborted, because the records uploaded so far occupy every
+/// server's catalog until it ends.
 #[test]
 fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     let (mut world, conn) = setup();
@@ -136,8 +162,9 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
         call(&mut world, conn, &format!("PUT /v1/kv/{key}"), &value);
     }
     let archive = save(&mut world, conn);
-    let count_staged_records =
-        |world: &World| world.machine().catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
+    let count_staged_records = |world: &World| {
+        world.machine().catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len()
+    };
     let start_upload = |world: &mut World| {
         let conn = connect(world, 2);
         send_restore_head(world, conn, &archive);
@@ -217,7 +244,10 @@ fn changes_and_deletions_are_returned_in_order() {
         call(&mut world, conn, &format!("PUT /v1/kv/{n}"), "");
         call(&mut world, conn, &format!("DELETE /v1/kv/{n}"), "");
     }
-    assert_eq!(call(&mut world, conn, &format!("GET /v1/kv/a/?recurse&since={new_index}"), "").0, 410);
+    assert_eq!(
+        call(&mut world, conn, &format!("GET /v1/kv/a/?recurse&since={new_index}"), "").0,
+        410
+    );
 }
 
 #[test]
@@ -240,20 +270,27 @@ fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     let mut world = world();
     world.become_leader();
     let conn = connect(&mut world, 1);
-    for request in ["PUT /v1/kv/a?ttl=10s", "PUT /v1/kv/b?ttl=10s", "PUT /v1/kv/c?ttl=10s", "PUT /v1/kv/c?cas=1&ttl=1s"]
-    {
+    for request in [
+        "PUT /v1/kv/a?ttl=10s",
+        "PUT /v1/kv/b?ttl=10s",
+        "PUT /v1/kv/c?ttl=10s",
+        "PUT /v1/kv/c?cas=1&ttl=1s",
+    ] {
         call(&mut world, conn, request, "x");
     }
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?ttl=soon", "").0, 400);
     call(&mut world, conn, "PUT /v1/kv/b", "x");
     let list_keys = |world: &mut World| call(world, conn, "GET /v1/kv/?keys", "").1;
-    for (seconds, expected_keys) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
+    for (seconds, expected_keys) in
+        [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)]
+    {
         world.run_timers(quorate_base::Nanos(seconds * SECOND));
         assert_eq!(list_keys(&mut world), expected_keys, "after {seconds} more seconds");
     }
 }
 
-/// Saves a snapshot, and restores it in a new cluster with a single upload. Returns that cluster and a connection to it.
+/// Saves a snapshot, and restores it in a new cluster with a single upload. Returns that cluster
+/// and a connection to it.
 fn copy_by_snapshot(source: &mut World, conn: ConnId) -> (World, ConnId) {
     source.send_bytes(conn, b"GET /v1/snapshot HTTP/1.0\r\n\r\n");
     source.run_until_idle();
@@ -289,8 +326,12 @@ fn a_snapshot_with_the_deepest_accepted_json_is_restored() {
 fn a_snapshot_of_values_that_compress_well_is_restored() {
     let (mut source, conn) = setup();
     let value = "x".repeat(500_000);
-    (0..10).for_each(|key| assert_eq!(call(&mut source, conn, &format!("PUT /v1/kv/{key}"), &value).1, "true"));
+    (0..10).for_each(|key| {
+        assert_eq!(call(&mut source, conn, &format!("PUT /v1/kv/{key}"), &value).1, "true")
+    });
 
     let (mut target, conn) = copy_by_snapshot(&mut source, conn);
-    (0..10).for_each(|key| assert!(call(&mut target, conn, &format!("GET /v1/kv/{key}?raw"), "").1 == value));
+    (0..10).for_each(|key| {
+        assert!(call(&mut target, conn, &format!("GET /v1/kv/{key}?raw"), "").1 == value)
+    });
 }

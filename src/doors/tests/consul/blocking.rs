@@ -11,9 +11,11 @@ use serde_json::json;
 use super::lists::put_keys;
 use super::*;
 
-const NODE_IDS: [&str; 2] = ["aaaaaaaa-0000-0000-0000-000000000000", "bbbbbbbb-0000-0000-0000-000000000000"];
+const NODE_IDS: [&str; 2] =
+    ["aaaaaaaa-0000-0000-0000-000000000000", "bbbbbbbb-0000-0000-0000-000000000000"];
 
-/// The queries that the random test keeps open. `{session}` and `{query}` stand for the id of the newest such record.
+/// The queries that the random test keeps open. `{session}` and `{query}` stand for the id of the
+/// newest such record.
 const QUERIES: &[&str] = &[
     "kv/a/b/1?",
     "kv/?recurse",
@@ -90,7 +92,10 @@ impl Writer {
         let check_id = *rng.pick(&["c1", "c2"]);
         let number = rng.below(2);
         let register = |field: &str, record: Value| {
-            ("PUT /v1/catalog/register".into(), json!({"Node": node, "SkipNodeUpdate": true, field: record}))
+            (
+                "PUT /v1/catalog/register".into(),
+                json!({"Node": node, "SkipNodeUpdate": true, field: record}),
+            )
         };
 
         match rng.below(30) {
@@ -108,15 +113,24 @@ impl Writer {
             }
             9..=12 => {
                 let name = rng.pick(&["web", "WEB", "db"]);
-                register("Service", json!({"ID": service_id, "Service": name, "Tags": [rng.pick(&["x", "y"])]}))
+                register(
+                    "Service",
+                    json!({"ID": service_id, "Service": name, "Tags": [rng.pick(&["x", "y"])]}),
+                )
             }
             13..=17 => {
                 let owner = *rng.pick(&["", service_id, service_id]);
                 let status = rng.pick(&["passing", "warning", "critical"]);
-                register("Check", json!({"CheckID": check_id, "ServiceID": owner, "Status": status}))
+                register(
+                    "Check",
+                    json!({"CheckID": check_id, "ServiceID": owner, "Status": status}),
+                )
             }
             18 => ("PUT /v1/catalog/deregister".into(), json!({"Node": node})),
-            19 => ("PUT /v1/catalog/deregister".into(), json!({"Node": node, "ServiceID": service_id})),
+            19 => (
+                "PUT /v1/catalog/deregister".into(),
+                json!({"Node": node, "ServiceID": service_id}),
+            ),
             20 => ("PUT /v1/catalog/deregister".into(), json!({"Node": node, "CheckID": check_id})),
             21 => {
                 let coordinate = json!({"Vec": [number, 0, 0, 0, 0, 0, 0, 0]});
@@ -151,7 +165,8 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Reads the current result, and waits for the next one. Returns `None` if the query does not block in this state.
+    /// Reads the current result, and waits for the next one. Returns `None` if the query does not
+    /// block in this state.
     fn start(world: &mut World, template: &'static str, writer: &Writer) -> Option<Waiter> {
         let path = template.replace("{session}", &writer.session).replace("{query}", &writer.query);
         let path = format!("/v1/{path}&token=root");
@@ -173,19 +188,24 @@ impl Waiter {
             return Ok(response.is_empty());
         }
 
-        // As in Consul, the index of the events is a hash, and a missing prepared query has the index 1.
-        let is_ordered = !self.template.starts_with("event/") && !self.template.starts_with("query/");
+        // As in Consul, the index of the events is a hash, and a missing prepared query has the
+        // index 1.
+        let is_ordered =
+            !self.template.starts_with("event/") && !self.template.starts_with("query/");
         match () {
             () if is_ordered && index <= self.seen.2 => Err("the index did not rise"),
             () if response.is_empty() => Err("the query did not wake"),
-            () if parse(&response) != (status, body, index) => Err("the query returned another result"),
+            () if parse(&response) != (status, body, index) => {
+                Err("the query returned another result")
+            }
             () => Ok(false),
         }
     }
 }
 
 fn raise_level(world: &mut World, level: u16) {
-    let envelope = Envelope { realm: RealmId::Core as u8, kind: RAISE_LEVEL, ..Envelope::default() };
+    let envelope =
+        Envelope { realm: RealmId::Core as u8, kind: RAISE_LEVEL, ..Envelope::default() };
     world.apply_command(envelope, &level.to_le_bytes());
 }
 
@@ -193,14 +213,21 @@ fn find_missed_changes(seed: u64, step_count: usize) {
     let (mut world, conn) = setup_with(acl_config());
     raise_level(&mut world, LOCKS_LEVEL);
     let unknown_id = || NODE_IDS[0].to_owned();
-    let mut writer =
-        Writer { rng: Rng::new(seed), conn, session: unknown_id(), query: unknown_id(), policy: unknown_id() };
+    let mut writer = Writer {
+        rng: Rng::new(seed),
+        conn,
+        session: unknown_id(),
+        query: unknown_id(),
+        policy: unknown_id(),
+    };
 
     let mut waiters: Vec<Option<Waiter>> = QUERIES.iter().map(|_| None).collect();
     let mut failed_queries = BTreeSet::new();
     let mut failures = Vec::new();
     for step in 0..step_count {
-        for (waiter, template) in waiters.iter_mut().zip(QUERIES).filter(|(waiter, _)| waiter.is_none()) {
+        for (waiter, template) in
+            waiters.iter_mut().zip(QUERIES).filter(|(waiter, _)| waiter.is_none())
+        {
             *waiter = Waiter::start(&mut world, template, &writer);
         }
 
@@ -245,7 +272,10 @@ fn a_check_that_moves_to_another_service_wakes_its_old_service() {
         let register = |world: &mut World, service: &str| {
             let check = json!({"CheckID": "c", "ServiceID": service});
             let body = json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": service}, "Check": check});
-            assert_eq!(call(world, writer, "PUT /v1/catalog/register", &body.to_string()).1, "true");
+            assert_eq!(
+                call(world, writer, "PUT /v1/catalog/register", &body.to_string()).1,
+                "true"
+            );
         };
         register(&mut world, "web");
         let reader = connect(&mut world, 2);

@@ -1,4 +1,5 @@
-//! Tests of DNS name parsing and responses. The expected records come from a real Consul with the same catalog.
+//! Tests of DNS name parsing and responses. The expected records come from a real Consul with the
+//! same catalog.
 
 mod door;
 mod malformed;
@@ -35,8 +36,13 @@ fn response_records(question: &Question, result: &LookupResult<'_>) -> (Rcode, V
         let record = record.to_record::<AllRecordData<_, _>>().unwrap().unwrap();
         let section = ["", "answer", "authority", "additional"][section as usize + 1];
         (record.rtype() != Rtype::OPT).then(|| {
-            let line =
-                format!("{section} {} {} {} {}", record.owner(), record.ttl().as_secs(), record.rtype(), record.data());
+            let line = format!(
+                "{section} {} {} {} {}",
+                record.owner(),
+                record.ttl().as_secs(),
+                record.rtype(),
+                record.data()
+            );
             line.replace(". ", " ").trim_end_matches('.').into()
         })
     });
@@ -55,7 +61,8 @@ fn instance(host: Host, address: &str) -> Instance {
 
 fn web_instances() -> Vec<Instance> {
     let meta = vec![("os".into(), "linux".into()), ("rfc1035-x".into(), "v=spf1".into())];
-    let weighted_instance = |host, address: &str, port, weight| Instance { port, weight, ..instance(host, address) };
+    let weighted_instance =
+        |host, address: &str, port, weight| Instance { port, weight, ..instance(host, address) };
     vec![
         weighted_instance(Host { meta: meta.into(), ..host("web1", "10.0.0.1") }, "", 80, 1),
         weighted_instance(host("web2", "10.0.0.2"), "10.1.1.2", 81, 2),
@@ -69,8 +76,10 @@ fn instances_result(instances: &[Instance], ttl: u32) -> LookupResult<'_> {
 
 #[test]
 fn query_names_are_parsed_into_lookups() {
-    let service_lookup =
-        |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
+    let service_lookup = |name: &str, tag: Option<&str>| Lookup::Service {
+        name: name.into(),
+        tag: tag.map(Into::into),
+    };
     let ipv6_name = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
     for (name, expected) in [
         ("web.service.consul", service_lookup("web", None)),
@@ -106,14 +115,24 @@ fn answers_match_consul() {
     let check = |name: &str, rtype, result: &LookupResult<'_>, expected: &[&str]| {
         let (code, lines) = response_records(&question(name, rtype, Some(1232)), result);
         assert_eq!(lines, expected, "{name} {rtype}");
-        assert_eq!(code, if name == "no.service.consul" { Rcode::NXDOMAIN } else { Rcode::NOERROR }, "{name}");
+        assert_eq!(
+            code,
+            if name == "no.service.consul" { Rcode::NXDOMAIN } else { Rcode::NOERROR },
+            "{name}"
+        );
     };
 
     let instances = web_instances();
     let web_result = instances_result(&instances, 0);
-    let addresses = ["answer web.service.consul 0 A 10.0.0.1", "answer web.service.consul 0 A 10.1.1.2"];
+    let addresses =
+        ["answer web.service.consul 0 A 10.0.0.1", "answer web.service.consul 0 A 10.1.1.2"];
     check("web.service.consul", Rtype::A, &web_result, &addresses);
-    check("web.service.consul", Rtype::AAAA, &web_result, &["answer web.service.consul 0 CNAME svc.example.com"]);
+    check(
+        "web.service.consul",
+        Rtype::AAAA,
+        &web_result,
+        &["answer web.service.consul 0 CNAME svc.example.com"],
+    );
     let srv_records = [
         "answer web.service.consul 0 SRV 1 1 80 web1.node.dc1.consul",
         "answer web.service.consul 0 SRV 1 2 81 0a010102.addr.dc1.consul",
@@ -129,24 +148,47 @@ fn answers_match_consul() {
     let ipv6_result = instances_result(&instances, 9);
     let no_instances = instances_result(&[], 0);
     check("six.service.consul", Rtype::A, &ipv6_result, &[&format!("authority {soa}")]);
-    check("six.service.consul", Rtype::ANY, &ipv6_result, &["answer six.service.consul 9 AAAA fd00::1"]);
+    check(
+        "six.service.consul",
+        Rtype::ANY,
+        &ipv6_result,
+        &["answer six.service.consul 9 AAAA fd00::1"],
+    );
     check("no.service.consul", Rtype::A, &no_instances, &[&format!("authority {soa}")]);
-    check("0a000001.addr.consul", Rtype::A, &no_instances, &["answer 0a000001.addr.consul 0 A 10.0.0.1"]);
+    check(
+        "0a000001.addr.consul",
+        Rtype::A,
+        &no_instances,
+        &["answer 0a000001.addr.consul 0 A 10.0.0.1"],
+    );
 
     let node = LookupResult::Node(host("n1", "10.0.0.1"));
     check("n1.node.consul", Rtype::A, &node, &["answer n1.node.consul 0 A 10.0.0.1"]);
     let node = LookupResult::Node(host("h", "real.example.com"));
     check("h.node.consul", Rtype::AAAA, &node, &["answer h.node.consul 0 CNAME real.example.com"]);
     let node = LookupResult::ReverseNode("web1".into());
-    check("1.0.0.10.in-addr.arpa", Rtype::PTR, &node, &["answer 1.0.0.10.in-addr.arpa 0 PTR web1.node.dc1.consul"]);
+    check(
+        "1.0.0.10.in-addr.arpa",
+        Rtype::PTR,
+        &node,
+        &["answer 1.0.0.10.in-addr.arpa 0 PTR web1.node.dc1.consul"],
+    );
 
     let server = host("n1", "127.0.0.1");
     let servers = LookupResult::Servers(vec![&server]);
-    check("consul", Rtype::SOA, &servers, &[&format!("answer {soa}"), &format!("authority {ns}"), glue]);
+    check(
+        "consul",
+        Rtype::SOA,
+        &servers,
+        &[&format!("answer {soa}"), &format!("authority {ns}"), glue],
+    );
     check("consul", Rtype::NS, &servers, &[&format!("answer {ns}"), glue]);
 
     let external_question = question("example.com", Rtype::A, None);
-    assert_eq!(response_records(&external_question, &LookupResult::NotFound), (Rcode::REFUSED, vec![]));
+    assert_eq!(
+        response_records(&external_question, &LookupResult::NotFound),
+        (Rcode::REFUSED, vec![])
+    );
 }
 
 #[test]
@@ -154,8 +196,9 @@ fn an_answer_fits_the_size_limit_of_the_client() {
     let instances = (1..=200).map(|n| instance(host(&format!("b{n}"), &format!("10.8.0.{n}")), ""));
     let instances: Vec<Instance> = instances.collect();
     let large_result = instances_result(&instances, 0);
-    let count_records =
-        |rtype, size| response_records(&question("big.service.consul", rtype, size), &large_result).1.len();
+    let count_records = |rtype, size| {
+        response_records(&question("big.service.consul", rtype, size), &large_result).1.len()
+    };
     assert_eq!(count_records(Rtype::A, None), 3);
     assert_eq!(count_records(Rtype::SRV, None), 6, "each record comes with its address");
     assert_eq!(count_records(Rtype::A, Some(4096)), 200);

@@ -18,7 +18,8 @@ fn the_patterns_of_anonymous_clients_take_little_memory() {
     let usage = allocation_counter::measure(|| {
         for number in 0..200 {
             let filter = format!("Node matches `^({number})(?:{ALPHANUMERICS}){{10}}`");
-            let request = format!("GET /v1/catalog/nodes?filter={}", percent_encode(filter.as_bytes()));
+            let request =
+                format!("GET /v1/catalog/nodes?filter={}", percent_encode(filter.as_bytes()));
             assert_eq!(call(&mut world, conn, &request, "").1, "[]");
         }
     });
@@ -30,7 +31,12 @@ fn matching_leaves_little_memory_behind() {
     let usage = allocation_counter::measure(|| {
         for number in 0..40 {
             let text = format!("{}[a-z]{{1,200}}{number}", "(a?)".repeat(60));
-            assert!(pattern::compile(&text).unwrap().captures(&format!("{}{number}", "a".repeat(70))).is_some());
+            assert!(
+                pattern::compile(&text)
+                    .unwrap()
+                    .captures(&format!("{}{number}", "a".repeat(70)))
+                    .is_some()
+            );
         }
     });
     assert!(usage.bytes_current < 8 << 20, "{} bytes", usage.bytes_current);
@@ -57,9 +63,15 @@ fn events_with_large_patterns_are_listed() {
     let (mut world, conn) = setup();
     for number in 0..200 {
         let node_pattern = percent_encode(format!("node|{number}[a-z]{{1,300}}").as_bytes());
-        assert_eq!(call(&mut world, conn, &format!("PUT /v1/event/fire/e?node={node_pattern}"), "").0, 200);
+        assert_eq!(
+            call(&mut world, conn, &format!("PUT /v1/event/fire/e?node={node_pattern}"), "").0,
+            200
+        );
     }
-    assert_eq!(call(&mut world, conn, "GET /v1/event/list", "").1.matches("NodeFilter").count(), 200);
+    assert_eq!(
+        call(&mut world, conn, "GET /v1/event/list", "").1.matches("NodeFilter").count(),
+        200
+    );
 }
 
 fn register(world: &mut World, conn: ConnId, field: &str, records: Value) {
@@ -107,10 +119,14 @@ fn the_checks_of_a_node_are_not_read_again_for_each_instance() {
     call(&mut world, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
 
     let mut slow_paths = Vec::new();
-    for path in ["health/service/web?passing", "query/q/execute", "agent/health/service/name/web?node=n"] {
+    for path in
+        ["health/service/web?passing", "query/q/execute", "agent/health/service/name/web?node=n"]
+    {
         world.cost = Default::default();
         call(&mut world, conn, &format!("GET /v1/{path}"), "");
-        slow_paths.extend((world.cost.longest_ms() >= TURN_MS_MAX).then(|| format!("{path}: {}", world.cost)));
+        slow_paths.extend(
+            (world.cost.longest_ms() >= TURN_MS_MAX).then(|| format!("{path}: {}", world.cost)),
+        );
     }
     assert_eq!(slow_paths, [""; 0]);
 }

@@ -23,8 +23,8 @@ fn a_query_name_that_no_table_can_hold_is_rejected() {
     assert_eq!(call(&mut world, conn, "GET /v1/query", "").1, "[]");
 }
 
-/// Checks that a huge session is rejected. Sessions must be small, because every member copies a session's record for each
-/// renewal.
+/// Checks that a huge session is rejected. Sessions must be small, because every member copies a
+/// session's record for each renewal.
 #[test]
 fn a_huge_session_is_rejected() {
     let (mut world, conn) = setup();
@@ -49,8 +49,13 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
         world.now.0 += 1000;
         run_turns(&mut world);
     }
-    let response: Value = serde_json::from_slice(&split_response(&world.take_bytes(conn)).1).unwrap();
-    let keys = response["Results"].as_array().unwrap().iter().map(|row| row["KV"]["Key"].as_str().unwrap());
+    let response: Value =
+        serde_json::from_slice(&split_response(&world.take_bytes(conn)).1).unwrap();
+    let keys = response["Results"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row["KV"]["Key"].as_str().unwrap());
     let expected = (0..2000).chain([7]).chain(0..3000).map(|n| format!("k/{:05}", n % 1000));
     assert!(keys.eq(expected));
 }
@@ -58,7 +63,8 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
 #[test]
 fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
     let (mut world, conn) = setup_with(acl_config());
-    let set_ops = Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
+    let set_ops =
+        Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
     assert_eq!(call(&mut world, conn, "PUT /v1/txn?token=root", &set_ops.to_string()).0, 200);
     let read_op = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
     send(&mut world, conn, "PUT /v1/txn", &json!(vec![&read_op; 128]).to_string());
@@ -76,7 +82,8 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
         };
         put("acl/policy?token=root", json!({"Name": name, "Rules": rules}));
         let token = put("acl/token?token=root", json!({"Policies": [{"Name": name}]}));
-        let response = put(&format!("txn?token={}", token["SecretID"].as_str().unwrap()), json!([read_op]));
+        let response =
+            put(&format!("txn?token={}", token["SecretID"].as_str().unwrap()), json!([read_op]));
         assert_eq!(response["Results"].as_array().unwrap().len(), count, "{name}");
         assert_eq!(response["ResultsFilteredByACLs"], count < 128, "{name}");
     }
@@ -86,7 +93,11 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
 fn a_role_with_too_many_identities_is_rejected() {
     let (mut world, conn) = setup_with(acl_config());
     let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1001]});
-    assert!(call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000"));
+    assert!(
+        call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string())
+            .1
+            .contains("at most 1000")
+    );
 }
 
 #[test]
@@ -96,8 +107,16 @@ fn a_large_body_is_not_parsed_for_a_caller_without_permissions() {
     let conn = connect(&mut world, 1);
     let invalid_json = "x".repeat(10_000);
     for path in ["catalog/register", "txn", "agent/service/register"] {
-        assert_eq!(call(&mut world, conn, &format!("PUT /v1/{path}"), &invalid_json).0, 403, "{path}");
-        assert_eq!(call(&mut world, conn, &format!("PUT /v1/{path}?token=root"), &invalid_json).0, 400, "{path}");
+        assert_eq!(
+            call(&mut world, conn, &format!("PUT /v1/{path}"), &invalid_json).0,
+            403,
+            "{path}"
+        );
+        assert_eq!(
+            call(&mut world, conn, &format!("PUT /v1/{path}?token=root"), &invalid_json).0,
+            400,
+            "{path}"
+        );
     }
 }
 
@@ -114,7 +133,10 @@ fn a_denied_write_does_not_enter_the_log() {
         ("PUT /v1/session/create", "{}", 403),
     ] {
         let (status, text, _) = call(&mut world, conn, request, body);
-        assert!(status == expected && text.contains("Permission denied"), "{request}: {status} {text}");
+        assert!(
+            status == expected && text.contains("Permission denied"),
+            "{request}: {status} {text}"
+        );
         assert!(world.logged_commands.is_empty(), "{request}");
     }
     let destroy_request = "PUT /v1/session/destroy/11111111-1111-1111-1111-111111111111";
@@ -142,13 +164,14 @@ fn a_service_with_oversized_parts_is_rejected() {
         json!({"Name": "web", "Tags": ["a".repeat(100_000)]}),
         json!({"Name": "w".repeat(5000)}),
     ] {
-        let (status, text, _) = call(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string());
+        let (status, text, _) =
+            call(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string());
         assert!(status / 100 == 4 && text.contains("at most"), "{status} {text}");
     }
 }
 
-/// Checks that the health entry of a service has a size limit and still includes the worst check. Without the limit it could grow
-/// very large, because each check repeats the service's tags.
+/// Checks that the health entry of a service has a size limit and still includes the worst check.
+/// Without the limit it could grow very large, because each check repeats the service's tags.
 #[test]
 fn a_health_row_is_bounded_and_keeps_its_worst_check() {
     let (mut world, conn) = setup();
@@ -158,23 +181,34 @@ fn a_health_row_is_bounded_and_keeps_its_worst_check() {
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", &body.to_string()).0, 200);
     for path in ["health/service", "health/checks", "agent/health/service/id"] {
         let text = call(&mut world, conn, &format!("GET /v1/{path}/web"), "").1;
-        assert!(text.len() < 1_500_000 && text.contains(r#""CheckID":"zz""#), "{path}: {}", text.len());
+        assert!(
+            text.len() < 1_500_000 && text.contains(r#""CheckID":"zz""#),
+            "{path}: {}",
+            text.len()
+        );
     }
 }
 
 #[test]
 fn filters_that_take_long_are_rejected() {
     let (mut world, conn) = setup();
-    for filter in ["Node+matches+%60(%3Fi)[[:%5Cp%7BAny%7D]]%60".into(), ["Node==a"; 200].join("+or+")] {
-        assert_eq!(call(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0, 500);
+    for filter in
+        ["Node+matches+%60(%3Fi)[[:%5Cp%7BAny%7D]]%60".into(), ["Node==a"; 200].join("+or+")]
+    {
+        assert_eq!(
+            call(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0,
+            500
+        );
     }
 }
 
 #[test]
 fn session_ids_depend_on_the_secret_of_the_node() {
     let [first, second] = [1, 2].map(|byte| {
-        let (mut world, conn) =
-            setup_with(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
+        let (mut world, conn) = setup_with(Config {
+            secrets: Secrets { seed: [byte; 32], ..Secrets::default() },
+            ..config()
+        });
         call(&mut world, conn, "PUT /v1/session/create", "").1
     });
     assert_ne!(first, second);
@@ -184,7 +218,8 @@ fn session_ids_depend_on_the_secret_of_the_node() {
 fn a_page_does_not_reveal_whether_hidden_keys_exist() {
     let (mut world, conn) = setup_with(acl_config());
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/secret?token=root", "").1, "true");
-    let [hit, miss] = ["s", "t"].map(|prefix| call(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
+    let [hit, miss] = ["s", "t"]
+        .map(|prefix| call(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
     assert_eq!(hit, miss);
 }
 

@@ -1,9 +1,11 @@
-//! Tests with malformed and abusive requests. The sender gets an error or is disconnected; other clients are unaffected.
+//! Tests with malformed and abusive requests. The sender gets an error or is disconnected; other
+//! clients are unaffected.
 
 use super::*;
 
-/// Sends `bytes` on a new connection. Returns the response and whether the connection stays open. Also checks that the server
-/// announces a close in the response, because the client would otherwise reuse the connection.
+/// Sends `bytes` on a new connection. Returns the response and whether the connection stays open.
+/// Also checks that the server announces a close in the response, because the client would
+/// otherwise reuse the connection.
 fn exchange(world: &mut World, bytes: &[u8]) -> (String, bool) {
     let conn = connect(world, 7);
     world.send_bytes(conn, bytes);
@@ -21,13 +23,19 @@ fn statuses(response: &str) -> Vec<&str> {
 #[test]
 fn ambiguous_framing_closes_the_connection() {
     let mut world = world();
-    let put_request = |headers: &str| format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
+    let put_request = |headers: &str| {
+        format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n")
+    };
     for (bytes, code) in [
         (put_request("Content-Length: 0\r\nTransfer-Encoding: chunked"), "400"),
         (put_request("Content-Length: 5\r\nContent-Length: 6"), "400"),
         (put_request("Content-Length: -1"), "400"),
         (put_request("Content-Length: 99999999999"), "413"),
-        (put_request("Transfer-Encoding: chunked").replace("5\r\nhello", "ffffffffffffffff\r\nhello"), "400"),
+        (
+            put_request("Transfer-Encoding: chunked")
+                .replace("5\r\nhello", "ffffffffffffffff\r\nhello"),
+            "400",
+        ),
         (put_request(&"A: b\r\n".repeat(200)), "431"),
         (put_request(&format!("A: {}", "b".repeat(20_000))), "431"),
         ("\x16\x03\x01\x02\0\x01".into(), "400"),
@@ -39,8 +47,8 @@ fn ambiguous_framing_closes_the_connection() {
     assert_eq!(statuses(&response), ["404"], "no request was executed");
 }
 
-/// Checks that a request head that arrives in parts is not parsed again for every byte, which would stall the edge for a second
-/// or more.
+/// Checks that a request head that arrives in parts is not parsed again for every byte, which would
+/// stall the edge for a second or more.
 #[test]
 fn a_split_head_is_parsed_only_a_few_times() {
     let mut world = world();
@@ -69,7 +77,10 @@ fn an_incomplete_request_times_out() {
         }
         world.now.0 += 30 * SECOND;
         let response = receive(&mut world, slow_conn);
-        assert_eq!((statuses(&response), world.net.closed.contains(&slow_conn)), (vec!["408"], true));
+        assert_eq!(
+            (statuses(&response), world.net.closed.contains(&slow_conn)),
+            (vec!["408"], true)
+        );
         assert!(response.contains("\r\nConnection: close\r\n"), "{response}");
         world.disconnect(slow_conn);
     }
@@ -102,10 +113,15 @@ fn equivalent_spellings_of_a_path_are_treated_alike() {
     for key in ["b", "empty"] {
         send_get(&mut world, conn, &format!("/v1/kv/{key}?raw"));
         let response = receive(&mut world, conn);
-        for header in
-            ["Content-Type: text/plain", "X-Content-Type-Options: nosniff", "Content-Security-Policy: sandbox"]
-        {
-            assert!(response.contains(header), "a browser would execute the stored value: {response}");
+        for header in [
+            "Content-Type: text/plain",
+            "X-Content-Type-Options: nosniff",
+            "Content-Security-Policy: sandbox",
+        ] {
+            assert!(
+                response.contains(header),
+                "a browser would execute the stored value: {response}"
+            );
         }
     }
 }
@@ -113,8 +129,10 @@ fn equivalent_spellings_of_a_path_are_treated_alike() {
 #[test]
 fn a_malformed_body_fails_only_its_request() {
     let (mut world, conn) = setup();
-    let deep_json = format!("{{\"Name\":\"a\",\"Meta\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
-    let txn_json = |value: &str| format!(r#"[{{"KV":{{"Verb":"set","Key":"a","Value":"{value}"}}}}]"#);
+    let deep_json =
+        format!("{{\"Name\":\"a\",\"Meta\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
+    let txn_json =
+        |value: &str| format!(r#"[{{"KV":{{"Verb":"set","Key":"a","Value":"{value}"}}}}]"#);
     for (request, body, code) in [
         ("PUT /v1/agent/service/register", &deep_json[..], 400),
         ("PUT /v1/agent/service/register", r#"{"Name":"a","Port":1e999}"#, 400),
@@ -131,11 +149,15 @@ fn a_malformed_body_fails_only_its_request() {
         assert_eq!(actual_code, code, "{request} {:.80}: {response:.200}", body);
     }
     // For a duplicate field the last value wins, as in Consul.
-    assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"a","Name":"b"}"#).0, 200);
+    assert_eq!(
+        call(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"a","Name":"b"}"#).0,
+        200
+    );
     assert_eq!(call(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"b":[],"consul":[]}"#);
 }
 
-/// Checks that a web page that is opened in a browser on the server's host cannot change the catalog.
+/// Checks that a web page that is opened in a browser on the server's host cannot change the
+/// catalog.
 #[test]
 fn cross_site_requests_are_rejected() {
     const BROWSER: &str = "User-Agent: Mozilla/5.0";
@@ -149,7 +171,8 @@ fn cross_site_requests_are_rejected() {
         ("Host: evil.example:8500\r\nOrigin: http://evil.example:8500", "403"),
         (&format!("Host: evil.example:8500\r\n{BROWSER}"), "403"),
     ] {
-        let put_request = format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\nContent-Length: 1\r\n\r\nx");
+        let put_request =
+            format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\nContent-Length: 1\r\n\r\nx");
         assert_eq!(statuses(&exchange(&mut world, put_request.as_bytes()).0), [code], "{headers}");
     }
 }
@@ -165,8 +188,8 @@ fn connections_per_address_are_limited() {
     assert_eq!(call(&mut world, fourth_conn, "GET /v1/kv/?keys", "").0, 200);
 }
 
-/// Checks that the server closes the connection when it rejects a snapshot upload. Otherwise the unread archive would be parsed
-/// as requests.
+/// Checks that the server closes the connection when it rejects a snapshot upload. Otherwise the
+/// unread archive would be parsed as requests.
 #[test]
 fn rejected_snapshot_closes_connection() {
     let hidden_request = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";
@@ -177,8 +200,10 @@ fn rejected_snapshot_closes_connection() {
         (AclMode::Off, "/v1/snapshots", "404"),
     ] {
         let mut world = world_with(Config { acl_mode, ..config() });
-        let put_request =
-            format!("PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{hidden_request}", hidden_request.len());
+        let put_request = format!(
+            "PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{hidden_request}",
+            hidden_request.len()
+        );
         let (response, is_open) = exchange(&mut world, put_request.as_bytes());
         assert_eq!((statuses(&response), is_open), (vec![code], false), "{path}");
     }

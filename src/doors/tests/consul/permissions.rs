@@ -1,4 +1,5 @@
-//! Tests every route against every permission, with tokens that have permissions on all resource types but one.
+//! Tests every route against every permission, with tokens that have permissions on all resource
+//! types but one.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +24,8 @@ const AUTH_METHOD: &str = r#"{"Name":"jwt","Type":"jwt","Config":{"JWTValidation
     ["-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----"]}}"#;
 const BINDING_RULE: &str = r#"{"AuthMethod":"jwt","BindType":"service","BindName":"web"}"#;
 
-/// The method, path, example argument and example body of routes. A name in braces is replaced by the id of a record that
-/// `Fixture` creates.
+/// The method, path, example argument and example body of routes. A name in braces is replaced by
+/// the id of a record that `Fixture` creates.
 const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/", "app/a", ""),
     ("PUT", "/v1/kv/", "app/a", "new"),
@@ -82,7 +83,12 @@ const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/acl/binding-rule/", "{rule}", BINDING_RULE),
     ("DELETE", "/v1/acl/binding-rule/", "{rule}", ""),
     ("PUT", "/v1/internal/agent/heartbeat", "", r#"{"Node":"app"}"#),
-    ("POST", "/v1/internal/query/execute", "", r#"{"Service":{"Service":"web","IgnoreCheckIDs":["service:web"]}}"#),
+    (
+        "POST",
+        "/v1/internal/query/execute",
+        "",
+        r#"{"Service":{"Service":"web","IgnoreCheckIDs":["service:web"]}}"#,
+    ),
     ("POST", "/v1/internal/acl/authorize", "", r#"[{"Resource":"query","Access":"read"}]"#),
     ("POST", "/v1/query", "", r#"{"Name":"new","Service":{"Service":"web"}}"#),
     ("GET", "/v1/query/", "{query}", ""),
@@ -114,7 +120,9 @@ impl Fixture {
     fn new(rules: &str) -> Fixture {
         let (world, conn) = setup_with(acl_config());
         let mut fixture = Fixture { world, conn, ids: BTreeMap::new() };
-        let policy_json = |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
+        let policy_json = |name: &str, rules: &str| {
+            serde_json::json!({ "Name": name, "Rules": rules }).to_string()
+        };
         for (name, request, body) in [
             ("", "PUT /v1/kv/app/a", "old"),
             ("", "PUT /v1/agent/service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#),
@@ -132,20 +140,25 @@ impl Fixture {
             let (status, response) = fixture.request("root", request, body);
             assert_eq!(status, 200, "{request}: {response}");
             let response: serde_json::Value = serde_json::from_str(&response).unwrap_or_default();
-            let id = response["AccessorID"].as_str().or(response["ID"].as_str()).unwrap_or_default();
+            let id =
+                response["AccessorID"].as_str().or(response["ID"].as_str()).unwrap_or_default();
             fixture.ids.insert(name, id.into());
         }
-        let token = serde_json::json!({ "SecretID": TEST_TOKEN, "Policies": [{ "Name": "tested" }] });
+        let token =
+            serde_json::json!({ "SecretID": TEST_TOKEN, "Policies": [{ "Name": "tested" }] });
         assert_eq!(fixture.request("root", "PUT /v1/acl/token", &token.to_string()).0, 200);
         fixture
     }
 
     fn request(&mut self, token: &str, request: &str, body: &str) -> (u16, String) {
         let length = body.len();
-        let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n");
+        let head = format!(
+            "{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {length}\r\n\r\n"
+        );
         self.world.send_bytes(self.conn, format!("{head}{body}").as_bytes());
         self.world.run_until_idle();
-        self.world.now.0 += 1_000_000_000; // The door batches session renewals, so let their short delay pass.
+        // The door batches session renewals, so let their short delay pass.
+        self.world.now.0 += 1_000_000_000;
         self.world.run_until_idle();
         let (status, body, _) = parse(&String::from_utf8_lossy(&self.world.take_bytes(self.conn)));
         (status, body)
@@ -155,7 +168,10 @@ impl Fixture {
     fn start_blocking_query(&mut self, slot: u32, header: &str, path: &str) -> ConnId {
         let conn = connect(&mut self.world, slot);
         let mut get = |query: &str| {
-            self.world.send_bytes(conn, format!("GET {path}{query} HTTP/1.1\r\n{header}\r\n\r\n").as_bytes());
+            self.world.send_bytes(
+                conn,
+                format!("GET {path}{query} HTTP/1.1\r\n{header}\r\n\r\n").as_bytes(),
+            );
             receive(&mut self.world, conn)
         };
         let (_, _, index) = parse(&get(""));
@@ -163,11 +179,12 @@ impl Fixture {
         conn
     }
 
-    /// Sends the example request for `route` with a token that has `rules`, and returns the status and body of the response.
+    /// Sends the example request for `route` with a token that has `rules`, and returns the status
+    /// and body of the response.
     fn call_route(rules: &str, route: &Route) -> (u16, String) {
         let (status, response) = Fixture::call_route_raw(rules, route);
-        // Ignore fields that depend on the token: only callers who may write ACLs see secrets, and the hash covers the rules
-        // under test.
+        // Ignore fields that depend on the token: only callers who may write ACLs see secrets, and
+        // the hash covers the rules under test.
         let variable_fields = regex::Regex::new(r#""(SecretID|Token|Hash)":"[^"]*""#).unwrap();
         // Ignore the body of a snapshot, because it contains the rules under test.
         let response = if route.path == "/v1/snapshot" { "" } else { &response };
@@ -176,14 +193,27 @@ impl Fixture {
 
     fn call_route_raw(rules: &str, route: &Route) -> (u16, String) {
         let mut fixture = Fixture::new(rules);
-        let example = EXAMPLES.iter().find(|(method, path, ..)| (*method, *path) == (route.method, route.path));
+        let example = EXAMPLES
+            .iter()
+            .find(|(method, path, ..)| (*method, *path) == (route.method, route.path));
         let needs_example = route.path.ends_with('/');
         let is_public = route.permission.0 == Resource::Public;
-        assert!(example.is_some() || !needs_example || is_public, "{} {} has no example", route.method, route.path);
+        assert!(
+            example.is_some() || !needs_example || is_public,
+            "{} {} has no example",
+            route.method,
+            route.path
+        );
         let (_, _, argument, body) = example.unwrap_or(&("", "", "", ""));
         let substitute = |text: &str| {
-            let substitute = |text: String, (name, id): (&&str, &String)| text.replace(&format!("{{{name}}}"), id);
-            fixture.ids.iter().filter(|(name, _)| !name.is_empty()).fold(text.to_string(), substitute)
+            let substitute = |text: String, (name, id): (&&str, &String)| {
+                text.replace(&format!("{{{name}}}"), id)
+            };
+            fixture
+                .ids
+                .iter()
+                .filter(|(name, _)| !name.is_empty())
+                .fold(text.to_string(), substitute)
         };
         let request = format!("{} {}{}", route.method, route.path, substitute(argument));
         let body = substitute(body);
@@ -202,7 +232,8 @@ fn rules_except(missing_resource: Resource, level: &str) -> String {
         true => format!("{}_prefix \"\" {{ policy = \"{level}\" }}\n", resource.as_str()),
         false => format!("{} = \"{level}\"\n", resource.as_str()),
     };
-    let is_granted = |resource: &Resource| *resource != Resource::Public && *resource != missing_resource;
+    let is_granted =
+        |resource: &Resource| *resource != Resource::Public && *resource != missing_resource;
     Resource::ALL.into_iter().filter(is_granted).map(format_rule).collect()
 }
 
@@ -216,45 +247,67 @@ fn every_route_needs_exactly_its_listed_permissions() {
             .iter()
             .filter(|(path, _)| has_prefix(path))
             .flat_map(|(_, extra_resources)| *extra_resources);
-        let required_resources: Vec<Resource> =
-            extra_resources.copied().chain([resource]).filter(|resource| *resource != Resource::Public).collect();
-        let baseline_response = Fixture::call_route(&rules_except(Resource::Public, "write"), route);
-        // Some routes fail even with all permissions, because there is no keyring and no second server.
-        let is_expected_to_fail =
-            ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"].iter().any(|path| route.path.starts_with(path));
+        let required_resources: Vec<Resource> = extra_resources
+            .copied()
+            .chain([resource])
+            .filter(|resource| *resource != Resource::Public)
+            .collect();
+        let baseline_response =
+            Fixture::call_route(&rules_except(Resource::Public, "write"), route);
+        // Some routes fail even with all permissions, because there is no keyring and no second
+        // server.
+        let is_expected_to_fail = ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"]
+            .iter()
+            .any(|path| route.path.starts_with(path));
         if !required_resources.is_empty()
             && baseline_response.0 >= 300
             && baseline_response.0 != 404
             && (!is_expected_to_fail || baseline_response.0 == 403)
         {
-            failures.push(format!("{} {} with all permissions: {baseline_response:?}", route.method, route.path));
+            failures.push(format!(
+                "{} {} with all permissions: {baseline_response:?}",
+                route.method, route.path
+            ));
         }
         for missing_resource in Resource::ALL {
             let response = Fixture::call_route(&rules_except(missing_resource, "write"), route);
             // Callers who may write ACLs see all prepared queries.
-            let sees_all_queries =
-                missing_resource == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
-            if (response != baseline_response) != (required_resources.contains(&missing_resource) && !sees_all_queries)
+            let sees_all_queries = missing_resource == Resource::Query
+                && access == Access::ToRead
+                && has_prefix("/v1/query");
+            if (response != baseline_response)
+                != (required_resources.contains(&missing_resource) && !sees_all_queries)
             {
                 let details = format!("{response:?}, with it: {baseline_response:?}");
-                failures.push(format!("{} {} without {missing_resource:?}: {details}", route.method, route.path));
+                failures.push(format!(
+                    "{} {} without {missing_resource:?}: {details}",
+                    route.method, route.path
+                ));
             }
         }
-        let read_only_response = Fixture::call_route(&rules_except(Resource::Public, "read"), route);
-        if (read_only_response == baseline_response) != (access == Access::ToRead || required_resources.is_empty()) {
-            failures.push(format!("{} {} with read permissions: {read_only_response:?}", route.method, route.path));
+        let read_only_response =
+            Fixture::call_route(&rules_except(Resource::Public, "read"), route);
+        if (read_only_response == baseline_response)
+            != (access == Access::ToRead || required_resources.is_empty())
+        {
+            failures.push(format!(
+                "{} {} with read permissions: {read_only_response:?}",
+                route.method, route.path
+            ));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Checks that write permission for the agent of another host does not allow a caller to stop, reload or inspect the server.
+/// Checks that write permission for the agent of another host does not allow a caller to stop,
+/// reload or inspect the server.
 #[test]
 fn permission_on_another_agent_does_not_apply_to_the_server() {
     let mut fixture = Fixture::new(r#"agent "app" { policy = "write" }"#);
     fixture.request("root", "PUT /v1/catalog/register", r#"{"Node":"app","Address":"10.0.0.9"}"#);
     let app_token = format!("{TEST_TOKEN}\r\nX-Quorate-Agent: app");
-    for request in ["PUT /v1/agent/leave", "PUT /v1/agent/reload", "GET /v1/agent/self?node=node-1"] {
+    for request in ["PUT /v1/agent/leave", "PUT /v1/agent/reload", "GET /v1/agent/self?node=node-1"]
+    {
         assert_eq!(fixture.request(&app_token, request, "").0, 403, "{request}");
     }
     assert_eq!(fixture.request(&app_token, "GET /v1/agent/self", "").0, 200);
@@ -264,14 +317,21 @@ fn permission_on_another_agent_does_not_apply_to_the_server() {
 fn a_blocking_query_is_authorized_again_when_it_wakes() {
     let mut fixture = Fixture::new("key_prefix \"\" { policy = \"read\" }");
     let [user, root] = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
-        fixture.start_blocking_query(slot, &format!("Authorization: Bearer {token}"), "/v1/kv/app/a")
+        fixture.start_blocking_query(
+            slot,
+            &format!("Authorization: Bearer {token}"),
+            "/v1/kv/app/a",
+        )
     });
     let update_request = format!("PUT /v1/acl/policy/{}", fixture.ids["tested"]);
     assert_eq!(fixture.request("root", &update_request, r#"{"Name":"tested"}"#).0, 200);
     assert_eq!(receive(&mut fixture.world, user), "", "the query still waits");
     fixture.request("root", "PUT /v1/kv/app/a", "new");
     let [user, root] = [user, root].map(|conn| parse(&receive(&mut fixture.world, conn)));
-    assert!(user.0 == 403 && user.1.contains("lacks permission 'key:read' on \"app/a\""), "{user:?}");
+    assert!(
+        user.0 == 403 && user.1.contains("lacks permission 'key:read' on \"app/a\""),
+        "{user:?}"
+    );
     assert_eq!(root.0, 200);
 }
 
@@ -308,12 +368,16 @@ fn parse_tokens(body: &str) -> Vec<String> {
     queries.iter().map(|query| query["Token"].as_str().unwrap().into()).collect()
 }
 
-/// Checks that a prepared query's token, which is often a management token, is hidden from callers who may only read the query.
+/// Checks that a prepared query's token, which is often a management token, is hidden from callers
+/// who may only read the query.
 #[test]
 fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
     let mut fixture = Fixture::new("query_prefix \"\" { policy = \"read\" }");
     let id = fixture.ids["query"].clone();
-    assert_eq!(fixture.request("root", "POST /v1/query", &query_with_token("own", TEST_TOKEN)).0, 200);
+    assert_eq!(
+        fixture.request("root", "POST /v1/query", &query_with_token("own", TEST_TOKEN)).0,
+        200
+    );
     for (path, expected) in [
         ("/v1/query".into(), vec![TEST_TOKEN, OTHER_TOKEN]),
         (format!("/v1/query/{id}"), vec![OTHER_TOKEN]),
@@ -331,11 +395,13 @@ fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
 
     // Both callers block on the same query.
     let path = format!("/v1/query/{id}");
-    let conns = [(2, TEST_TOKEN), (3, "root")]
-        .map(|(slot, token)| fixture.start_blocking_query(slot, &format!("X-Consul-Token: {token}"), &path));
+    let conns = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
+        fixture.start_blocking_query(slot, &format!("X-Consul-Token: {token}"), &path)
+    });
     let updated_query = query_with_token("all", "33333333-3333-3333-3333-333333333333");
     assert_eq!(fixture.request("root", &format!("PUT /v1/query/{id}"), &updated_query).0, 200);
-    let tokens = conns.map(|conn| parse_tokens(&parse(&receive(&mut fixture.world, conn)).1).concat());
+    let tokens =
+        conns.map(|conn| parse_tokens(&parse(&receive(&mut fixture.world, conn)).1).concat());
     assert_eq!(tokens, ["<hidden>", "33333333-3333-3333-3333-333333333333"]);
 }
 
@@ -343,14 +409,21 @@ fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
 fn an_unnamed_prepared_query_is_only_accessible_by_id() {
     let mut fixture = Fixture::new("query \"web\" { policy = \"write\" }");
     let session = fixture.ids["session"].clone();
-    let query = format!(r#"{{"Session":"{session}","Token":"{OTHER_TOKEN}","Service":{{"Service":"web"}}}}"#);
+    let query = format!(
+        r#"{{"Session":"{session}","Token":"{OTHER_TOKEN}","Service":{{"Service":"web"}}}}"#
+    );
     let (_, response) = fixture.request("root", "POST /v1/query", &query);
     let id = response.split('"').nth(3).unwrap();
     assert_eq!(fixture.request(TEST_TOKEN, "GET /v1/query", "").1, "[]");
-    assert_eq!(parse_tokens(&fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}"), "").1), ["<hidden>"]);
+    assert_eq!(
+        parse_tokens(&fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}"), "").1),
+        ["<hidden>"]
+    );
     assert_eq!(fixture.request(TEST_TOKEN, &format!("GET /v1/query/{id}/explain"), "").0, 403);
-    // A template without a name would match all names, so a token that may write only `web` must not create one.
-    let template = r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
+    // A template without a name would match all names, so a token that may write only `web` must
+    // not create one.
+    let template =
+        r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
     let compile_count = pattern::compile_count();
     assert_eq!(fixture.request(TEST_TOKEN, "POST /v1/query", template).0, 403);
     assert_eq!(pattern::compile_count(), compile_count, "a denied request compiles no pattern");
@@ -360,10 +433,14 @@ fn an_unnamed_prepared_query_is_only_accessible_by_id() {
 #[test]
 fn an_alias_check_does_not_quote_a_protected_check() {
     let mut fixture = Fixture::new(r#"service "mine" { policy = "write" }"#);
-    assert_eq!(fixture.request("root", "PUT /v1/agent/check/fail/service:web?note=confidential", "").0, 200);
+    assert_eq!(
+        fixture.request("root", "PUT /v1/agent/check/fail/service:web?note=confidential", "").0,
+        200
+    );
     let service = r#"{"Name":"mine","Check":{"AliasService":"web"}}"#;
     assert_eq!(fixture.request(TEST_TOKEN, "PUT /v1/agent/service/register", service).0, 200);
     let mut responses = (0..10).map(|_| fixture.request(TEST_TOKEN, "GET /v1/agent/checks", "").1);
-    let checks = responses.find(|checks| checks.contains("failing")).expect("the alias mirrors the failure");
+    let checks =
+        responses.find(|checks| checks.contains("failing")).expect("the alias mirrors the failure");
     assert!(!checks.contains("confidential"), "{checks}");
 }

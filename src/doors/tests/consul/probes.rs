@@ -16,7 +16,8 @@ fn check_status(world: &mut World, conn: ConnId, id: &str) -> (String, String) {
     [&check["Status"], &check["Output"]].map(|text| text.as_str().unwrap().to_owned()).into()
 }
 
-/// Advances time by `seconds`, in small steps. Returns the probes that have started, except those that connect to port 8500.
+/// Advances time by `seconds`, in small steps. Returns the probes that have started, except those
+/// that connect to port 8500.
 pub fn wait_for_probes(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Probe> {
     for _ in 0..10 * seconds {
         world.now.0 += SECOND / 10;
@@ -56,7 +57,8 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
     assert_eq!(check_status(&mut world, conn, "c").0, "passing");
 }
 
-/// Checks that a probe's result replaces a status that a client has set, even if the server has written the same result before.
+/// Checks that a probe's result replaces a status that a client has set, even if the server has
+/// written the same result before.
 #[test]
 fn a_status_set_by_a_client_lasts_until_the_next_probe() {
     let (mut world, conn) = setup();
@@ -85,7 +87,10 @@ fn setup_alias() -> (World, ConnId) {
 #[test]
 fn an_alias_check_follows_the_health_of_its_service() {
     let (mut world, conn) = setup_alias();
-    assert_eq!(check_status(&mut world, conn, "a"), ("passing".into(), "All checks passing.".into()));
+    assert_eq!(
+        check_status(&mut world, conn, "a"),
+        ("passing".into(), "All checks passing.".into())
+    );
     call(&mut world, conn, "PUT /v1/agent/check/fail/service:web?note=oh", "");
     wait_for_probes(&mut world, conn, 1);
     let (alias_status, output) = check_status(&mut world, conn, "a");

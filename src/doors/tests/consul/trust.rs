@@ -18,10 +18,12 @@ use crate::world::World;
 const TENANT: &str = "11111111-1111-1111-1111-111111111111";
 const REGISTER: &str = "PUT /v1/agent/check/register";
 const SCRIPT_CHECK: &str = r#"{"Name":"script","Args":["true"],"Interval":"1s"}"#;
-const ADMIN_PORT_CHECK: &str = r#"{"Name":"admin","HTTP":"http://127.0.0.1:7470/snapshot","Interval":"1s"}"#;
+const ADMIN_PORT_CHECK: &str =
+    r#"{"Name":"admin","HTTP":"http://127.0.0.1:7470/snapshot","Interval":"1s"}"#;
 
 fn send(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str) {
-    let head = format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}", body.len());
+    let head =
+        format!("{request} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}", body.len());
     world.send_bytes(conn, format!("{head}\r\n\r\n{body}").as_bytes());
 }
 
@@ -31,12 +33,14 @@ fn call(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str)
     (status, body)
 }
 
-/// Returns a server with ACLs enabled, and a connection to it from the loopback address. The token `TENANT` may write all nodes
-/// and services.
+/// Returns a server with ACLs enabled, and a connection to it from the loopback address. The token
+/// `TENANT` may write all nodes and services.
 fn world_with_tenant(config: Config) -> (World, ConnId) {
     let secrets = Secrets { management: "root".into(), ..config.secrets.clone() };
-    let (mut world, conn) = setup_with(Config { acl_mode: AclMode::Deny, secrets, enable_scripts: true, ..config });
-    let rules = "node_prefix \"\" { policy = \"write\" }\nservice_prefix \"\" { policy = \"write\" }";
+    let (mut world, conn) =
+        setup_with(Config { acl_mode: AclMode::Deny, secrets, enable_scripts: true, ..config });
+    let rules =
+        "node_prefix \"\" { policy = \"write\" }\nservice_prefix \"\" { policy = \"write\" }";
     for (request, body) in [
         ("PUT /v1/acl/policy", json!({ "Name": "tenant", "Rules": rules })),
         ("PUT /v1/acl/token", json!({ "SecretID": TENANT, "Policies": [{ "Name": "tenant" }] })),
@@ -48,33 +52,52 @@ fn world_with_tenant(config: Config) -> (World, ConnId) {
 
 #[test]
 fn scripts_and_probes_of_loopback_need_permission_on_the_server() {
-    for (token, is_allowed) in
-        [(TENANT, false), ("root", true), (&format!("{TENANT}\r\nX-Quorate-Admin-Token: admin"), true)]
-    {
+    for (token, is_allowed) in [
+        (TENANT, false),
+        ("root", true),
+        (&format!("{TENANT}\r\nX-Quorate-Admin-Token: admin"), true),
+    ] {
         let (mut world, conn) = world_with_tenant(config());
         assert_eq!(call(&mut world, conn, token, REGISTER, ADMIN_PORT_CHECK).0, 200);
-        assert_eq!(wait_for_probes(&mut world, conn, 2)[0].policy.allows_all, is_allowed, "{token}");
-        assert_eq!(call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200, is_allowed, "{token}");
+        assert_eq!(
+            wait_for_probes(&mut world, conn, 2)[0].policy.allows_all,
+            is_allowed,
+            "{token}"
+        );
+        assert_eq!(
+            call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200,
+            is_allowed,
+            "{token}"
+        );
     }
 }
 
-/// Checks that a connection from the server's own host is not enough to register checks of loopback addresses. Otherwise a proxy
-/// on that host would give its remote clients access to all loopback ports.
+/// Checks that a connection from the server's own host is not enough to register checks of loopback
+/// addresses. Otherwise a proxy on that host would give its remote clients access to all loopback
+/// ports.
 #[test]
 fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
-    for (loopback_checks, token, is_allowed) in [(false, "", false), (false, "admin", true), (true, "", true)] {
+    for (loopback_checks, token, is_allowed) in
+        [(false, "", false), (false, "admin", true), (true, "", true)]
+    {
         let (mut world, conn) = setup_with(Config { loopback_checks, ..config() });
         assert_eq!(call(&mut world, conn, token, REGISTER, ADMIN_PORT_CHECK).0, 200);
-        assert_eq!(wait_for_probes(&mut world, conn, 2)[0].policy.allows_all, is_allowed, "{loopback_checks} {token}");
+        assert_eq!(
+            wait_for_probes(&mut world, conn, 2)[0].policy.allows_all,
+            is_allowed,
+            "{loopback_checks} {token}"
+        );
     }
 }
 
-/// Checks that a remote client cannot gain the privileges of a local one by registering a health check that calls the server's
-/// own address.
+/// Checks that a remote client cannot gain the privileges of a local one by registering a health
+/// check that calls the server's own address.
 #[test]
 fn a_request_from_a_health_check_is_not_local() {
-    let hidden_request =
-        format!("{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT_CHECK}", ADMIN_PORT_CHECK.len());
+    let hidden_request = format!(
+        "{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT_CHECK}",
+        ADMIN_PORT_CHECK.len()
+    );
     for (body, headers) in [
         (ADMIN_PORT_CHECK, json!({ "X-Quorate-Check": [""] })),
         (&hidden_request, json!({ "Content-Length": ["0"], "Connection": ["keep-alive"] })),
@@ -91,17 +114,25 @@ fn a_request_from_a_health_check_is_not_local() {
             "Header": headers, "Interval": "1s",
         });
         assert_eq!(call(&mut world, remote_conn, "", REGISTER, &check.to_string()).0, 200);
-        let Step::Http(request) = wait_for_probes(&mut world, remote_conn, 2)[0].protocol.on_event(Event::Connected)
+        let Step::Http(request) =
+            wait_for_probes(&mut world, remote_conn, 2)[0].protocol.on_event(Event::Connected)
         else {
             panic!()
         };
-        let headers: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let headers: String =
+            request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let method = request.method;
         let target = request.target;
         let length = request.body.len();
-        let head = format!("{method} {target} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n");
+        let head =
+            format!("{method} {target} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n");
         world.send_bytes(local_conn, &[head.as_bytes(), &request.body].concat());
-        assert!(wait_for_probes(&mut world, remote_conn, 2).iter().all(|probe| !probe.policy.allows_all), "{headers}");
+        assert!(
+            wait_for_probes(&mut world, remote_conn, 2)
+                .iter()
+                .all(|probe| !probe.policy.allows_all),
+            "{headers}"
+        );
     }
 }
 
@@ -109,8 +140,16 @@ fn a_request_from_a_health_check_is_not_local() {
 fn without_acls_scripts_and_leave_need_the_admin_token() {
     let (mut world, conn) = setup_with(Config { enable_scripts: true, ..config() });
     for (token, is_allowed) in [("", false), ("wrong", false), ("admin", true)] {
-        assert_eq!(call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200, is_allowed, "{token}");
-        assert_eq!(call(&mut world, conn, token, "PUT /v1/agent/leave", "").0 == 200, is_allowed, "{token}");
+        assert_eq!(
+            call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200,
+            is_allowed,
+            "{token}"
+        );
+        assert_eq!(
+            call(&mut world, conn, token, "PUT /v1/agent/leave", "").0 == 200,
+            is_allowed,
+            "{token}"
+        );
     }
 }
 
@@ -127,7 +166,8 @@ fn a_script_that_is_registered_through_the_catalog_never_runs() {
 fn a_client_with_many_slow_checks_leaves_threads_for_others() {
     let (mut world, conn) = world_with_tenant(config());
     let register = |world: &mut World, token: &str, index: u32| {
-        let definition = json!({ "TCP": format!("10.0.0.9:{index}"), "Interval": "1s", "Timeout": "1h" });
+        let definition =
+            json!({ "TCP": format!("10.0.0.9:{index}"), "Interval": "1s", "Timeout": "1h" });
         let body = json!({ "Node": format!("n{index}"), "Address": "10.0.0.9", "Check": { "Name": "c", "Definition": definition } });
         assert_eq!(call(world, conn, token, "PUT /v1/catalog/register", &body.to_string()).0, 200);
     };
@@ -139,10 +179,14 @@ fn a_client_with_many_slow_checks_leaves_threads_for_others() {
     assert_eq!(other_probes.len(), 1);
     call(&mut world, conn, "root", "PUT /v1/catalog/deregister", r#"{"Node":"n301"}"#);
     wait_for_probes(&mut world, conn, 1);
-    let is_cancelled = [&slow_probes[0], &other_probes[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
+    let is_cancelled = [&slow_probes[0], &other_probes[0]]
+        .map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
     assert_eq!(is_cancelled, [false, true]);
     drop(slow_probes);
-    assert!(wait_for_probes(&mut world, conn, 2).len() >= 100, "the checks that had to wait run now");
+    assert!(
+        wait_for_probes(&mut world, conn, 2).len() >= 100,
+        "the checks that had to wait run now"
+    );
 }
 
 #[test]
@@ -168,7 +212,13 @@ fn a_prepared_query_runs_with_its_own_token() {
     call(&mut world, conn, "root", "PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
     let unprivileged_token = TENANT.replace('1', "2");
     let unknown_token = TENANT.replace('1', "3");
-    call(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": unprivileged_token }).to_string());
+    call(
+        &mut world,
+        conn,
+        "root",
+        "PUT /v1/acl/token",
+        &json!({ "SecretID": unprivileged_token }).to_string(),
+    );
     for (name, query_token, caller, expected) in [
         ("a", TENANT, "", (200, true)),
         ("b", "", "", (200, false)),
@@ -177,29 +227,46 @@ fn a_prepared_query_runs_with_its_own_token() {
     ] {
         let query = json!({ "Name": name, "Token": query_token, "Service": { "Service": "web" } });
         assert_eq!(call(&mut world, conn, "root", "POST /v1/query", &query.to_string()).0, 200);
-        let (status, body) = call(&mut world, conn, caller, &format!("GET /v1/query/{name}/execute"), "");
+        let (status, body) =
+            call(&mut world, conn, caller, &format!("GET /v1/query/{name}/execute"), "");
         assert_eq!((status, body.contains("node-1")), expected, "{name}: {body}");
 
-        let config =
-            dns::Config { caller: Some(Caller { token: ANONYMOUS, default_allow: false }), ..dns::Config::default() };
+        let config = dns::Config {
+            caller: Some(Caller { token: ANONYMOUS, default_allow: false }),
+            ..dns::Config::default()
+        };
         let state = world.machine().catalog_view(&[QUERY_STATE]);
         let mut resolver = dns::resolver::Resolver::default();
-        let result =
-            resolver.resolve(&dns::Lookup::PreparedQuery(name.into()), &state, &config, world.now, &mut Rng::new(1));
+        let result = resolver.resolve(
+            &dns::Lookup::PreparedQuery(name.into()),
+            &state,
+            &config,
+            world.now,
+            &mut Rng::new(1),
+        );
         let has_instances = matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty());
         assert_eq!(has_instances, expected.1, "{name} in DNS");
     }
 }
 
-/// Checks that an agent can load a deeply nested service from its state file. The file nests the registration three levels
-/// deeper, which could exceed the JSON parser's depth limit.
+/// Checks that an agent can load a deeply nested service from its state file. The file nests the
+/// registration three levels deeper, which could exceed the JSON parser's depth limit.
 #[test]
 fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
-    let service = format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));
-    let saved_json =
-        format!(r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#);
-    assert!(Registry::load(saved_json.as_bytes(), false).unwrap().has_target(&Change::DeregisterService("web".into())));
-    assert_eq!(Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status, 400);
+    let service =
+        format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));
+    let saved_json = format!(
+        r#"{{"services":{{"web":{{"body":{service},"token":"","is_of_file":false}}}},"checks":{{}}}}"#
+    );
+    assert!(
+        Registry::load(saved_json.as_bytes(), false)
+            .unwrap()
+            .has_target(&Change::DeregisterService("web".into()))
+    );
+    assert_eq!(
+        Change::parse("/v1/agent/service/register", "", service.as_bytes()).unwrap_err().status,
+        400
+    );
 }
 
 #[test]
@@ -225,7 +292,13 @@ fn responses_from_other_datacenters_share_a_budget() {
 
 /// Creates a token with these rules and the secret `TENANT`. Returns its accessor id.
 fn create_tenant(world: &mut World, conn: ConnId, rules: &str) -> String {
-    call(world, conn, "root", "PUT /v1/acl/policy", &json!({ "Name": "tenant", "Rules": rules }).to_string());
+    call(
+        world,
+        conn,
+        "root",
+        "PUT /v1/acl/policy",
+        &json!({ "Name": "tenant", "Rules": rules }).to_string(),
+    );
     let token = json!({ "SecretID": TENANT, "Policies": [{ "Name": "tenant" }] });
     let (_, token) = call(world, conn, "root", "PUT /v1/acl/token", &token.to_string());
     super::parse_json(&token)["AccessorID"].as_str().unwrap().into()
@@ -234,15 +307,22 @@ fn create_tenant(world: &mut World, conn: ConnId, rules: &str) -> String {
 #[test]
 fn a_deny_rule_protects_a_record_under_every_spelling() {
     let (mut world, conn) = setup_with(super::acl_config());
-    let rules = ["service", "node", "agent"]
-        .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"read\" }}\n{kind} \"vault\" {{ policy = \"deny\" }}\n"));
+    let rules = ["service", "node", "agent"].map(|kind| {
+        format!(
+            "{kind}_prefix \"\" {{ policy = \"read\" }}\n{kind} \"vault\" {{ policy = \"deny\" }}\n"
+        )
+    });
     create_tenant(&mut world, conn, &rules.concat());
-    for service in [json!({ "Service": "vault", "Tags": ["secret"] }), json!({ "Service": "web" })] {
+    for service in [json!({ "Service": "vault", "Tags": ["secret"] }), json!({ "Service": "web" })]
+    {
         let registration = json!({
             "Node": "vault", "Address": "10.0.0.1", "NodeMeta": { "note": "secret" }, "Service": service,
             "Check": { "CheckID": "disk", "Status": "passing", "Output": "secret" },
         });
-        assert_eq!(call(&mut world, conn, "root", "PUT /v1/catalog/register", &registration.to_string()).0, 200);
+        assert_eq!(
+            call(&mut world, conn, "root", "PUT /v1/catalog/register", &registration.to_string()).0,
+            200
+        );
     }
 
     let mut leaks = vec![
@@ -274,7 +354,10 @@ fn a_stream_ends_when_its_token_is_deleted() {
         wait_for_probes(&mut world, stream, 11);
         assert!(!world.net.closed.contains(&stream), "{path}");
 
-        assert_eq!(call(&mut world, conn, "root", &format!("DELETE /v1/acl/token/{accessor}"), "").0, 200);
+        assert_eq!(
+            call(&mut world, conn, "root", &format!("DELETE /v1/acl/token/{accessor}"), "").0,
+            200
+        );
         wait_for_probes(&mut world, stream, 11);
         assert!(world.net.closed.contains(&stream), "{path}");
     }

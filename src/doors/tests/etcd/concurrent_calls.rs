@@ -1,11 +1,12 @@
-//! Tests with hundreds of concurrent calls on one connection, as a Kubernetes API server sends them.
+//! Tests with hundreds of concurrent calls on one connection, as a Kubernetes API server sends
+//! them.
 
 use quorate_base::Nanos;
 
 use super::*;
 
-/// Returns a client that has three megabytes of unread output, and `put_count` further calls that wait until it reads that
-/// output.
+/// Returns a client that has three megabytes of unread output, and `put_count` further calls that
+/// wait until it reads that output.
 fn backlogged_client(world: &mut World, put_count: usize) -> Client {
     let mut client = Client::new(world, 0);
     assert_eq!(client.call(world, PUT, &pair(b"large", &vec![7; 1 << 20])).1, 0);
@@ -24,8 +25,8 @@ fn count_ended(events: &[GrpcEvent], expected_code: u8) -> usize {
     status_codes(events).into_iter().filter(|code| *code == expected_code).count()
 }
 
-/// Checks that waiting calls resume as soon as the client has read its output, even while new requests set the connection's timer
-/// for their deadlines.
+/// Checks that waiting calls resume as soon as the client has read its output, even while new
+/// requests set the connection's timer for their deadlines.
 #[test]
 fn parked_calls_resume_when_the_output_drains() {
     let mut world = world();
@@ -51,5 +52,9 @@ fn calls_that_time_out_are_counted() {
     assert_eq!(world.edge.counters().timed_out.read(), 30);
     world.net.stalled.clear();
     let events = client.exchange(&mut world, &[]);
-    assert_eq!((count_ended(&events, 0), count_ended(&events, 14)), (3, 30), "calls answered in time are complete");
+    assert_eq!(
+        (count_ended(&events, 0), count_ended(&events, 14)),
+        (3, 30),
+        "calls answered in time are complete"
+    );
 }

@@ -11,7 +11,8 @@ const TOO_LARGE: (u8, &str) = (3, "etcdserver: request is too large");
 fn a_request_that_no_batch_can_hold_is_rejected() {
     let (mut world, mut client) = setup();
     for path in ["/etcdserverpb.Auth/RoleRevokePermission", "/etcdserverpb.KV/DeleteRange"] {
-        let (_, code, text) = client.call(&mut world, path, &pair(b"a", &vec![b'x'; (2 << 20) - 16]));
+        let (_, code, text) =
+            client.call(&mut world, path, &pair(b"a", &vec![b'x'; (2 << 20) - 16]));
         assert_eq!((code, &text[..]), TOO_LARGE, "{path}");
     }
 }
@@ -21,13 +22,14 @@ fn a_name_that_no_table_can_hold_is_rejected() {
     let (mut world, mut client) = setup();
     for method in ["UserAdd", "RoleAdd"] {
         let message = [bytes(1, &[b'x'; 33_000]), bytes(3, &number(1, 1))].concat();
-        let (_, code, text) = client.call(&mut world, &format!("/etcdserverpb.Auth/{method}"), &message);
+        let (_, code, text) =
+            client.call(&mut world, &format!("/etcdserverpb.Auth/{method}"), &message);
         assert_eq!((code, &text[..]), TOO_LARGE, "{method}");
     }
 }
 
-/// Checks that a request with 100,000 fields is rejected. Each empty URL takes two bytes in the request, but would take 24 bytes
-/// after decoding.
+/// Checks that a request with 100,000 fields is rejected. Each empty URL takes two bytes in the
+/// request, but would take 24 bytes after decoding.
 #[test]
 fn the_value_of_a_candidate_has_the_size_limit_of_a_put() {
     let (mut world, mut client) = setup();
@@ -40,11 +42,13 @@ fn the_value_of_a_candidate_has_the_size_limit_of_a_put() {
 fn a_request_with_very_many_fields_is_rejected() {
     let (mut world, mut client) = setup();
     let request = MemberAddRequest { peer_urls: vec![String::new(); 100_000], is_learner: false };
-    let (_, code, text) = client.call(&mut world, "/etcdserverpb.Cluster/MemberAdd", &request.encode_to_vec());
+    let (_, code, text) =
+        client.call(&mut world, "/etcdserverpb.Cluster/MemberAdd", &request.encode_to_vec());
     assert_eq!((code, &text[..]), TOO_LARGE);
 }
 
-/// Checks that a transaction whose result is too large returns an error instead of a partial result.
+/// Checks that a transaction whose result is too large returns an error instead of a partial
+/// result.
 #[test]
 fn the_result_of_a_transaction_is_limited() {
     let (mut world, mut client) = setup();

@@ -23,14 +23,16 @@ fn count_keys(world: &mut World, client: &mut Client, name: &str) -> u64 {
     number_in(&response, 4)
 }
 
-/// Sends a lock or campaign request through the JSON gateway. `name` is the name of the lock or election, in base64.
+/// Sends a lock or campaign request through the JSON gateway. `name` is the name of the lock or
+/// election, in base64.
 fn send_via_gateway(world: &mut World, slot: u32, path: &str, name: &str) -> ConnId {
     let conn = world.connect_to(slot, CLIENT_LISTENER);
     world.send_bytes(conn, &post(path, &format!(r#"{{"name":"{name}","lease":"{LEASE}"}}"#)));
     conn
 }
 
-/// Checks that the cleanup after a denied caller does not delete an existing key that has the name of the caller's lock key.
+/// Checks that the cleanup after a denied caller does not delete an existing key that has the name
+/// of the caller's lock key.
 #[test]
 fn a_denied_lock_deletes_nothing() {
     for path in ["/v3/lock/lock", "/v3/election/campaign"] {
@@ -51,8 +53,8 @@ fn a_denied_lock_deletes_nothing() {
     }
 }
 
-/// Checks that a user who may write the lock key, but may not read the other contenders' keys, leaves no key behind that would
-/// block the lock.
+/// Checks that a user who may write the lock key, but may not read the other contenders' keys,
+/// leaves no key behind that would block the lock.
 #[test]
 fn a_partially_denied_lock_leaves_no_key() {
     let mut world = world();
@@ -60,7 +62,10 @@ fn a_partially_denied_lock_leaves_no_key() {
     let mut root = Client::with_subject(&mut world, 1, Some("CN=root"));
     root.grant_lease(&mut world, LEASE);
     let grant_request = pair(b"writer", &[number(1, 2), bytes(2, b"k/beef")].concat());
-    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &grant_request).1, 0);
+    assert_eq!(
+        root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &grant_request).1,
+        0
+    );
     let mut ann = Client::with_subject(&mut world, 2, Some("CN=ann"));
     assert_eq!(ann.call(&mut world, LOCK, &lock_request(LEASE, b"k")).1, 7);
     assert_eq!(count_keys(&mut world, &mut root, "k"), 0);
@@ -84,11 +89,16 @@ fn the_key_of_a_disconnected_caller_is_removed() {
         }
         world.disconnect(caller_conn);
         world.run_until_idle();
-        assert_eq!(count_keys(&mut world, &mut other_client, "k"), u64::from(is_waiting), "waits: {is_waiting}");
+        assert_eq!(
+            count_keys(&mut world, &mut other_client, "k"),
+            u64::from(is_waiting),
+            "waits: {is_waiting}"
+        );
     }
 }
 
-/// Checks that a disconnect deletes a lock key only if the same call has created it. Two calls with the same lease share one key.
+/// Checks that a disconnect deletes a lock key only if the same call has created it. Two calls with
+/// the same lease share one key.
 #[test]
 fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
     let (mut world, mut holder) = setup();
@@ -105,13 +115,19 @@ fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
 fn the_leader_is_the_oldest_candidate_of_all_pages() {
     let (mut world, mut client) = setup();
     for index in (0..150).rev() {
-        assert_eq!(client.call(&mut world, PUT, &pair(format!("e/{index:03}").as_bytes(), &[b'x'; 10_000])).1, 0);
+        assert_eq!(
+            client
+                .call(&mut world, PUT, &pair(format!("e/{index:03}").as_bytes(), &[b'x'; 10_000]))
+                .1,
+            0
+        );
     }
     let (response, ..) = client.call(&mut world, "/v3electionpb.Election/Leader", &bytes(1, b"e"));
     assert_eq!(bytes_field(bytes_field(&response, 2), 1), b"e/149");
 }
 
-/// Checks that the deletion for a cancelled call does not take the key from a retry with the same lease.
+/// Checks that the deletion for a cancelled call does not take the key from a retry with the same
+/// lease.
 #[test]
 fn a_cancelled_call_leaves_the_key_to_its_retry() {
     let (mut world, mut holder) = setup();
@@ -145,9 +161,13 @@ fn a_late_unlock_does_not_release_a_later_lock() {
     while world.turn() {}
     world.apply();
 
-    // The put stands for the claim of a `Lock` at another member. It enters the log after `Unlock` has read the revision.
+    // The put stands for the claim of a `Lock` at another member. It enters the log after `Unlock`
+    // has read the revision.
     let claim = Op::Put(Put { key: b"k/beef".to_vec(), ..Put::default() });
-    world.apply_command(Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() }, &claim.encode());
+    world.apply_command(
+        Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() },
+        &claim.encode(),
+    );
     assert_eq!(status_codes(&client.exchange(&mut world, &[])), [14]);
     assert_eq!(count_keys(&mut world, &mut client, "k"), 1);
 }
@@ -159,7 +179,10 @@ fn unlock_needs_no_permission_to_read() {
     let mut root = Client::with_subject(&mut world, 1, Some("CN=root"));
     assert_eq!(root.call(&mut world, PUT, &bytes(1, b"x/beef")).1, 0);
     let grant_request = pair(b"writer", &[number(1, 1), bytes(2, b"x/beef")].concat());
-    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &grant_request).1, 0);
+    assert_eq!(
+        root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &grant_request).1,
+        0
+    );
 
     let mut ann = Client::with_subject(&mut world, 2, Some("CN=ann"));
     assert_eq!(ann.call(&mut world, "/v3lockpb.Lock/Unlock", &bytes(1, b"x/beef")).1, 0);

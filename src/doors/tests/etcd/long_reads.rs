@@ -11,19 +11,21 @@ use super::*;
 
 const END_REVISION: u64 = 3_002;
 
-/// Returns a server with 3,000 keys. Each key is the big-endian number of the revision that created it. Each value has 400 bytes,
-/// which are all 0 or all 1 in alternating keys.
+/// Returns a server with 3,000 keys. Each key is the big-endian number of the revision that created
+/// it. Each value has 400 bytes, which are all 0 or all 1 in alternating keys.
 fn populated_world() -> World {
     let mut world = world();
     for n in 2..END_REVISION {
-        let put = Put { key: n.to_be_bytes().into(), value: vec![n as u8 % 2; 400], ..Put::default() };
+        let put =
+            Put { key: n.to_be_bytes().into(), value: vec![n as u8 % 2; 400], ..Put::default() };
         world.install_snapshot(&Op::Put(put).encode());
         world.turn();
     }
     world
 }
 
-/// Runs 100 turns and returns the output of `conn`. Checks after each turn that the unsent output stays bounded.
+/// Runs 100 turns and returns the output of `conn`. Checks after each turn that the unsent output
+/// stays bounded.
 fn run_and_collect_output(world: &mut World, conn: ConnId) -> Vec<u8> {
     let mut output = Vec::new();
     let counters = world.edge.counters();
@@ -63,8 +65,12 @@ fn the_gateway_sends_a_long_range_in_parts() {
         let mut response = take_head::<HEADERS_MAX>(input).unwrap().unwrap();
         assert!(response.take_body(input, 1 << 30).unwrap() == BodyStatus::Complete);
         let json: Value = serde_json::from_slice(&response.body).unwrap();
-        let mod_revision_of = |record: &Value| record["mod_revision"].as_str().unwrap().parse::<u64>().unwrap();
-        assert!(json["kvs"].as_array().into_iter().flatten().map(mod_revision_of).eq(expected), "{options}");
+        let mod_revision_of =
+            |record: &Value| record["mod_revision"].as_str().unwrap().parse::<u64>().unwrap();
+        assert!(
+            json["kvs"].as_array().into_iter().flatten().map(mod_revision_of).eq(expected),
+            "{options}"
+        );
         assert!(json["count"] == "3000" && json["header"]["revision"] == "3001", "{options}");
         assert_eq!(json["more"] == true, options.contains("limit"));
     }
@@ -77,9 +83,12 @@ fn a_sorted_range_counts_only_the_records_within_its_limit() {
     let mut client = Client::new(&mut world, 0);
     // Read all keys, with `sort_order` descending and `sort_target` value.
     let request = [pair(&[0], &[0]), number(5, 2), number(6, 4)].concat();
-    let (response, ..) = client.call(&mut world, RANGE, &[request.clone(), number(3, 500)].concat());
+    let (response, ..) =
+        client.call(&mut world, RANGE, &[request.clone(), number(3, 500)].concat());
     let records = fields(&response).filter(|(number, _)| *number == 2);
-    assert!(records.map(|(_, record)| number_in(record.bytes(), 3)).eq(by_value_descending().take(500)));
+    assert!(
+        records.map(|(_, record)| number_in(record.bytes(), 3)).eq(by_value_descending().take(500))
+    );
     assert_eq!((number_in(&response, 3), number_in(&response, 4)), (1, 3000));
     let out = client.encode_calls(RANGE, &request, 1);
     client.exchange(&mut world, &out);
@@ -114,7 +123,10 @@ fn a_slow_reader_of_json_gets_the_end_only_if_the_range_is_complete() {
         world.now.0 += seconds * 1_000_000_000;
         world.turn();
         world.net.stalled.clear();
-        assert_eq!(run_and_collect_output(&mut world, conn).ends_with(b"\r\n0\r\n\r\n"), is_complete);
+        assert_eq!(
+            run_and_collect_output(&mut world, conn).ends_with(b"\r\n0\r\n\r\n"),
+            is_complete
+        );
         assert_eq!(world.net.closed.is_empty(), is_complete);
     }
 }

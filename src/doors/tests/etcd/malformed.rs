@@ -1,4 +1,5 @@
-//! Tests with malformed input. The sender may lose its call or connection, but other clients must be unaffected.
+//! Tests with malformed input. The sender may lose its call or connection, but other clients must
+//! be unaffected.
 
 use quorate_base::Rng;
 use quorate_doors::etcd::Config;
@@ -24,9 +25,11 @@ const HTTP1_PREFIXES: [&str; 5] = [
     "POST /v3/kv/range HTTP/1.1\r\ncontent-length: 7\r\n\r\n",
     "POST /v3/watch HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n9\r\n{\"create_\r\n",
     "GET /readyz?verbose HTTP/1.1\r\n\r\n",
-    "GET /v3/watch HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: 13\r\n\
+    "GET /v3/watch HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: \
+     13\r\n\
      sec-websocket-key: a\r\n\r\n",
-    "GET /v3/watch HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: 13\r\n\
+    "GET /v3/watch HTTP/1.1\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: \
+     13\r\n\
      sec-websocket-key: a\r\n\r\n\x01\u{3}",
 ];
 
@@ -74,8 +77,8 @@ fn random_bytes_do_not_crash_the_door() {
     }
 }
 
-/// Checks that the door does not copy the whole partial message for each frame. A megabyte in four-byte frames would then block
-/// the edge for about 30 seconds.
+/// Checks that the door does not copy the whole partial message for each frame. A megabyte in
+/// four-byte frames would then block the edge for about 30 seconds.
 #[test]
 fn a_message_in_many_frames_takes_linear_time() {
     let (mut world, mut client) = setup();
@@ -88,11 +91,15 @@ fn a_message_in_many_frames_takes_linear_time() {
     }
     let start = std::time::Instant::now();
     let events = client.exchange(&mut world, &out);
-    assert!(matches!(events[..], [GrpcEvent::Message(..), GrpcEvent::Ended(_, 0, _)]), "{events:?}");
+    assert!(
+        matches!(events[..], [GrpcEvent::Message(..), GrpcEvent::Ended(_, 0, _)]),
+        "{events:?}"
+    );
     assert!(start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
 
-/// Checks that a malformed or truncated message ends its call with the same error as in grpc-go, and cancels the call's watches.
+/// Checks that a malformed or truncated message ends its call with the same error as in grpc-go,
+/// and cancels the call's watches.
 #[test]
 fn a_malformed_message_ends_its_call() {
     let (mut world, mut client) = setup();
@@ -100,25 +107,60 @@ fn a_malformed_message_ends_its_call() {
     let role_add = "/etcdserverpb.Auth/RoleAdd";
     let create_request = b"\x0a\x03\x0a\x01k";
     for (path, bytes, is_last, code, text) in [
-        (WATCH, &b"\0\0\0\0\x01\x0a"[..], false, 13, "grpc: failed to unmarshal the received message: "),
-        (KEEP_ALIVE, b"\0\0\0\0\x01\x08", false, 13, "grpc: failed to unmarshal the received message: "),
+        (
+            WATCH,
+            &b"\0\0\0\0\x01\x0a"[..],
+            false,
+            13,
+            "grpc: failed to unmarshal the received message: ",
+        ),
+        (
+            KEEP_ALIVE,
+            b"\0\0\0\0\x01\x08",
+            false,
+            13,
+            "grpc: failed to unmarshal the received message: ",
+        ),
         (WATCH, b"\0\0\0\0\x09", true, 13, "unexpected EOF"),
-        (WATCH, b"\x01\0\0\0\x01x", false, 13, "grpc: compressed flag set with identity or empty encoding"),
+        (
+            WATCH,
+            b"\x01\0\0\0\x01x",
+            false,
+            13,
+            "grpc: compressed flag set with identity or empty encoding",
+        ),
         (PUT, b"\x02\0\0\0\x01x", true, 13, "grpc: received unexpected payload format 2"),
         (PUT, b"\0\0\0\0\x09xx", true, 2, "unexpected EOF"),
         (PUT, b"", true, 2, "EOF"),
-        (role_add, b"\0\0\0\0\x03\x0a\x01\xff", true, 13, "grpc: error unmarshalling request: string"),
+        (
+            role_add,
+            b"\0\0\0\0\x03\x0a\x01\xff",
+            true,
+            13,
+            "grpc: error unmarshalling request: string",
+        ),
     ] {
         let mut out = Vec::new();
         let stream = client.grpc.start_call(&mut out, path);
         if path == WATCH {
             client.grpc.write_message(&mut out, stream, create_request, false);
         }
-        put_frame_header(&mut out, bytes.len(), frame::DATA, u8::from(is_last) * frame::END_STREAM, stream);
+        put_frame_header(
+            &mut out,
+            bytes.len(),
+            frame::DATA,
+            u8::from(is_last) * frame::END_STREAM,
+            stream,
+        );
         out.extend_from_slice(bytes);
         let events = client.exchange(&mut world, &out);
-        let Some(GrpcEvent::Ended(_, actual_code, actual_text)) = events.last() else { panic!("{path}: {events:?}") };
-        assert!(*actual_code == code && actual_text.starts_with(text), "{path}: {actual_code} {actual_text}");
+        let Some(GrpcEvent::Ended(_, actual_code, actual_text)) = events.last() else {
+            panic!("{path}: {events:?}")
+        };
+        assert!(
+            *actual_code == code && actual_text.starts_with(text),
+            "{path}: {actual_code} {actual_text}"
+        );
         assert!(!text.ends_with(": ") || actual_text.ends_with(parse_error), "{actual_text}");
     }
     assert_eq!(watch_count(&mut world), 0);
@@ -130,9 +172,13 @@ fn calls_and_connections_per_client_are_limited() {
     let mut world = world_with_config(Config { per_address_max: 2, ..Config::default() });
     let mut client = Client::new(&mut world, 0);
     let mut out = Vec::new();
-    let streams: Vec<u32> = (0..STREAMS_MAX + 2).map(|_| client.grpc.start_call(&mut out, WATCH)).collect();
+    let streams: Vec<u32> =
+        (0..STREAMS_MAX + 2).map(|_| client.grpc.start_call(&mut out, WATCH)).collect();
     let ended_stream = |event| if let GrpcEvent::Ended(stream, ..) = event { stream } else { 0 };
-    assert_eq!(Vec::from_iter(client.exchange(&mut world, &out).into_iter().map(ended_stream)), streams[STREAMS_MAX..]);
+    assert_eq!(
+        Vec::from_iter(client.exchange(&mut world, &out).into_iter().map(ended_stream)),
+        streams[STREAMS_MAX..]
+    );
     assert_eq!(Client::new(&mut world, 1).call(&mut world, RANGE, b"\x0a\x01k").1, 0);
     let third_conn = world.connect_to(2, CLIENT_LISTENER);
     world.run_until_idle();

@@ -1,4 +1,5 @@
-//! Tests that denied requests of etcd and native clients do not enter the log while authentication is enabled.
+//! Tests that denied requests of etcd and native clients do not enter the log while authentication
+//! is enabled.
 
 use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 use quorate_realms::Status;
@@ -11,12 +12,13 @@ use super::users::enable_auth;
 use super::*;
 use crate::world::native_frame;
 
-/// Returns a server with authentication enabled and the key `x` on lease 7, and clients for the users `root` and `ann`.
+/// Returns a server with authentication enabled and the key `x` on lease 7, and clients for the
+/// users `root` and `ann`.
 fn world_with_users() -> (World, Client, Client) {
     let mut world = world();
     enable_auth(&mut world);
-    let [mut root, ann] =
-        [(0, "CN=root"), (1, "CN=ann")].map(|(slot, subject)| Client::with_subject(&mut world, slot, Some(subject)));
+    let [mut root, ann] = [(0, "CN=root"), (1, "CN=ann")]
+        .map(|(slot, subject)| Client::with_subject(&mut world, slot, Some(subject)));
     root.grant_lease(&mut world, 7);
     assert_eq!(root.call(&mut world, PUT, &[pair(b"x", b""), number(3, 7)].concat()).1, 0);
     world.logged_commands.clear();
@@ -51,7 +53,11 @@ fn denied_calls_are_not_logged() {
             ("/v3electionpb.Election/Proclaim", pair(&pair(b"x", b"x/7"), b"")),
             ("/v3electionpb.Election/Resign", pair(&pair(b"x", b"x/7"), b"")),
         ] {
-            assert_eq!((client.call(&mut world, path, &message).1, world.logged_commands.len()), (code, 0), "{path}");
+            assert_eq!(
+                (client.call(&mut world, path, &message).1, world.logged_commands.len()),
+                (code, 0),
+                "{path}"
+            );
         }
         client.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"");
         assert_ne!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &key_message()).1, 0);
@@ -63,7 +69,8 @@ fn denied_calls_are_not_logged() {
 #[test]
 fn a_writer_needs_one_precheck_until_a_denial_or_a_change_of_roles() {
     let (mut world, mut root, mut ann) = world_with_users();
-    // Makes a call as `ann`. Returns its status code, and how many linearizable reads and logged commands it caused.
+    // Makes a call as `ann`. Returns its status code, and how many linearizable reads and logged
+    // commands it caused.
     let mut call = |world: &mut World, path: &str, key: &[u8]| {
         world.quorum_reads = 0;
         world.logged_commands.clear();
@@ -71,20 +78,29 @@ fn a_writer_needs_one_precheck_until_a_denial_or_a_change_of_roles() {
     };
     let results = [b"a", b"a", b"x", b"x", b"a", b"a"].map(|key| call(&mut world, PUT, key));
     assert_eq!(results, [(0, 2, 1), (0, 0, 1), (7, 0, 1), (7, 1, 0), (0, 1, 1), (0, 0, 1)]);
-    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer")).1, 0);
+    assert_eq!(
+        root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer")).1,
+        0
+    );
     assert_eq!(call(&mut world, PUT, b"a"), (7, 1, 0));
-    assert_eq!(call(&mut world, "/v3lockpb.Lock/Lock", b"a"), (7, 2, 1), "any user may grant the lease");
+    assert_eq!(
+        call(&mut world, "/v3lockpb.Lock/Lock", b"a"),
+        (7, 2, 1),
+        "any user may grant the lease"
+    );
 }
 
 #[test]
 fn renewals_stay_in_order_behind_a_precheck() {
     let (mut world, mut root, mut ann) = world_with_users();
     for _ in ["as a writer", "without a role"] {
-        let mut events = ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 3].map(|lease| number(1, lease)), true);
+        let mut events =
+            ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 3].map(|lease| number(1, lease)), true);
         world.now.0 += 100_000_000;
         events.extend(ann.exchange(&mut world, b""));
-        let renewed_lease =
-            |event: &GrpcEvent| if let GrpcEvent::Message(_, body) = event { Some(number_in(body, 2)) } else { None };
+        let renewed_lease = |event: &GrpcEvent| {
+            if let GrpcEvent::Message(_, body) = event { Some(number_in(body, 2)) } else { None }
+        };
         assert!(
             events.iter().filter_map(renewed_lease).eq(1..=3)
                 && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _)))
@@ -97,15 +113,16 @@ fn renewals_stay_in_order_behind_a_precheck() {
 fn a_denied_renewal_ends_its_stream_after_the_earlier_responses() {
     let (mut world, mut root, mut ann) = world_with_users();
     root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer"));
-    let mut events = ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 7].map(|lease| number(1, lease)), false);
+    let mut events =
+        ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 7].map(|lease| number(1, lease)), false);
     world.now.0 += 100_000_000;
     events.extend(ann.exchange(&mut world, b""));
     assert_eq!(events.iter().filter(|event| matches!(event, GrpcEvent::Message(..))).count(), 2);
     assert!(matches!(events.last(), Some(GrpcEvent::Ended(_, 7, _))));
 }
 
-/// Checks that a request with a password and an empty `hashedPassword` field gets its password hashed, instead of creating a user
-/// without a password.
+/// Checks that a request with a password and an empty `hashedPassword` field gets its password
+/// hashed, instead of creating a user without a password.
 #[test]
 fn an_empty_hash_does_not_replace_the_password() {
     let (mut world, mut root, _) = world_with_users();
@@ -131,20 +148,28 @@ fn a_permission_of_an_unknown_type_is_rejected() {
 #[test]
 fn only_the_right_password_and_its_token_reach_the_log() {
     let (mut world, mut root, _) = world_with_users();
-    let call_with_password = |world: &mut World, client: &mut Client, method: &str, password: &[u8]| {
-        let out = client.encode_calls(&format!("/etcdserverpb.Auth/{method}"), &pair(b"ann", password), 1);
-        client.exchange(world, &out);
-        world.password_worker.run_next_job();
-        client.exchange(world, b"").into_iter().find_map(|event| match event {
-            GrpcEvent::Message(_, response) => Some(bytes_field(&response, 2).to_vec()),
-            _ => None,
-        })
-    };
+    let call_with_password =
+        |world: &mut World, client: &mut Client, method: &str, password: &[u8]| {
+            let out = client.encode_calls(
+                &format!("/etcdserverpb.Auth/{method}"),
+                &pair(b"ann", password),
+                1,
+            );
+            client.exchange(world, &out);
+            world.password_worker.run_next_job();
+            client.exchange(world, b"").into_iter().find_map(|event| match event {
+                GrpcEvent::Message(_, response) => Some(bytes_field(&response, 2).to_vec()),
+                _ => None,
+            })
+        };
     call_with_password(&mut world, &mut root, "UserChangePassword", b"right").unwrap();
     world.logged_commands.clear();
     let mut ann = Client::new(&mut world, 2);
     assert_eq!(
-        (call_with_password(&mut world, &mut ann, "Authenticate", b"wrong"), world.logged_commands.len()),
+        (
+            call_with_password(&mut world, &mut ann, "Authenticate", b"wrong"),
+            world.logged_commands.len()
+        ),
         (None, 0)
     );
     ann.grpc.token = call_with_password(&mut world, &mut ann, "Authenticate", b"right").unwrap();
@@ -162,7 +187,8 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     }
 }
 
-/// Checks that a range on a key that begins with the byte `READ_VIEW` is not mistaken for a request to open a read view.
+/// Checks that a range on a key that begins with the byte `READ_VIEW` is not mistaken for a request
+/// to open a read view.
 #[test]
 fn a_key_may_begin_with_any_byte() {
     let (mut world, mut client) = setup();
@@ -173,12 +199,21 @@ fn a_key_may_begin_with_any_byte() {
 }
 
 /// Sends native frames at once. Returns the status or the error code of each response.
-fn native_statuses(world: &mut World, conn: ConnId, frames: &[(RequestKind, u64, &[u8])]) -> Vec<u16> {
-    let out: Vec<u8> = frames.iter().flat_map(|&(kind, request, body)| native_frame(kind, request, body)).collect();
+fn native_statuses(
+    world: &mut World,
+    conn: ConnId,
+    frames: &[(RequestKind, u64, &[u8])],
+) -> Vec<u16> {
+    let out: Vec<u8> = frames
+        .iter()
+        .flat_map(|&(kind, request, body)| native_frame(kind, request, body))
+        .collect();
     world.send_bytes(conn, &out);
     world.run_until_idle();
-    let responses =
-        world.take_frames(conn).into_iter().filter(|(header, _)| header.kind != ResponseKind::Welcome as u8);
+    let responses = world
+        .take_frames(conn)
+        .into_iter()
+        .filter(|(header, _)| header.kind != ResponseKind::Welcome as u8);
     responses.map(|(_, body)| u16::from_le_bytes([body[0], body[1]])).collect()
 }
 
@@ -194,15 +229,23 @@ fn denied_native_requests_are_not_logged() {
         });
     let put = Op::Put(Put { key: b"a".into(), ..Put::default() }).encode();
     let write_frame = |request| (RequestKind::Write, request, &put[..]);
-    let open_frame = (RequestKind::OpenSession, 9, &OpenSession { window: 8, ttl_ms: 9000 }.encode()[..]);
+    let open_frame =
+        (RequestKind::OpenSession, 9, &OpenSession { window: 8, ttl_ms: 9000 }.encode()[..]);
     publish_auth_enabled(&mut world);
-    // The door believes that authentication is enabled, but the realm has it disabled, so the writes must succeed.
+    // The door believes that authentication is enabled, but the realm has it disabled, so the
+    // writes must succeed.
     assert_eq!(native_statuses(&mut world, plain_conn, &[write_frame(1), write_frame(2)]), [0, 0]);
-    assert_eq!([open_frame, write_frame(1)].map(|frame| native_statuses(&mut world, first_conn, &[frame])), [[0], [0]]);
+    assert_eq!(
+        [open_frame, write_frame(1)].map(|frame| native_statuses(&mut world, first_conn, &[frame])),
+        [[0], [0]]
+    );
     enable_auth(&mut world);
     world.logged_commands.clear();
     for conn in [first_conn, plain_conn] {
-        assert_eq!(native_statuses(&mut world, conn, &[write_frame(2), open_frame]), [Status::UserEmpty as u16; 2]);
+        assert_eq!(
+            native_statuses(&mut world, conn, &[write_frame(2), open_frame]),
+            [Status::UserEmpty as u16; 2]
+        );
     }
     assert_eq!(
         native_statuses(&mut world, resumed_conn, &[write_frame(1), write_frame(3)]),

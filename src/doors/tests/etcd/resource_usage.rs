@@ -1,5 +1,5 @@
-//! Tests that permissions are checked before a request is hashed, decompressed or proposed, and that the memory of calls is
-//! charged to the node's `MemoryAccount`.
+//! Tests that permissions are checked before a request is hashed, decompressed or proposed, and
+//! that the memory of calls is charged to the node's `MemoryAccount`.
 
 use std::sync::Arc;
 
@@ -25,7 +25,11 @@ pub(super) fn publish_auth_enabled(world: &mut World) {
 fn add_users(world: &mut World, client: &mut Client, count: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for n in 0..count {
-        client.grpc.call(&mut out, USER_ADD, &pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"));
+        client.grpc.call(
+            &mut out,
+            USER_ADD,
+            &pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"),
+        );
     }
     status_codes(&client.exchange(world, &out))
 }
@@ -34,7 +38,12 @@ fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
     let mut gzip_message = Vec::new();
     let mut header = Vec::new();
     let mut out = Vec::new();
-    GzipStream::default().put(&mut Compressor::default(), &pair(b"a", &vec![0; 500_000]), true, &mut gzip_message);
+    GzipStream::default().put(
+        &mut Compressor::default(),
+        &pair(b"a", &vec![0; 500_000]),
+        true,
+        &mut gzip_message,
+    );
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
     for _ in 0..count {
         let start = out.len();
@@ -53,7 +62,9 @@ fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
 fn new_passwords_are_hashed_only_for_root() {
     let mut world = world();
     enable_auth(&mut world);
-    for (slot, name, expected) in [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])] {
+    for (slot, name, expected) in
+        [(0, None, &[3][..]), (1, Some("CN=ann"), &[7]), (2, Some("CN=root"), &[])]
+    {
         let mut client = Client::with_subject(&mut world, slot, name);
         assert_eq!(add_users(&mut world, &mut client, 1), expected);
         assert_eq!(world.password_worker.has_tasks(), expected.is_empty());
@@ -90,7 +101,11 @@ fn hashing_is_fair_across_addresses_and_connections() {
 fn a_write_without_a_user_is_not_logged() {
     let (mut world, mut client) = setup();
     publish_auth_enabled(&mut world);
-    assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 0, "the node lags: authentication is off");
+    assert_eq!(
+        client.call(&mut world, PUT, &pair(b"a", b"")).1,
+        0,
+        "the node lags: authentication is off"
+    );
     enable_auth(&mut world);
     world.logged_commands.clear();
     assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 3);
@@ -149,12 +164,14 @@ fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
     check_charges("watches", open_watches);
 }
 
-/// Checks that a call's memory is charged to `category` until the call ends. `open` encodes a call that holds more than 100 KB.
+/// Checks that a call's memory is charged to `category` until the call ends. `open` encodes a call
+/// that holds more than 100 KB.
 fn check_charges(category: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32) {
     let mut world = world();
     let account = Arc::new(MemoryAccount::new(1 << 20, 1));
     world.edge.set_account(account.clone(), 0);
-    let charged_bytes = || account.usage_by_category().find(|(name, _)| *name == category).unwrap().1;
+    let charged_bytes =
+        || account.usage_by_category().find(|(name, _)| *name == category).unwrap().1;
     let mut client = Client::new(&mut world, 0);
     let mut out = Vec::new();
     let stream = open(&mut client, &mut out);

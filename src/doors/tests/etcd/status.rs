@@ -19,7 +19,8 @@ fn an_alarm_is_raised_seen_and_disarmed() {
     let (mut world, mut client) = setup();
     let http_conn = world.connect_to(1, CLIENT_LISTENER);
     let get_health = |world: &mut World, path: &str| {
-        let response = exchange(world, http_conn, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
+        let response =
+            exchange(world, http_conn, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
         (response[9..12].to_owned(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
     };
     let healthy_response = ("200".to_owned(), r#"{"health":"true","reason":""}"#.to_owned());
@@ -32,13 +33,20 @@ fn an_alarm_is_raised_seen_and_disarmed() {
         let (raise_response, ..) = client.call(&mut world, ALARM, &alarm_request(1, 5, kind));
         let (list_response, ..) = client.call(&mut world, ALARM, &alarm_request(0, 0, 0));
         for response in [&raise_response, &list_response] {
-            assert_eq!((number_in(bytes_field(response, 2), 1), number_in(bytes_field(response, 2), 2)), (5, kind));
+            assert_eq!(
+                (number_in(bytes_field(response, 2), 1), number_in(bytes_field(response, 2), 2)),
+                (5, kind)
+            );
         }
         let (_, actual_code, response) = client.call(&mut world, PUT, b"\x0a\x01k");
         assert_eq!((actual_code, response.as_str()), (code, text));
         let (status, ..) = client.call(&mut world, STATUS, &[]);
         let errors: Vec<_> = fields(&status).filter(|(number, _)| *number == 8).collect();
-        assert!(errors.iter().any(|(_, error)| error.bytes() == format!("memberID:5 alarm:{name}").as_bytes()));
+        assert!(
+            errors
+                .iter()
+                .any(|(_, error)| error.bytes() == format!("memberID:5 alarm:{name}").as_bytes())
+        );
         let reason = format!(r#"{{"health":"false","reason":"ALARM {name}"}}"#);
         assert_eq!(get_health(&mut world, "/health"), ("503".to_owned(), reason));
         assert_eq!(get_health(&mut world, &format!("/health?exclude={name}")), healthy_response);
@@ -47,10 +55,15 @@ fn an_alarm_is_raised_seen_and_disarmed() {
         assert_eq!(client.call(&mut world, PUT, b"\x0a\x01k").1, 0);
     }
     let (_, code, text) = client.call(&mut world, ALARM, &alarm_request(7, 0, 0));
-    assert_eq!((code, text.as_str()), (2, "etcdserver: unknown method"), "etcd itself exits on this request");
+    assert_eq!(
+        (code, text.as_str()),
+        (2, "etcdserver: unknown method"),
+        "etcd itself exits on this request"
+    );
 }
 
-/// Checks that enabling a downgrade only changes what `Status` reports. The expected error texts are those of etcd 3.7.3.
+/// Checks that enabling a downgrade only changes what `Status` reports. The expected error texts
+/// are those of etcd 3.7.3.
 #[test]
 fn a_downgrade_is_only_reported_in_the_status() {
     let (mut world, mut client) = setup();
@@ -77,7 +90,10 @@ fn a_downgrade_is_only_reported_in_the_status() {
     ] {
         assert_eq!(downgrade(0, version), response, "{version}");
     }
-    assert_eq!([downgrade(1, "3.6"), downgrade(1, "3.6"), downgrade(0, "3.6")], ["3.7", in_progress, in_progress]);
+    assert_eq!(
+        [downgrade(1, "3.6"), downgrade(1, "3.6"), downgrade(0, "3.6")],
+        ["3.7", in_progress, in_progress]
+    );
     let (status, ..) = client.call(&mut world, STATUS, &[]);
     assert_eq!(bytes_field(&status, 13), b"\x08\x01\x12\x053.6.0");
     let cancel_request = number(1, 2);

@@ -42,21 +42,36 @@ fn a_certificate_names_its_user() {
     let mut ann = Client::with_subject(&mut world, 0, Some("CN=ann,O=acme"));
     assert_eq!(put(&mut world, &mut ann, b"b").0, 0, "authentication is still disabled");
     enable_auth(&mut world);
-    assert_eq!(put(&mut world, &mut ann, b"a").0, 3, "the connection had no user; it is now looked up again");
+    assert_eq!(
+        put(&mut world, &mut ann, b"a").0,
+        3,
+        "the connection had no user; it is now looked up again"
+    );
     let mut eve = Client::with_subject(&mut world, 1, Some("CN=eve"));
     let mut anonymous_client = Client::new(&mut world, 2);
     assert_eq!(put(&mut world, &mut ann, b"a"), (0, String::new()));
     assert_eq!(put(&mut world, &mut ann, b"b"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut world, &mut eve, b"a"), (DENIED.0, DENIED.1.into()));
-    assert_eq!(put(&mut world, &mut anonymous_client, b"a"), (3, "etcdserver: user name is empty".into()));
-    assert_eq!(eve.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"").1, 0, "AuthStatus needs no permission");
+    assert_eq!(
+        put(&mut world, &mut anonymous_client, b"a"),
+        (3, "etcdserver: user name is empty".into())
+    );
+    assert_eq!(
+        eve.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"").1,
+        0,
+        "AuthStatus needs no permission"
+    );
 
     let gateway_conn = world.connect_as(3, CLIENT_LISTENER, Some("CN=ann"));
     let response = exchange(&mut world, gateway_conn, &post("/v3/kv/put", r#"{"key":"YQ=="}"#));
-    assert!(response.starts_with("HTTP/1.1 400") && response.contains("CommonName of client"), "{response}");
+    assert!(
+        response.starts_with("HTTP/1.1 400") && response.contains("CommonName of client"),
+        "{response}"
+    );
 }
 
-/// Checks that, as in etcd, a user may list leases only with permission to read the keys of all leases.
+/// Checks that, as in etcd, a user may list leases only with permission to read the keys of all
+/// leases.
 #[test]
 fn listing_leases_requires_read_permission_on_their_keys() {
     const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
@@ -98,22 +113,28 @@ fn put_with_token(world: &mut World, client: &mut Client, token: &[u8]) -> (u8, 
 #[test]
 fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let options = JwtOptions::parse("jwt,sign-method=HS256,priv-key=f").unwrap().unwrap();
-    let new_signer = |secret: &[u8]| Arc::new(Jwt::new(&options, None, Some(secret), || 1_000).unwrap());
-    let mut world = world_with_config(Config { jwt: Some(new_signer(b"secret")), ..Config::default() });
+    let new_signer =
+        |secret: &[u8]| Arc::new(Jwt::new(&options, None, Some(secret), || 1_000).unwrap());
+    let mut world =
+        world_with_config(Config { jwt: Some(new_signer(b"secret")), ..Config::default() });
     enable_auth(&mut world);
     let mut client = Client::new(&mut world, 0);
     let (status, ..) = client.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"");
     let revision = number_in(&status, 3);
     assert!(bytes_field(&status, 1).len() > 1 && revision > 1);
     let sign_token = |secret: &[u8], revision| new_signer(secret).sign("ann", revision).unwrap();
-    assert_eq!(put_with_token(&mut world, &mut client, &sign_token(b"secret", revision)), (0, String::new()));
-    let stale_result = put_with_token(&mut world, &mut client, &sign_token(b"secret", revision - 1));
+    assert_eq!(
+        put_with_token(&mut world, &mut client, &sign_token(b"secret", revision)),
+        (0, String::new())
+    );
+    let stale_result =
+        put_with_token(&mut world, &mut client, &sign_token(b"secret", revision - 1));
     assert_eq!(stale_result, (3, "etcdserver: revision of auth store is old".into()));
     let forged_result = put_with_token(&mut world, &mut client, &sign_token(b"guess", revision));
     assert_eq!(forged_result, (16, "etcdserver: invalid auth token".into()));
 
-    // With a flow-control window of 0, the rejection of a gateway call cannot be sent, so its stream stays open. The door must
-    // not execute a later message on that stream.
+    // With a flow-control window of 0, the rejection of a gateway call cannot be sent, so its
+    // stream stays open. The door must not execute a later message on that stream.
     let mut client = Client::new(&mut world, 1);
     let mut out = Vec::new();
     let mut block = Vec::new();
@@ -129,7 +150,8 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     assert_eq!(world.machine().kv().revision(), revision_before);
 }
 
-/// Checks that the limit on buffered input ends a streaming call whose token lookup never completes. Such a call has no timeout.
+/// Checks that the limit on buffered input ends a streaming call whose token lookup never
+/// completes. Such a call has no timeout.
 #[test]
 fn a_call_buffers_limited_input_while_its_token_is_looked_up() {
     let (mut world, mut client) = setup();
@@ -154,7 +176,10 @@ fn a_list_of_leases_keeps_its_user_on_later_pages() {
         world.turn();
     }
     enable_auth(&mut world);
-    let (response, code, _) =
-        Client::with_subject(&mut world, 0, Some("CN=root")).call(&mut world, "/etcdserverpb.Lease/LeaseLeases", b"");
+    let (response, code, _) = Client::with_subject(&mut world, 0, Some("CN=root")).call(
+        &mut world,
+        "/etcdserverpb.Lease/LeaseLeases",
+        b"",
+    );
     assert_eq!((code, fields(&response).filter(|field| field.0 == 2).count()), (0, 1500));
 }

@@ -24,23 +24,47 @@ fn send_request(world: &mut World, conn: ConnId, line: &str, body: &str) -> (u16
 fn read_response(world: &mut World, conn: ConnId) -> (u16, String, String) {
     world.run_until_idle();
     let response = String::from_utf8(world.take_bytes(conn)).unwrap();
-    let (head, body) =
-        response.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP")).unwrap_or(("", &response));
-    let index = head.lines().find_map(|line| line.strip_prefix("X-Etcd-Index: ")).unwrap_or_default();
-    (head.get(9..12).map_or(0, |status| status.parse().unwrap()), index.into(), body.trim_end().into())
+    let (head, body) = response
+        .split_once("\r\n\r\n")
+        .filter(|(head, _)| head.starts_with("HTTP"))
+        .unwrap_or(("", &response));
+    let index =
+        head.lines().find_map(|line| line.strip_prefix("X-Etcd-Index: ")).unwrap_or_default();
+    (
+        head.get(9..12).map_or(0, |status| status.parse().unwrap()),
+        index.into(),
+        body.trim_end().into(),
+    )
 }
 
 #[test]
 fn keys_are_written_listed_and_compared() {
     let (mut world, conn) = setup();
     let mut check = |line: &str, body: &str, status: u16, index: &str, text: &str| {
-        assert_eq!(send_request(&mut world, conn, line, body), (status, index.into(), text.into()), "{line}");
+        assert_eq!(
+            send_request(&mut world, conn, line, body),
+            (status, index.into(), text.into()),
+            "{line}"
+        );
     };
-    check("GET /v2/keys/a", "", 404, "0", r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#);
+    check(
+        "GET /v2/keys/a",
+        "",
+        404,
+        "0",
+        r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#,
+    );
     let text = r#"{"action":"set","node":{"modifiedIndex":1,"createdIndex":1,"key":"/a/b c","value":"x+y z"}}"#;
     check("PUT /v2/keys/a/b%20c?ttl=", "value=x%2By+z", 201, "1", text);
-    let node = r#"{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"}"#;
-    check("POST /v2/keys/a", "value=1", 201, "2", &format!(r#"{{"action":"create","node":{node}}}"#));
+    let node =
+        r#"{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"}"#;
+    check(
+        "POST /v2/keys/a",
+        "value=1",
+        201,
+        "2",
+        &format!(r#"{{"action":"create","node":{node}}}"#),
+    );
 
     let text = r#"{"cause":"[n != x+y z]","errorCode":101,"index":2,"message":"Compare failed"}"#;
     check("PUT /v2/keys/a/b%20c?prevValue=n&noValueOnSuccess=true", "value=y", 412, "2", text);
@@ -48,12 +72,19 @@ fn keys_are_written_listed_and_compared() {
     check("PUT /v2/keys/a/b%20c?prevIndex=1&noValueOnSuccess=true", "value=y", 200, "3", text);
 
     let swapped_node = r#"{"modifiedIndex":3,"createdIndex":1,"key":"/a/b c","value":"y"}"#;
-    let dir =
-        format!(r#"{{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{node},{swapped_node}]}}"#);
+    let dir = format!(
+        r#"{{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{node},{swapped_node}]}}"#
+    );
     let text = format!(r#"{{"action":"get","node":{{"dir":true,"nodes":[{dir}]}}}}"#);
     check("GET /v2/keys/?recursive=true&quorum=true", "", 200, "3", &text);
 
-    check("DELETE /v2/keys/a", "", 403, "3", r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#);
+    check(
+        "DELETE /v2/keys/a",
+        "",
+        403,
+        "3",
+        r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#,
+    );
     let text = r#"{"cause":"/","errorCode":107,"index":3,"message":"Root is read only"}"#;
     check("DELETE /v2/keys/?recursive=true", "", 400, "3", text);
     let text = r#"{"cause":"invalid value for \"ttl\"","errorCode":202,"index":0,"message":"The given TTL in POST form is not a number"}"#;
@@ -62,7 +93,9 @@ fn keys_are_written_listed_and_compared() {
     check("GET /v2/keys/%4", "", 400, "0", text);
     check("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed");
     check("GET /v2/nothing", "", 404, "", "404 page not found");
-    let range_body = send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
+    let range_body =
+        send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#)
+            .2;
     assert!(
         range_body.contains(r#""revision":"1""#) && !range_body.contains("kvs"),
         "v2 keys are visible in v3: {range_body}"
@@ -72,31 +105,55 @@ fn keys_are_written_listed_and_compared() {
 #[test]
 fn a_waiter_receives_the_next_change() {
     let (mut world, writer) = setup();
-    let [key_watcher, stream_watcher, history_watcher] = [1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
-    assert_eq!(send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
+    let [key_watcher, stream_watcher, history_watcher] =
+        [1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
+    assert_eq!(
+        send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""),
+        (200, "0".into(), "".into())
+    );
     let watch_request = "GET /v2/keys/d?wait=true&recursive=true";
-    assert_eq!(send_request(&mut world, stream_watcher, &format!("{watch_request}&stream=true"), "").0, 200);
+    assert_eq!(
+        send_request(&mut world, stream_watcher, &format!("{watch_request}&stream=true"), "").0,
+        200
+    );
     for key in ["d/_hidden", "d/b", "d/a", "d/c"] {
-        assert_eq!(send_request(&mut world, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
+        assert_eq!(
+            send_request(&mut world, writer, &format!("PUT /v2/keys/{key}"), "value=v").0,
+            201
+        );
     }
     let events = read_response(&mut world, key_watcher).2;
-    assert!(events.contains(r#""key":"/d/a""#) && events.ends_with("\r\n0"), "one event, and the end: {events}");
+    assert!(
+        events.contains(r#""key":"/d/a""#) && events.ends_with("\r\n0"),
+        "one event, and the end: {events}"
+    );
     let events = read_response(&mut world, stream_watcher).2;
     let keys: Vec<_> = events.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
     assert_eq!(keys, ["b", "a", "c"], "{events}");
-    assert!(send_request(&mut world, history_watcher, &format!("{watch_request}&waitIndex=3"), "").2.contains("/d/a"));
+    assert!(
+        send_request(&mut world, history_watcher, &format!("{watch_request}&waitIndex=3"), "")
+            .2
+            .contains("/d/a")
+    );
     // Two watches have completed. The streaming watch ends when its client disconnects.
-    assert!(send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
+    assert!(
+        send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#)
+    );
     world.disconnect(stream_watcher);
-    assert!(send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":0"#));
+    assert!(
+        send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":0"#)
+    );
 }
 
 #[test]
 fn a_node_reports_its_remaining_ttl() {
     let (mut world, conn) = setup();
-    assert!(send_request(&mut world, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#));
+    assert!(
+        send_request(&mut world, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#)
+    );
     assert!(send_request(&mut world, conn, "GET /v2/keys/", "").2.contains(r#""ttl":7"#));
-    let (.., body) = send_request(&mut world, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true");
+    let (.., body) =
+        send_request(&mut world, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true");
     assert!(body.contains(r#""value":"v""#));
 }
 
@@ -108,8 +165,8 @@ fn the_v2_api_is_off_by_default() {
     assert_eq!(response, (404, "".into(), "404 page not found".into()));
 }
 
-/// Checks the limit on the depth of a path. Each ancestor becomes a record with its whole path, so a path of 8,000 levels would
-/// store 64 MB.
+/// Checks the limit on the depth of a path. Each ancestor becomes a record with its whole path, so
+/// a path of 8,000 levels would store 64 MB.
 #[test]
 fn a_very_deep_path_is_rejected() {
     let (mut world, conn) = setup();

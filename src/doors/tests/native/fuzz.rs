@@ -7,7 +7,9 @@ use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, Hello, REQUEST_MAX, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record};
+use quorate_realms::kv::ops::{
+    self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record,
+};
 use quorate_realms::reply::{Reply, Status};
 
 use crate::world::{World, native_frame};
@@ -16,14 +18,21 @@ use crate::world::{World, native_frame};
 fn random_bytes_do_not_crash_the_door() {
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
-        let mut world = World::new(RequestLimits { writes: 1 + rng.below(20) as usize, ..RequestLimits::default() });
+        let mut world = World::new(RequestLimits {
+            writes: 1 + rng.below(20) as usize,
+            ..RequestLimits::default()
+        });
         for slot in 0..4 {
             let conn = world.connect(slot);
             let mut stream = native_frame(RequestKind::Hello, 0, &Hello::default().encode());
             for n in 1..rng.between(2, 30) {
                 let body = random_body(&mut rng);
-                let kind =
-                    *rng.pick(&[RequestKind::Write, RequestKind::Read, RequestKind::Watch, RequestKind::KeepAlive]);
+                let kind = *rng.pick(&[
+                    RequestKind::Write,
+                    RequestKind::Read,
+                    RequestKind::Watch,
+                    RequestKind::KeepAlive,
+                ]);
                 stream.extend(native_frame(kind, n, &body));
                 if rng.chance(0.1) {
                     let kind = rng.below(256) as u8;
@@ -37,7 +46,8 @@ fn random_bytes_do_not_crash_the_door() {
             world.send_fragmented(conn, &stream, &mut rng);
         }
         world.run_until_idle();
-        let pending_count = world.edge.counters().writes_pending.read() + world.edge.counters().reads_pending.read();
+        let pending_count = world.edge.counters().writes_pending.read()
+            + world.edge.counters().reads_pending.read();
         assert_eq!(pending_count, 0, "seed {seed}: a request was never answered");
     }
 }
@@ -45,7 +55,9 @@ fn random_bytes_do_not_crash_the_door() {
 fn random_body(rng: &mut Rng) -> Vec<u8> {
     let key = vec![b'a' + rng.below(3) as u8];
     let mut body = match rng.below(4) {
-        0 => Op::Put(Put { key, value: vec![7; rng.below(200) as usize], ..Put::default() }).encode(),
+        0 => {
+            Op::Put(Put { key, value: vec![7; rng.below(200) as usize], ..Put::default() }).encode()
+        }
         1 => Query::Range(Range { key, ..Range::default() }).encode(),
         2 => watch_request(&key, rng.below(9)),
         _ => (0..rng.below(60)).map(|_| rng.next_u64() as u8).collect(),
@@ -61,7 +73,8 @@ fn random_body(rng: &mut Rng) -> Vec<u8> {
 }
 
 fn watch_request(key: &[u8], revision: u64) -> Vec<u8> {
-    HistoryQuery { key: key.to_vec(), end: b"z".to_vec(), revision, ..HistoryQuery::default() }.encode()
+    HistoryQuery { key: key.to_vec(), end: b"z".to_vec(), revision, ..HistoryQuery::default() }
+        .encode()
 }
 
 /// A client with an exactly-once session.
@@ -69,7 +82,8 @@ fn watch_request(key: &[u8], revision: u64) -> Vec<u8> {
 struct Client {
     conn: Option<ConnId>,
     session: u64,
-    /// The request id of the last write. Other requests are numbered separately, from `OTHER_ID_BASE`.
+    /// The request id of the last write. Other requests are numbered separately, from
+    /// `OTHER_ID_BASE`.
     last_write_id: u64,
     last_other_id: u64,
     /// Pending requests by request id. A retryable request keeps its frame for resending.
@@ -103,10 +117,21 @@ impl Client {
 
     fn watch(&mut self, world: &mut World, start_revision: u64) {
         self.start_revision = start_revision;
-        self.watch_id = Some(self.send_request(world, RequestKind::Watch, &watch_request(b"a", start_revision), false));
+        self.watch_id = Some(self.send_request(
+            world,
+            RequestKind::Watch,
+            &watch_request(b"a", start_revision),
+            false,
+        ));
     }
 
-    fn send_request(&mut self, world: &mut World, kind: RequestKind, body: &[u8], is_retryable: bool) -> u64 {
+    fn send_request(
+        &mut self,
+        world: &mut World,
+        kind: RequestKind,
+        body: &[u8],
+        is_retryable: bool,
+    ) -> u64 {
         let request_id = if is_retryable {
             self.last_write_id += 1;
             self.last_write_id
@@ -128,7 +153,8 @@ impl Client {
                 ResponseKind::Event => {
                     assert_eq!(Some(header.request_id), self.watch_id, "seed {seed}");
                     for group in EventGroup::decode_all(&body) {
-                        self.seen_revisions.extend(Record::decode_all(group.bytes).map(|_| group.revision));
+                        self.seen_revisions
+                            .extend(Record::decode_all(group.bytes).map(|_| group.revision));
                     }
                 }
                 kind => {
@@ -136,14 +162,20 @@ impl Client {
                         self.pending_requests.remove(&header.request_id).is_some(),
                         "seed {seed}: {kind:?} comes twice"
                     );
-                    if kind == ResponseKind::Reply && self.session == 0 && header.request_id > OTHER_ID_BASE {
+                    if kind == ResponseKind::Reply
+                        && self.session == 0
+                        && header.request_id > OTHER_ID_BASE
+                    {
                         let reply = Reply::decode(&mut &body[..]).unwrap();
                         if reply.status == Status::Ok && reply.body.len() == 16 {
                             self.session = u64::from_le_bytes(*reply.body.first_chunk().unwrap());
                         }
                     }
                     let is_write = header.request_id <= OTHER_ID_BASE;
-                    assert!(kind != ResponseKind::Error || !is_write, "seed {seed}: a write failed");
+                    assert!(
+                        kind != ResponseKind::Error || !is_write,
+                        "seed {seed}: a write failed"
+                    );
                 }
             }
         }
@@ -151,13 +183,17 @@ impl Client {
     }
 }
 
-/// Checks that each put takes effect exactly once while connections break at random: the final version of a client's own key must
-/// equal the number of its puts. Also checks that each watch sees every revision once, in order.
+/// Checks that each put takes effect exactly once while connections break at random: the final
+/// version of a client's own key must equal the number of its puts. Also checks that each watch
+/// sees every revision once, in order.
 #[test]
 fn writes_and_events_happen_exactly_once() {
     for seed in 0..150 {
         let mut rng = Rng::new(seed);
-        let mut world = World::new(RequestLimits { writes: 1 + rng.below(12) as usize, ..RequestLimits::default() });
+        let mut world = World::new(RequestLimits {
+            writes: 1 + rng.below(12) as usize,
+            ..RequestLimits::default()
+        });
         let mut clients: Vec<Client> = (0..3).map(|_| Client::default()).collect();
         for (slot, client) in clients.iter_mut().enumerate() {
             client.reconnect(&mut world, slot as u32);
@@ -176,7 +212,12 @@ fn writes_and_events_happen_exactly_once() {
                     let put = Op::Put(Put { key, value: vec![1; 20], ..Put::default() });
                     let ops = vec![put; rng.between(1, 3) as usize];
                     client.put_count += ops.len() as u64;
-                    client.send_request(&mut world, RequestKind::Write, &ops::Write { ops }.encode(), true);
+                    client.send_request(
+                        &mut world,
+                        RequestKind::Write,
+                        &ops::Write { ops }.encode(),
+                        true,
+                    );
                 }
                 5 => {
                     let query = Query::Range(Range { key, ..Range::default() }).encode();
@@ -186,12 +227,22 @@ fn writes_and_events_happen_exactly_once() {
                 6 if client.watch_id.is_none() => client.watch(&mut world, rng.between(1, 4)),
                 7 => {
                     let delete = Delete { key: b"x".to_vec(), ..Delete::default() };
-                    client.send_request(&mut world, RequestKind::Write, &Op::Delete(delete).encode(), true);
+                    client.send_request(
+                        &mut world,
+                        RequestKind::Write,
+                        &Op::Delete(delete).encode(),
+                        true,
+                    );
                 }
                 8 => {
                     let grant = Op::Grant(Grant { lease: 0, ttl_s: 5 });
                     client.send_request(&mut world, RequestKind::Write, &grant.encode(), true);
-                    client.send_request(&mut world, RequestKind::KeepAlive, &rng.below(5).to_le_bytes(), false);
+                    client.send_request(
+                        &mut world,
+                        RequestKind::KeepAlive,
+                        &rng.below(5).to_le_bytes(),
+                        false,
+                    );
                     world.send_to_edge(EdgeOut::Expired(vec![(1, rng.below(5))]));
                 }
                 9 if rng.chance(0.5) => client.reconnect(&mut world, slot as u32),
@@ -211,7 +262,8 @@ fn writes_and_events_happen_exactly_once() {
                 "seed {seed}: no answer to {:?}",
                 client.pending_requests.keys()
             );
-            let query = Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
+            let query =
+                Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
             let mut reply = Vec::new();
             world.machine().read(1, &query, &mut reply);
             let body = Reply::decode(&mut &reply[..]).unwrap().body;
@@ -219,8 +271,12 @@ fn writes_and_events_happen_exactly_once() {
             assert_eq!(version, client.put_count, "seed {seed} client {slot}");
             if client.watch_id.is_some() {
                 let first_revision = *client.seen_revisions.first().unwrap_or(&2);
-                let expected: Vec<u64> = (first_revision..=world.machine().kv().revision()).collect();
-                assert_eq!(client.seen_revisions, expected, "seed {seed} client {slot}: events lost or repeated");
+                let expected: Vec<u64> =
+                    (first_revision..=world.machine().kv().revision()).collect();
+                assert_eq!(
+                    client.seen_revisions, expected,
+                    "seed {seed} client {slot}: events lost or repeated"
+                );
                 assert!(
                     first_revision <= 4 || client.start_revision > 1,
                     "seed {seed}: events before {first_revision} are missing"
@@ -228,6 +284,10 @@ fn writes_and_events_happen_exactly_once() {
             }
         }
         let counters = world.edge.counters();
-        assert_eq!((counters.writes_pending.read(), counters.reads_pending.read()), (0, 0), "seed {seed}");
+        assert_eq!(
+            (counters.writes_pending.read(), counters.reads_pending.read()),
+            (0, 0),
+            "seed {seed}"
+        );
     }
 }

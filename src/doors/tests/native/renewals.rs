@@ -15,7 +15,12 @@ fn world_with_lease() -> (World, ConnId) {
     let mut world = World::new(RequestLimits::default());
     world.become_leader();
     let conn = world.connect_native(1);
-    world.send_frame(conn, RequestKind::Write, 1, &Op::Grant(Grant { lease: LEASE, ttl_s: 10 }).encode());
+    world.send_frame(
+        conn,
+        RequestKind::Write,
+        1,
+        &Op::Grant(Grant { lease: LEASE, ttl_s: 10 }).encode(),
+    );
     world.run_until_idle();
     world.take_frames(conn);
     (world, conn)
@@ -23,7 +28,13 @@ fn world_with_lease() -> (World, ConnId) {
 
 fn send_renewal(world: &mut World, conn: ConnId) {
     let mut frame = Vec::new();
-    wire::put_flagged_frame(&mut frame, RequestKind::KeepAlive as u8, wire::CONFIRMED, 2, &LEASE.to_le_bytes());
+    wire::put_flagged_frame(
+        &mut frame,
+        RequestKind::KeepAlive as u8,
+        wire::CONFIRMED,
+        2,
+        &LEASE.to_le_bytes(),
+    );
     world.send_bytes(conn, &frame);
 }
 
@@ -36,7 +47,11 @@ fn response_code(world: &mut World, conn: ConnId) -> u16 {
 
 fn has_lease(world: &World) -> bool {
     let mut reply = Vec::new();
-    world.machine().read(1, &Query::Lease { lease: LEASE, keys: false, from: Vec::new() }.encode(), &mut reply);
+    world.machine().read(
+        1,
+        &Query::Lease { lease: LEASE, keys: false, from: Vec::new() }.encode(),
+        &mut reply,
+    );
     Reply::decode(&mut &reply[..]).unwrap().status == Status::Ok
 }
 

@@ -11,7 +11,9 @@ use crate::world::{SESSIONS_MAX, World};
 fn open_sessions(world: &mut World, conn: ConnId, count: u32) {
     let request = OpenSession { window: 1, ttl_ms: TTL_MS_MAX }.encode();
     let mut out = Vec::new();
-    (1..=count).for_each(|n| wire::put_frame(&mut out, RequestKind::OpenSession as u8, n.into(), &request));
+    (1..=count).for_each(|n| {
+        wire::put_frame(&mut out, RequestKind::OpenSession as u8, n.into(), &request)
+    });
     world.send_bytes(conn, &out);
 }
 
@@ -20,8 +22,8 @@ fn closed_session_count(world: &World) -> usize {
     world.logged_commands.iter().filter(|line| line.contains("realm 0 kind 5")).count()
 }
 
-/// Checks that one client cannot occupy all of a cluster's sessions: at its limit, a new session evicts its least recently used
-/// one.
+/// Checks that one client cannot occupy all of a cluster's sessions: at its limit, a new session
+/// evicts its least recently used one.
 #[test]
 fn a_new_session_evicts_the_least_recently_used_one() {
     let mut world = World::new(RequestLimits::default());
@@ -42,7 +44,11 @@ fn a_new_session_evicts_the_least_recently_used_one() {
     world.send_frame(first_conn, RequestKind::CloseSession, 2, &1u64.to_le_bytes());
     world.run_until_idle();
     let (header, reply) = world.take_frames(first_conn).remove(0);
-    assert_eq!((header.kind, &reply[..2]), (ResponseKind::Reply as u8, &[0, 0][..]), "the session still existed");
+    assert_eq!(
+        (header.kind, &reply[..2]),
+        (ResponseKind::Reply as u8, &[0, 0][..]),
+        "the session still existed"
+    );
 }
 
 #[test]
@@ -51,13 +57,16 @@ fn pending_sessions_count_towards_the_limit() {
     let conn = world.connect_native(1);
     open_sessions(&mut world, conn, SESSIONS_MAX + 5);
     world.run_until_idle();
-    let rejected_count =
-        world.take_frames(conn).iter().filter(|(header, _)| header.kind == ResponseKind::Error as u8).count();
+    let rejected_count = world
+        .take_frames(conn)
+        .iter()
+        .filter(|(header, _)| header.kind == ResponseKind::Error as u8)
+        .count();
     assert_eq!(rejected_count, 5);
 }
 
-/// Checks that the server closes a session whose client disconnects before it has learnt the session's id. The session would
-/// otherwise stay unused until it expires.
+/// Checks that the server closes a session whose client disconnects before it has learnt the
+/// session's id. The session would otherwise stay unused until it expires.
 #[test]
 fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
     let mut world = World::new(RequestLimits::default());

@@ -13,7 +13,8 @@ fn send(world: &mut World, conn: ConnId, kind: RequestKind, request: u64, body: 
     while world.turn() | world.apply() {}
 }
 
-/// Checks that a watcher that stops reading is not disconnected, and receives the remaining events when it reads again.
+/// Checks that a watcher that stops reading is not disconnected, and receives the remaining events
+/// when it reads again.
 #[test]
 fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     const PUT_COUNT: u64 = 2_000;
@@ -40,15 +41,17 @@ fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     assert_eq!(revisions, (2..2 + PUT_COUNT).collect::<Vec<_>>());
 }
 
-/// Checks that only a few range reads of one client run at a time, so that thousands of unread responses cannot block other
-/// clients.
+/// Checks that only a few range reads of one client run at a time, so that thousands of unread
+/// responses cannot block other clients.
 #[test]
 fn concurrent_lists_per_client_are_limited() {
     let mut world = World::new(RequestLimits::default());
     let conn = world.connect_native(1);
     let all_keys = Query::Range(Range { key: vec![0], end: vec![0], ..Range::default() }).encode();
     let mut frames = Vec::new();
-    (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &all_keys));
+    (0..100).for_each(|request| {
+        wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &all_keys)
+    });
     world.send_bytes(conn, &frames);
     world.turn();
     let pending_reads = world.edge.counters().reads_pending.read();
@@ -66,7 +69,9 @@ fn pipelined_reads_of_a_large_value_wait_for_their_client() {
     world.take_frames(conn);
     let get_query = Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode();
     let mut frames = Vec::new();
-    (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &get_query));
+    (0..100).for_each(|request| {
+        wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &get_query)
+    });
     world.net.stalled.push(conn);
     world.send_bytes(conn, &frames);
     world.run_until_idle();

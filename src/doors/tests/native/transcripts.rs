@@ -1,5 +1,6 @@
-//! Data-driven tests. Each file in `transcripts` lists client requests with the expected log commands and responses. Running the
-//! tests with `TALKS=write` rewrites the expectations. Review the resulting diff like code.
+//! Data-driven tests. Each file in `transcripts` lists client requests with the expected log
+//! commands and responses. Running the tests with `TALKS=write` rewrites the expectations. Review
+//! the resulting diff like code.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,7 +11,9 @@ use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
 use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag};
+use quorate_realms::kv::ops::{
+    self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, flag,
+};
 use quorate_realms::reply::Reply;
 
 use crate::world::World;
@@ -25,7 +28,8 @@ struct ScriptRunner {
 #[test]
 fn transcripts_match_their_expected_output() {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("native/transcripts");
-    let mut paths: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut paths: Vec<_> =
+        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(paths.len() >= 4);
     for path in paths {
@@ -59,15 +63,19 @@ impl ScriptRunner {
         match words[..] {
             ["hold"] => self.is_apply_paused = true,
             ["go"] => self.is_apply_paused = false,
-            ["wait", ms] => self.world.now = self.world.now.plus(Nanos::from_millis(ms.parse().unwrap())),
-            ["unknown", below] => {
-                self.world.send_to_edge(EdgeOut::OutcomesUnknown { below_sequence: below.parse().unwrap() })
+            ["wait", ms] => {
+                self.world.now = self.world.now.plus(Nanos::from_millis(ms.parse().unwrap()))
             }
+            ["unknown", below] => self
+                .world
+                .send_to_edge(EdgeOut::OutcomesUnknown { below_sequence: below.parse().unwrap() }),
             ["jump", ref args @ ..] => {
                 let ops = args.split(|word| *word == ";").map(parse_op).collect();
                 self.world.install_snapshot(&ops::Write { ops }.encode());
             }
-            ["gone", lease] => self.world.send_to_edge(EdgeOut::Expired(vec![(1, lease.parse().unwrap())])),
+            ["gone", lease] => {
+                self.world.send_to_edge(EdgeOut::Expired(vec![(1, lease.parse().unwrap())]))
+            }
             [client, "connects"] => {
                 let conn = self.world.connect(self.conns.len() as u32);
                 self.conns.insert(client.into(), conn);
@@ -91,12 +99,16 @@ impl ScriptRunner {
     }
 
     fn send_request(&mut self, client: &str, operation: &str, request: u64, args: &[&str]) {
-        let number_arg = |index: usize| args.get(index).map_or(0, |word| word.parse::<u64>().unwrap());
+        let number_arg =
+            |index: usize| args.get(index).map_or(0, |word| word.parse::<u64>().unwrap());
         let bytes_arg = |index: usize| args.get(index).map_or(Vec::new(), |word| parse_bytes(word));
         let (kind, body) = match operation {
             "hello" => {
-                let hello =
-                    Hello { session: number_arg(0), ttl_ms: number_arg(1) as u32, last_seen_revision: number_arg(2) };
+                let hello = Hello {
+                    session: number_arg(0),
+                    ttl_ms: number_arg(1) as u32,
+                    last_seen_revision: number_arg(2),
+                };
                 (RequestKind::Hello, hello.encode().to_vec())
             }
             "write" => {
@@ -105,11 +117,19 @@ impl ScriptRunner {
                 (RequestKind::Write, ops::Write { ops }.encode())
             }
             "get" | "get-local" => {
-                let query = Query::Range(Range { key: bytes_arg(0), end: bytes_arg(1), ..Range::default() });
-                (if operation == "get" { RequestKind::Read } else { RequestKind::ReadLocal }, query.encode())
+                let query = Query::Range(Range {
+                    key: bytes_arg(0),
+                    end: bytes_arg(1),
+                    ..Range::default()
+                });
+                (
+                    if operation == "get" { RequestKind::Read } else { RequestKind::ReadLocal },
+                    query.encode(),
+                )
             }
             "open" => {
-                let open = OpenSession { window: number_arg(0) as u16, ttl_ms: number_arg(1) as u32 };
+                let open =
+                    OpenSession { window: number_arg(0) as u16, ttl_ms: number_arg(1) as u32 };
                 (RequestKind::OpenSession, open.encode().to_vec())
             }
             "close" => (RequestKind::CloseSession, number_arg(0).to_le_bytes().to_vec()),
@@ -142,8 +162,12 @@ impl ScriptRunner {
         }
         for (name, conn) in self.conns.clone() {
             for (header, body) in self.world.take_frames(conn) {
-                let description =
-                    self.format_frame(&name, header.request_id, ResponseKind::from_byte(header.kind), &body);
+                let description = self.format_frame(
+                    &name,
+                    header.request_id,
+                    ResponseKind::from_byte(header.kind),
+                    &body,
+                );
                 writeln!(out, "  {name} < {} {description}", header.request_id).unwrap();
             }
             if self.world.net.closed.contains(&conn) {
@@ -154,20 +178,35 @@ impl ScriptRunner {
         out
     }
 
-    fn format_frame(&self, name: &str, request: u64, kind: Option<ResponseKind>, body: &[u8]) -> String {
+    fn format_frame(
+        &self,
+        name: &str,
+        request: u64,
+        kind: Option<ResponseKind>,
+        body: &[u8],
+    ) -> String {
         let status_code = || u16::from_le_bytes([body[0], body[1]]);
         match kind {
             Some(ResponseKind::Welcome) => "welcome".into(),
             Some(ResponseKind::Pong) => "pong".into(),
             Some(ResponseKind::Found) => unreachable!("transcripts do not ask for archives"),
-            Some(ResponseKind::Error) => format!("error {}: {}", status_code(), String::from_utf8_lossy(&body[2..])),
-            Some(ResponseKind::LeaseExpired) => format!("lease {} is gone", wire::decode_u64(body).unwrap()),
+            Some(ResponseKind::Error) => {
+                format!("error {}: {}", status_code(), String::from_utf8_lossy(&body[2..]))
+            }
+            Some(ResponseKind::LeaseExpired) => {
+                format!("lease {} is gone", wire::decode_u64(body).unwrap())
+            }
             Some(ResponseKind::WatchEnded) => {
-                format!("watch ended: code {}, go on from {}", status_code(), wire::decode_u64(&body[8..]).unwrap())
+                format!(
+                    "watch ended: code {}, go on from {}",
+                    status_code(),
+                    wire::decode_u64(&body[8..]).unwrap()
+                )
             }
             Some(ResponseKind::Event) => {
                 let groups = EventGroup::decode_all(body).map(|group| {
-                    let events: Vec<String> = Record::decode_all(group.bytes).map(format_record).collect();
+                    let events: Vec<String> =
+                        Record::decode_all(group.bytes).map(format_record).collect();
                     format!("revision {}: {}", group.revision, events.join(", "))
                 });
                 format!("event {}", groups.collect::<Vec<_>>().join("; "))
@@ -180,7 +219,8 @@ impl ScriptRunner {
                 None => {
                     let reply = Reply::decode(&mut &body[..]).unwrap();
                     let records = reply.body.get(16..).unwrap_or_default();
-                    let records: Vec<String> = Record::decode_all(records).map(format_record).collect();
+                    let records: Vec<String> =
+                        Record::decode_all(records).map(format_record).collect();
                     format!("{:?} revision {} {}", reply.status, reply.revision, records.join(", "))
                 }
             },
@@ -211,13 +251,22 @@ fn parse_bytes(word: &str) -> Vec<u8> {
 fn parse_op(words: &[&str]) -> Op {
     let parse_number = |word: &str| word.parse::<u64>().unwrap();
     match *words {
-        ["put", key, value] => Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), ..Put::default() }),
-        ["put", key, value, "lease", lease] => {
-            Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), lease: parse_number(lease), flags: 0 })
+        ["put", key, value] => {
+            Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), ..Put::default() })
         }
+        ["put", key, value, "lease", lease] => Op::Put(Put {
+            key: parse_bytes(key),
+            value: parse_bytes(value),
+            lease: parse_number(lease),
+            flags: 0,
+        }),
         ["delete", key] => Op::Delete(Delete { key: parse_bytes(key), ..Delete::default() }),
-        ["delete", key, end] => Op::Delete(Delete { key: parse_bytes(key), end: parse_bytes(end), flags: 0 }),
-        ["grant", lease, ttl_s] => Op::Grant(Grant { lease: parse_number(lease), ttl_s: parse_number(ttl_s) }),
+        ["delete", key, end] => {
+            Op::Delete(Delete { key: parse_bytes(key), end: parse_bytes(end), flags: 0 })
+        }
+        ["grant", lease, ttl_s] => {
+            Op::Grant(Grant { lease: parse_number(lease), ttl_s: parse_number(ttl_s) })
+        }
         ["revoke", lease] => Op::Revoke { lease: parse_number(lease) },
         ["compact", revision] => Op::Compact { revision: parse_number(revision) },
         _ => panic!("no such operation: {words:?}"),

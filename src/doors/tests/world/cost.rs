@@ -30,9 +30,9 @@ impl Cost {
 impl fmt::Display for Cost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:7.2} ms in {:5} turns;", self.longest_ms(), self.turns)?;
-        self.calls
-            .iter()
-            .try_for_each(|(name, (longest_ms, total_ms))| write!(f, " {name} {longest_ms:.2} of {total_ms:.1}"))
+        self.calls.iter().try_for_each(|(name, (longest_ms, total_ms))| {
+            write!(f, " {name} {longest_ms:.2} of {total_ms:.1}")
+        })
     }
 }
 

@@ -33,6 +33,7 @@ impl Net for FakeNet {
     }
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
-        self.datagrams.extend(datagrams.iter().map(|(to, bytes)| (listener, to.remote, bytes.to_vec())));
+        self.datagrams
+            .extend(datagrams.iter().map(|(to, bytes)| (listener, to.remote, bytes.to_vec())));
     }
 }

@@ -3,29 +3,59 @@
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::native::wire::{self, RequestKind};
 use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write, flag,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
+    Target, Txn, Write, flag,
 };
 
 use super::{Case, Harness};
 
 pub const CASES: &[Case] = &[
     Case { name: "kv: a megabyte of small puts", min_turns: 5, run: many_small_puts },
-    Case { name: "kv: transactions with as many steps as fit", min_turns: 5, run: longest_transactions },
-    Case { name: "kv: a transaction with ranges, compares and deletions", min_turns: 2, run: wide_transaction },
-    Case { name: "kv: large values touched again and again", min_turns: 5, run: touch_large_values },
+    Case {
+        name: "kv: transactions with as many steps as fit",
+        min_turns: 5,
+        run: longest_transactions,
+    },
+    Case {
+        name: "kv: a transaction with ranges, compares and deletions",
+        min_turns: 2,
+        run: wide_transaction,
+    },
+    Case {
+        name: "kv: large values touched again and again",
+        min_turns: 5,
+        run: touch_large_values,
+    },
     Case { name: "kv: a range sorted by value", min_turns: 0, run: sorted_range },
-    Case { name: "kv: a transaction that sorts a folder by value", min_turns: 2, run: sorted_range_in_transaction },
+    Case {
+        name: "kv: a transaction that sorts a folder by value",
+        min_turns: 2,
+        run: sorted_range_in_transaction,
+    },
     Case { name: "kv: a range of the longest keys", min_turns: 0, run: range_of_long_keys },
     Case { name: "kv: a folder deleted, with what was there", min_turns: 20, run: delete_prefix },
     Case { name: "kv: a folder of large values deleted", min_turns: 5, run: delete_large_values },
     Case { name: "kv: a compaction of much history", min_turns: 2, run: compaction },
     Case { name: "kv: a lease revoked with all its keys", min_turns: 20, run: revoke_large_lease },
-    Case { name: "kv: leases and the keys of one are listed", min_turns: 0, run: list_leases_and_keys },
+    Case {
+        name: "kv: leases and the keys of one are listed",
+        min_turns: 0,
+        run: list_leases_and_keys,
+    },
     Case { name: "kv: history that a watch asks for", min_turns: 0, run: watch_from_history },
-    // `min_turns` is 0 because the door executes only a few ranges at a time, so no turn ends with work remaining.
+    // `min_turns` is 0 because the door executes only a few ranges at a time, so no turn ends with
+    // work remaining.
     Case { name: "kv: ranges asked for all at once", min_turns: 0, run: pipelined_ranges },
-    Case { name: "kv: one change for as many watches as there may be", min_turns: 2, run: notify_all_watches },
-    Case { name: "kv: a client leaves with all its watches", min_turns: 0, run: disconnect_watchers },
+    Case {
+        name: "kv: one change for as many watches as there may be",
+        min_turns: 2,
+        run: notify_all_watches,
+    },
+    Case {
+        name: "kv: a client leaves with all its watches",
+        min_turns: 0,
+        run: disconnect_watchers,
+    },
 ];
 
 fn key(prefix: &str, n: usize) -> Vec<u8> {
@@ -40,15 +70,27 @@ fn write(harness: &mut Harness, client: ConnId, ops: Vec<Op>) {
     let body = Write { ops }.encode();
     assert!(body.len() <= wire::BODY_MAX as usize, "{} bytes", body.len());
     let reply = harness.request(client, RequestKind::Write, 1, &body);
-    assert!(reply[wire::KIND_OFFSET] == 65, "refused: {}", String::from_utf8_lossy(&reply[wire::HEADER_BYTES..]));
+    assert!(
+        reply[wire::KIND_OFFSET] == 65,
+        "refused: {}",
+        String::from_utf8_lossy(&reply[wire::HEADER_BYTES..])
+    );
 }
 
-/// Writes `count` keys under `prefix`, each with a value of `value_size` bytes and attached to `lease`.
-fn fill(harness: &mut Harness, client: ConnId, prefix: &str, count: usize, value_size: usize, lease: u64) {
+/// Writes `count` keys under `prefix`, each with a value of `value_size` bytes and attached to
+/// `lease`.
+fn fill(
+    harness: &mut Harness,
+    client: ConnId,
+    prefix: &str,
+    count: usize,
+    value_size: usize,
+    lease: u64,
+) {
     let batch_size = (800_000 / (value_size + 100)).max(1);
     for from in (0..count).step_by(batch_size) {
-        let ops =
-            (from..count.min(from + batch_size)).map(|n| Op::Put(Put { lease, ..put(key(prefix, n), value_size) }));
+        let ops = (from..count.min(from + batch_size))
+            .map(|n| Op::Put(Put { lease, ..put(key(prefix, n), value_size) }));
         write(harness, client, ops.collect());
     }
 }
@@ -88,7 +130,12 @@ fn wide_transaction(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "f", 20_000 / harness.scale, 40, 0);
     let (key, end) = prefix_range("f");
-    let compare = Compare { key: key.clone(), end: self::key("f", 20), op: CompareOp::Greater, target: Target::Mod(0) };
+    let compare = Compare {
+        key: key.clone(),
+        end: self::key("f", 20),
+        op: CompareOp::Greater,
+        target: Target::Mod(0),
+    };
     let range = Step::Range(Range { key: key.clone(), end: end.clone(), ..Range::default() });
     let delete = Step::Delete(Delete { key, end, flags: flag::PREV_KV });
     let mut then = vec![range; 20];
@@ -158,7 +205,8 @@ fn compaction(harness: &mut Harness) {
     fill(harness, client, "c", 100_000 / harness.scale, 100, 0);
     let (key, end) = prefix_range("c");
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: 0 })]);
-    // After one more write, the compaction can also free the deletion records, which is the most expensive part.
+    // After one more write, the compaction can also free the deletion records, which is the most
+    // expensive part.
     fill(harness, client, "d", 1, 1, 0);
     harness.start_measuring();
     let revision = harness.world.machine().kv().revision();
@@ -189,8 +237,13 @@ fn list_leases_and_keys(harness: &mut Harness) {
 fn watch_from_history(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "h", 50_000 / harness.scale, 1_000, 0);
-    let history_query =
-        |key: &str| HistoryQuery { key: key.into(), end: vec![0], revision: 2, flags: 1, ..HistoryQuery::default() };
+    let history_query = |key: &str| HistoryQuery {
+        key: key.into(),
+        end: vec![0],
+        revision: 2,
+        flags: 1,
+        ..HistoryQuery::default()
+    };
     harness.start_measuring();
     read(harness, client, &Query::HistoryQuery(history_query("h")));
     harness.request(client, RequestKind::Watch, 9, &history_query("h").encode());
@@ -201,8 +254,10 @@ fn pipelined_ranges(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "a", 1_000, 900, 0);
     let (key, end) = prefix_range("a");
-    let encode_range =
-        |flags| Query::Range(Range { key: key.clone(), end: end.clone(), flags, ..Range::default() }).encode();
+    let encode_range = |flags| {
+        Query::Range(Range { key: key.clone(), end: end.clone(), flags, ..Range::default() })
+            .encode()
+    };
     let mut frames = Vec::new();
     for n in 0..2_000 / harness.scale as u64 {
         let flags = if n % 100 == 0 { 0 } else { flag::COUNT_ONLY };
@@ -212,9 +267,11 @@ fn pipelined_ranges(harness: &mut Harness) {
     harness.send(client, &frames);
 }
 
-/// Connects `client_count` clients, each with as many watches as the door accepts, all on the same range.
+/// Connects `client_count` clients, each with as many watches as the door accepts, all on the same
+/// range.
 fn connect_watchers(harness: &mut Harness, client_count: usize) -> Vec<ConnId> {
-    let watch_body = HistoryQuery { key: b"w".to_vec(), end: vec![0], ..HistoryQuery::default() }.encode();
+    let watch_body =
+        HistoryQuery { key: b"w".to_vec(), end: vec![0], ..HistoryQuery::default() }.encode();
     let connect_watcher = |harness: &mut Harness| {
         let client = harness.connect_native();
         let mut frames = Vec::new();

@@ -11,16 +11,40 @@ use crate::zk::records::*;
 
 pub const CASES: &[Case] = &[
     Case { name: "zk: a multi of creates", min_turns: 5, run: multi_of_creates },
-    Case { name: "zk: a multi of checks that fails at its end", min_turns: 5, run: multi_of_checks },
-    Case { name: "zk: a multi that fails behind its creates", min_turns: 5, run: rolled_back_multi },
-    Case { name: "zk: a multi under a parent with much data", min_turns: 5, run: multi_under_large_parent },
-    Case { name: "zk: an access list as long as a frame", min_turns: 0, run: create_with_oversized_acl },
-    Case { name: "zk: a multi on nodes with long access lists", min_turns: 5, run: multi_on_node_with_long_acl },
+    Case {
+        name: "zk: a multi of checks that fails at its end",
+        min_turns: 5,
+        run: multi_of_checks,
+    },
+    Case {
+        name: "zk: a multi that fails behind its creates",
+        min_turns: 5,
+        run: rolled_back_multi,
+    },
+    Case {
+        name: "zk: a multi under a parent with much data",
+        min_turns: 5,
+        run: multi_under_large_parent,
+    },
+    Case {
+        name: "zk: an access list as long as a frame",
+        min_turns: 0,
+        run: create_with_oversized_acl,
+    },
+    Case {
+        name: "zk: a multi on nodes with long access lists",
+        min_turns: 5,
+        run: multi_on_node_with_long_acl,
+    },
     Case { name: "zk: children of a large node", min_turns: 2, run: list_many_children },
     Case { name: "zk: all below a large node is counted", min_turns: 2, run: count_descendants },
     Case { name: "zk: a quota on a large node", min_turns: 2, run: quota_on_large_subtree },
     Case { name: "zk: ephemerals of a session", min_turns: 2, run: list_ephemerals },
-    Case { name: "zk: a session ends with all its ephemerals", min_turns: 20, run: close_session_with_ephemerals },
+    Case {
+        name: "zk: a session ends with all its ephemerals",
+        min_turns: 20,
+        run: close_session_with_ephemerals,
+    },
     Case { name: "zk: a multi that reads much", min_turns: 5, run: large_multi_read },
     Case { name: "zk: watches set anew, and their client leaves", min_turns: 1, run: set_watches },
     Case { name: "zk: one event for many watchers", min_turns: 1, run: many_watchers },
@@ -72,8 +96,14 @@ fn failing_check() -> [(i32, Vec<u8>); 1] {
 fn fill(harness: &mut Harness, client: ConnId, parent: &str, count: usize, flags: i32) {
     call(harness, client, op::CREATE, &create(parent));
     for from in (0..count).step_by(10_000) {
-        let create_op = |n| (op::CREATE, create_with(format!("{parent}/{n:06}"), b"", acl::OPEN, flags));
-        call_ok(harness, client, op::MULTI, &multi((from..count.min(from + 10_000)).map(create_op)));
+        let create_op =
+            |n| (op::CREATE, create_with(format!("{parent}/{n:06}"), b"", acl::OPEN, flags));
+        call_ok(
+            harness,
+            client,
+            op::MULTI,
+            &multi((from..count.min(from + 10_000)).map(create_op)),
+        );
     }
 }
 
@@ -86,7 +116,11 @@ fn multi_of_creates(harness: &mut Harness) {
 
 fn multi_of_checks(harness: &mut Harness) {
     let client = open(harness);
-    let record = multi((0..45_000 / harness.scale).map(|_| (op::CHECK, path_and_int("/", -1))).chain(failing_check()));
+    let record = multi(
+        (0..45_000 / harness.scale)
+            .map(|_| (op::CHECK, path_and_int("/", -1)))
+            .chain(failing_check()),
+    );
     harness.start_measuring();
     call(harness, client, op::MULTI, &record);
 }
@@ -97,7 +131,11 @@ fn rolled_back_multi(harness: &mut Harness) {
     harness.start_measuring();
     call(harness, client, op::MULTI, &record);
     harness.stop_measuring();
-    assert_eq!(call(harness, client, op::EXISTS, &read_record("/00000", false)).0, -101, "the multi was rolled back");
+    assert_eq!(
+        call(harness, client, op::EXISTS, &read_record("/00000", false)).0,
+        -101,
+        "the multi was rolled back"
+    );
 }
 
 fn multi_under_large_parent(harness: &mut Harness) {
@@ -110,7 +148,9 @@ fn multi_under_large_parent(harness: &mut Harness) {
 
 /// Returns `count` ACL entries, each for a different IP address.
 fn ip_entries(count: usize) -> Vec<(&'static str, String)> {
-    (0..count as u32).map(|n| ("ip", std::net::Ipv4Addr::from_bits(n << 8 | 1).to_string())).collect()
+    (0..count as u32)
+        .map(|n| ("ip", std::net::Ipv4Addr::from_bits(n << 8 | 1).to_string()))
+        .collect()
 }
 
 fn create_with_oversized_acl(harness: &mut Harness) {
@@ -125,7 +165,10 @@ fn multi_on_node_with_long_acl(harness: &mut Harness) {
     // The longest ACL that the server accepts, with the client's own address last.
     let acl = encode_acl(&[ip_entries(500), vec![("ip", "127.0.0.1".into())]].concat());
     call_ok(harness, client, op::CREATE, &create_with("/a", b"", &acl, 0));
-    let record = multi(vec![(op::SET_DATA, [buffer("/a"), buffer(""), int(-1)].concat()); 25_000 / harness.scale]);
+    let record = multi(vec![
+        (op::SET_DATA, [buffer("/a"), buffer(""), int(-1)].concat());
+        25_000 / harness.scale
+    ]);
     let other_client = open(harness);
     call_ok(harness, other_client, op::EXISTS, &read_record("/a", true));
     harness.start_measuring();
@@ -152,13 +195,20 @@ fn quota_on_large_subtree(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
     call_ok(harness, client, op::CREATE, &create("/zookeeper/quota/c"));
-    let limits = create_with("/zookeeper/quota/c/zookeeper_limits", b"count=9,bytes=-1", acl::OPEN, 0);
+    let limits =
+        create_with("/zookeeper/quota/c/zookeeper_limits", b"count=9,bytes=-1", acl::OPEN, 0);
     call_ok(harness, client, op::CREATE, &limits);
     harness.start_measuring();
     let stats = create_with("/zookeeper/quota/c/zookeeper_stats", b"count=0,bytes=0", acl::OPEN, 0);
     call_ok(harness, client, op::CREATE, &stats);
     harness.stop_measuring();
-    let data = call(harness, client, op::GET_DATA, &read_record("/zookeeper/quota/c/zookeeper_stats", false)).1;
+    let data = call(
+        harness,
+        client,
+        op::GET_DATA,
+        &read_record("/zookeeper/quota/c/zookeeper_stats", false),
+    )
+    .1;
     let expected = format!("count={},bytes=0", 100_000 / harness.scale + 1);
     assert!(data[4..].starts_with(expected.as_bytes()), "{}", String::from_utf8_lossy(&data));
 }

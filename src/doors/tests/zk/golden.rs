@@ -1,6 +1,6 @@
-//! Replays a recorded conversation with a real ZooKeeper, and compares the responses byte for byte. The requests therefore do not
-//! depend on this project's encoder. `tests/interop/capture.py` recorded the file, in which `..` marks a byte that differs
-//! between servers.
+//! Replays a recorded conversation with a real ZooKeeper, and compares the responses byte for byte.
+//! The requests therefore do not depend on this project's encoder. `tests/interop/capture.py`
+//! recorded the file, in which `..` marks a byte that differs between servers.
 
 use quorate_doors::zk::Config;
 
@@ -24,10 +24,15 @@ fn responses_match_a_captured_zookeeper_conversation() {
     for line in TRANSCRIPT.lines() {
         match line.split_at(line.len().min(2)) {
             ("> ", hex) => {
-                assert!(output.is_empty(), "after {request}: more than the reference says: {output:02x?}");
+                assert!(
+                    output.is_empty(),
+                    "after {request}: more than the reference says: {output:02x?}"
+                );
                 request = hex;
-                let bytes: Vec<u8> =
-                    parse_hex_pattern(hex).into_iter().map(|byte| byte.expect("a request has no wildcards")).collect();
+                let bytes: Vec<u8> = parse_hex_pattern(hex)
+                    .into_iter()
+                    .map(|byte| byte.expect("a request has no wildcards"))
+                    .collect();
                 output = world.exchange_zk(conn, &bytes).0;
             }
             ("< ", hex) => {
@@ -37,7 +42,11 @@ fn responses_match_a_captured_zookeeper_conversation() {
                     && output.iter().zip(&expected).all(|(actual, expected_byte)| {
                         expected_byte.is_none_or(|expected_byte| expected_byte == *actual)
                     });
-                assert!(is_match, "after {request}:\n reference {hex}\n ours      {}", hex::encode(&output));
+                assert!(
+                    is_match,
+                    "after {request}:\n reference {hex}\n ours      {}",
+                    hex::encode(&output)
+                );
                 output = rest;
                 frame_count += 1;
             }

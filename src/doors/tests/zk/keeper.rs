@@ -12,11 +12,12 @@ use super::requests::{Client, Frame, watch_events, world_with_client};
 use super::setup::{door, world_with_door};
 use crate::world::World;
 
-/// Returns a world whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client that has read Keeper's feature
-/// flags.
+/// Returns a world whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client
+/// that has read Keeper's feature flags.
 fn setup() -> (World, Client) {
     let (mut world, mut client) = world_with_client();
-    let flags_reply = client.call(&mut world, op::GET_DATA, &read_record("/keeper/feature_flags", false));
+    let flags_reply =
+        client.call(&mut world, op::GET_DATA, &read_record("/keeper/feature_flags", false));
     assert_eq!((flags_reply.err, flags_reply.body[4]), (0, 0b1111_1110));
     for path in ["/t", "/t/a", "/t/a/x", "/t/b", "/t-"] {
         assert_eq!(client.call(&mut world, op::CREATE, &create_record(path)).err, 0);
@@ -33,12 +34,15 @@ fn call(world: &mut World, client: &mut Client, code: i32, record: &[u8]) -> Fra
 
 fn read_strings(reader: &mut Reader<'_>) -> Vec<String> {
     let count = reader.i32().unwrap();
-    (0..count).map(|_| String::from_utf8(reader.bytes().unwrap().unwrap().to_vec()).unwrap()).collect()
+    (0..count)
+        .map(|_| String::from_utf8(reader.bytes().unwrap().unwrap().to_vec()).unwrap())
+        .collect()
 }
 
 fn list_descendants(world: &mut World, client: &mut Client, path: &str) -> Vec<String> {
-    let mut paths =
-        read_strings(&mut Reader::new(&call(world, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body));
+    let mut paths = read_strings(&mut Reader::new(
+        &call(world, client, op::LIST_RECURSIVE, &path_and_int(path, -1)).body,
+    ));
     paths.sort();
     paths
 }
@@ -63,8 +67,12 @@ fn listings_do_not_depend_on_the_length_of_a_turn() {
             assert_eq!(read_strings(&mut body), names);
             assert_eq!((Stat::read(&mut body).unwrap().num_children, body.rest()), (3, &[][..]));
         }
-        let reply =
-            call(&mut world, &mut client, op::LIST_WITH_DATA, &[read_record("/t", false), vec![1, 1, 1]].concat());
+        let reply = call(
+            &mut world,
+            &mut client,
+            op::LIST_WITH_DATA,
+            &[read_record("/t", false), vec![1, 1, 1]].concat(),
+        );
         let mut body = Reader::new(&reply.body);
         assert_eq!(read_strings(&mut body), ["a", "b"]);
         Stat::read(&mut body).unwrap();
@@ -72,7 +80,10 @@ fn listings_do_not_depend_on_the_length_of_a_turn() {
         assert_eq!(stats.collect::<Vec<_>>(), [1, 0]);
         assert_eq!(read_strings(&mut body), ["v", "v"]);
 
-        assert_eq!(list_descendants(&mut world, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/b", "/t/e"]);
+        assert_eq!(
+            list_descendants(&mut world, &mut client, "/t"),
+            ["/t/a", "/t/a/x", "/t/b", "/t/e"]
+        );
         let reply = call(&mut world, &mut client, op::LIST_RECURSIVE, &path_and_int("/t", 2));
         assert_eq!(read_strings(&mut Reader::new(&reply.body)).len(), 2);
     }
@@ -106,7 +117,10 @@ fn checks_and_tolerant_writes_return_keeper_error_codes() {
     ] {
         assert_eq!(client.call(&mut world, op, &record).err, err, "{op}: {record:?}");
     }
-    assert_eq!(list_descendants(&mut world, &mut client, "/t"), ["/t/a", "/t/a/x", "/t/e", "/t/new"]);
+    assert_eq!(
+        list_descendants(&mut world, &mut client, "/t"),
+        ["/t/a", "/t/a/x", "/t/e", "/t/new"]
+    );
 }
 
 #[test]
@@ -119,16 +133,31 @@ fn a_large_subtree_is_removed_entirely_or_not_at_all() {
     watcher.call(&mut world, op::EXISTS, &read_record("/t/a/x/7", true));
 
     let removal = (op::REMOVE_RECURSIVE, path_and_int("/t", 3005));
-    client.call(&mut world, op::MULTI, &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]));
-    assert_eq!(client.call(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err, code::NOT_EMPTY);
-    assert_eq!((list_descendants(&mut world, &mut client, "/t").len(), watcher.receive(&mut world)), (3004, vec![]));
+    client.call(
+        &mut world,
+        op::MULTI,
+        &multi_record(&[removal.clone(), (op::CHECK, path_and_int("/none", -1))]),
+    );
+    assert_eq!(
+        client.call(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/t", 3004)).err,
+        code::NOT_EMPTY
+    );
+    assert_eq!(
+        (list_descendants(&mut world, &mut client, "/t").len(), watcher.receive(&mut world)),
+        (3004, vec![])
+    );
 
-    let reply = client.call(&mut world, op::MULTI, &multi_record(&[removal, (op::CREATE, create_record("/t"))]));
+    let reply = client.call(
+        &mut world,
+        op::MULTI,
+        &multi_record(&[removal, (op::CREATE, create_record("/t"))]),
+    );
     assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::REMOVE_RECURSIVE, code::OK));
     assert_eq!(watch_events(&watcher.receive(&mut world)), [(reply.zxid, 2, "/t/a/x/7".into())]);
     assert!(list_descendants(&mut world, &mut client, "/t").is_empty());
     assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/t-", false)).err, 0);
-    // The session's ephemeral `/t/e` was deleted with the subtree, so closing the session must not delete the new `/t/e`.
+    // The session's ephemeral `/t/e` was deleted with the subtree, so closing the session must not
+    // delete the new `/t/e`.
     watcher.call(&mut world, op::CREATE, &create_record("/t/e"));
     client.call(&mut world, op::CLOSE_SESSION, &[]);
     assert_eq!(list_descendants(&mut world, &mut watcher, "/t"), ["/t/e"]);
@@ -148,7 +177,10 @@ fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
     let reply = keeper_client.call(&mut world, op::MULTI_READ, &multi_read);
     let mut body = Reader::new(&reply.body);
     let headers = [(); 3].map(|()| read_multi_header(&mut body));
-    assert_eq!(headers, [(op::GET_DATA, code::NO_NODE), (op::EXISTS, code::NO_NODE), (op::FILTERED_LIST, 0)]);
+    assert_eq!(
+        headers,
+        [(op::GET_DATA, code::NO_NODE), (op::EXISTS, code::NO_NODE), (op::FILTERED_LIST, 0)]
+    );
     let reply = zk_client.call(&mut world, op::MULTI_READ, &multi_read);
     assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::ERROR, code::NO_NODE));
 
@@ -167,8 +199,10 @@ fn a_write_waits_for_only_one_of_many_recursive_removals() {
     let (mut world, mut writer) = setup();
     let mut removers = [(); 3].map(|()| Client::new(&mut world));
     let zxid_before = world.machine().tree().zxid() as i64;
-    let failing_multi =
-        multi_record(&[(op::REMOVE_RECURSIVE, path_and_int("/t", 100)), (op::CHECK, path_and_int("/none", -1))]);
+    let failing_multi = multi_record(&[
+        (op::REMOVE_RECURSIVE, path_and_int("/t", 100)),
+        (op::CHECK, path_and_int("/none", -1)),
+    ]);
     for remover in &mut removers {
         remover.send(&mut world, op::MULTI, &failing_multi);
         remover.send(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/t", 2));
@@ -189,7 +223,9 @@ fn edges_take_turns_with_their_recursive_removals() {
     let mut edges = [0, 1, 2].map(|id| {
         let mut world = world_with_door(door(Config::default(), &stats, id), id, OLDEST_LEVEL);
         let mut client = Client::new(&mut world);
-        (0..2).for_each(|_| _ = client.send(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/none", 1)));
+        (0..2).for_each(|_| {
+            _ = client.send(&mut world, op::REMOVE_RECURSIVE, &path_and_int("/none", 1))
+        });
         (world, client)
     });
     edges[2].0.disconnect(edges[2].1.conn);

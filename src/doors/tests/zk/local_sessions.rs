@@ -31,7 +31,10 @@ fn a_local_session_is_upgraded_by_its_first_ephemeral_node() {
     // The session now closes like a global session, which deletes its ephemeral znode.
     assert_eq!(client.call(&mut world, op::CLOSE_SESSION, &[]).err, 0);
     let mut other_client = Client::new(&mut world);
-    assert_eq!(other_client.call(&mut world, op::EXISTS, &read_record("/a/e", false)).err, code::NO_NODE);
+    assert_eq!(
+        other_client.call(&mut world, op::EXISTS, &read_record("/a/e", false)).err,
+        code::NO_NODE
+    );
 }
 
 #[test]
@@ -50,7 +53,9 @@ fn a_local_session_can_be_resumed_on_the_same_server() {
     let client = Client::new(&mut world);
     let resume = |world: &mut World, session| {
         let conn = world.connect_zk("10.0.0.7:1000".parse().unwrap());
-        world.exchange_zk(conn, &connect_frame(0, 10_000, session, &wire::password(session))).0[8..20].to_vec()
+        world.exchange_zk(conn, &connect_frame(0, 10_000, session, &wire::password(session))).0
+            [8..20]
+            .to_vec()
     };
     let response = resume(&mut world, client.session);
     assert_eq!(response[4..], client.session.to_be_bytes());
@@ -65,7 +70,9 @@ fn two_edges() -> [World; 2] {
 
 #[test]
 fn a_local_session_cannot_move_to_another_edge_while_a_write_is_in_flight() {
-    for (is_applied, is_disconnected) in [(false, false), (false, true), (true, false), (true, true)] {
+    for (is_applied, is_disconnected) in
+        [(false, false), (false, true), (true, false), (true, true)]
+    {
         let [mut old_edge, mut new_edge] = two_edges();
         let mut client = Client::new(&mut old_edge);
         client.send(&mut old_edge, op::CREATE, &create_record("/first"));
@@ -76,7 +83,8 @@ fn a_local_session_cannot_move_to_another_edge_while_a_write_is_in_flight() {
             old_edge.disconnect(client.conn);
         }
         let conn = new_edge.connect_zk("10.0.0.7:1000".parse().unwrap());
-        let (_, is_closed) = new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password));
+        let (_, is_closed) =
+            new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password));
         assert_eq!(is_closed, !is_applied);
     }
 }
@@ -86,7 +94,9 @@ fn a_local_session_that_moves_to_another_edge_loses_its_old_connection() {
     let [mut old_edge, mut new_edge] = two_edges();
     let mut client = Client::new(&mut old_edge);
     let conn = new_edge.connect_zk("10.0.0.7:1000".parse().unwrap());
-    assert!(!new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password)).1);
+    assert!(
+        !new_edge.exchange_zk(conn, &connect_frame(0, 10_000, client.session, &client.password)).1
+    );
     client.send(&mut old_edge, op::CREATE, &create_record("/late"));
     old_edge.run_until_idle();
     assert_eq!((old_edge.take_output(client.conn).1, old_edge.machine().tree().zxid()), (true, 0));

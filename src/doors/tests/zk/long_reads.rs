@@ -27,7 +27,8 @@ fn replies_and_events_wait_behind_a_long_read() {
     let mut world = world_with_slow_listing();
     let account = Arc::new(MemoryAccount::new(DEFAULT_LIMIT, 1));
     world.edge.set_account(account.clone(), 0);
-    let response_bytes = || account.usage_by_category().find(|(name, _)| *name == "responses").unwrap().1;
+    let response_bytes =
+        || account.usage_by_category().find(|(name, _)| *name == "responses").unwrap().1;
     let mut reader = Client::new(&mut world);
     let mut writer = Client::new(&mut world);
     let idle_bytes = response_bytes();
@@ -49,7 +50,11 @@ fn replies_and_events_wait_behind_a_long_read() {
     let xids: Vec<i32> = replies.iter().map(|frame| frame.xid).collect();
     assert_eq!((xids, is_closing), (vec![list_xid, -1, data_xid, -2, relist_xid, close_xid], true));
     let child_counts = [&replies[0], &replies[4]].map(|frame| frame.body[3]);
-    assert_eq!(child_counts, [CHILD_COUNT, CHILD_COUNT + 1], "each list shows the tree at the start of its read");
+    assert_eq!(
+        child_counts,
+        [CHILD_COUNT, CHILD_COUNT + 1],
+        "each list shows the tree at the start of its read"
+    );
     assert!(replies.windows(2).all(|pair| pair[0].zxid <= pair[1].zxid));
     assert!(response_bytes() <= idle_bytes);
 }
@@ -68,8 +73,8 @@ fn a_disconnect_cancels_long_reads() {
     assert!(!world.turn());
 }
 
-/// Checks that only a few `getChildren` requests of one client run at a time, so that thousands of unread responses cannot block
-/// other clients.
+/// Checks that only a few `getChildren` requests of one client run at a time, so that thousands of
+/// unread responses cannot block other clients.
 #[test]
 fn concurrent_lists_are_limited() {
     let (mut world, mut client) = world_with_client();

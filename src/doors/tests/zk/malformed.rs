@@ -12,8 +12,8 @@ use super::records::*;
 use super::requests::{Client, parse_frames, world, world_with_client};
 use super::setup::{door, world_with_door};
 
-/// Sends one request in a new session. Returns the error code and whether the connection closed. Checks that a second session
-/// still works.
+/// Sends one request in a new session. Returns the error code and whether the connection closed.
+/// Checks that a second session still works.
 pub(super) fn call_in_new_session(code: i32, record: &[u8]) -> (Option<i32>, bool) {
     let mut world = world();
     let mut client = Client::new(&mut world);
@@ -40,16 +40,22 @@ fn create_in_new_session(path: &[u8], acl: &[u8]) -> (Option<i32>, bool) {
 fn the_frame_size_limit_matches_zookeeper() {
     let (mut world, mut client) = world_with_client();
     let overhead = 8 + 4 + 2 + 4 + acl::OPEN.len() + 4;
-    let record = create_with("/a", &vec![b'x'; wire::DEFAULT_FRAME_MAX as usize - overhead], acl::OPEN, 0);
+    let record =
+        create_with("/a", &vec![b'x'; wire::DEFAULT_FRAME_MAX as usize - overhead], acl::OPEN, 0);
     assert_eq!(record.len() + 8, 1_048_575);
     assert_eq!(client.call(&mut world, op::CREATE, &record).err, code::OK);
     world.send_bytes(client.conn, &1_048_576i32.to_be_bytes());
-    assert_eq!(world.take_output(client.conn), (vec![], true), "a larger frame closes the connection");
+    assert_eq!(
+        world.take_output(client.conn),
+        (vec![], true),
+        "a larger frame closes the connection"
+    );
 }
 
 #[test]
 fn the_handshake_comes_first_and_only_once() {
-    // A request in place of the handshake parses as an invalid handshake, or as one for an unknown session.
+    // A request in place of the handshake parses as an invalid handshake, or as one for an unknown
+    // session.
     let mut world = world();
     let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
     assert!(world.exchange_zk(conn, &request_frame(1, op::CREATE, &create_record("/a"))).1);
@@ -61,11 +67,17 @@ fn the_handshake_comes_first_and_only_once() {
 
 #[test]
 fn timeouts_are_clamped() {
-    for (requested_ms, granted_ms) in [(0, 4_000), (-5, 4_000), (i32::MIN, 4_000), (5_000, 5_000), (i32::MAX, 40_000)] {
+    for (requested_ms, granted_ms) in
+        [(0, 4_000), (-5, 4_000), (i32::MIN, 4_000), (5_000, 5_000), (i32::MAX, 40_000)]
+    {
         let mut world = world();
         let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
         let (out, _) = world.exchange_zk(conn, &connect_frame(0, requested_ms, 0, &[0; 16]));
-        assert_eq!(i32::from_be_bytes(out[8..12].try_into().unwrap()), granted_ms, "asked for {requested_ms}");
+        assert_eq!(
+            i32::from_be_bytes(out[8..12].try_into().unwrap()),
+            granted_ms,
+            "asked for {requested_ms}"
+        );
     }
 }
 
@@ -106,9 +118,16 @@ fn invalid_paths_are_rejected() {
         let (err, is_closing) = create_in_new_session(path, acl::OPEN);
         let path_text = String::from_utf8_lossy(path);
         // `NO_NODE` is also acceptable, because a missing parent takes precedence over a bad path.
-        assert!(matches!(err, Some(code::BAD_ARGUMENTS | code::NO_NODE)) && !is_closing, "{path_text}: {err:?}");
-        let (err, is_closing) = call_in_new_session(op::GET_DATA, &[buffer(path), vec![0]].concat());
-        assert!((path.is_empty() || err == Some(code::NO_NODE)) && !is_closing, "{path_text}: {err:?}");
+        assert!(
+            matches!(err, Some(code::BAD_ARGUMENTS | code::NO_NODE)) && !is_closing,
+            "{path_text}: {err:?}"
+        );
+        let (err, is_closing) =
+            call_in_new_session(op::GET_DATA, &[buffer(path), vec![0]].concat());
+        assert!(
+            (path.is_empty() || err == Some(code::NO_NODE)) && !is_closing,
+            "{path_text}: {err:?}"
+        );
     }
     for path in [&long_path, &deep_path] {
         let (err, is_closing) = create_in_new_session(path, acl::OPEN);
@@ -118,14 +137,25 @@ fn invalid_paths_are_rejected() {
 
 #[test]
 fn invalid_acls_are_rejected() {
-    let bad_entries = [("nosuch", "x"), ("world", "nobody"), ("digest", "no colon"), ("ip", "nonsense"), ("auth", "")];
+    let bad_entries = [
+        ("nosuch", "x"),
+        ("world", "nobody"),
+        ("digest", "no colon"),
+        ("ip", "nonsense"),
+        ("auth", ""),
+    ];
     let bad_acls = bad_entries.map(|entry| encode_acl(&[entry]));
     for acl in bad_acls.into_iter().chain([int(0), NULL_ACL.to_vec()]) {
         assert_eq!(create_in_new_session(b"/a", &acl), (Some(code::INVALID_ACL), false));
     }
     let huge_record = [buffer("/a"), buffer("v"), int(i32::MAX)].concat();
-    assert_eq!(call_in_new_session(op::CREATE, &huge_record), (None, true), "more entries than the frame could hold");
-    let create_with_entries = |count| create_in_new_session(b"/a", &encode_acl(&vec![("world", "anyone"); count]));
+    assert_eq!(
+        call_in_new_session(op::CREATE, &huge_record),
+        (None, true),
+        "more entries than the frame could hold"
+    );
+    let create_with_entries =
+        |count| create_in_new_session(b"/a", &encode_acl(&vec![("world", "anyone"); count]));
     assert_eq!(create_with_entries(600), (Some(code::OK), false));
     assert_eq!(create_with_entries(40_000), (Some(code::INVALID_ACL), false), "more than 16 KiB");
 }
@@ -133,7 +163,10 @@ fn invalid_acls_are_rejected() {
 #[test]
 fn multis_are_not_nested_and_may_be_long() {
     let nested_multi = multi_record(&[(op::MULTI, multi_record(&[]))]);
-    assert_eq!(call_in_new_session(op::MULTI, &nested_multi), (Some(code::MARSHALLING_ERROR), false));
+    assert_eq!(
+        call_in_new_session(op::MULTI, &nested_multi),
+        (Some(code::MARSHALLING_ERROR), false)
+    );
 
     let op_count = 48_000;
     let long_multi = multi_record(&vec![(op::CHECK, path_and_int("/", -1)); op_count]);
@@ -193,7 +226,8 @@ fn short_records_of_every_operation_are_marshalling_errors() {
     for (code, record) in records {
         for end in 0..record.len() {
             let result = call_in_new_session(code, &record[..end]);
-            // If a length field points beyond the frame, the door closes the connection without a reply.
+            // If a length field points beyond the frame, the door closes the connection without a
+            // reply.
             assert!(
                 matches!(result, (Some(code::MARSHALLING_ERROR), false) | (None, true)),
                 "{code} at {end}: {result:?}"

@@ -12,7 +12,8 @@ use super::setup::world_with;
 use crate::world::World;
 
 const TWO_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\n";
-const THREE_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.4=d:1:1:participant\n";
+const THREE_MEMBERS: &str =
+    "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.4=d:1:1:participant\n";
 
 fn world() -> World {
     let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".to_owned());
@@ -24,7 +25,8 @@ fn world() -> World {
 
 /// Applies the leader's command that updates `/zookeeper/config`.
 fn apply_config(world: &mut World, text: &str) {
-    let envelope = Envelope { realm: RealmId::Tree as u8, kind: kind::CONFIG, ..Envelope::default() };
+    let envelope =
+        Envelope { realm: RealmId::Tree as u8, kind: kind::CONFIG, ..Envelope::default() };
     world.apply_command(envelope, text.as_bytes());
 }
 
@@ -54,7 +56,10 @@ fn the_reply_contains_the_updated_configuration() {
     assert!(client.receive(&mut world).is_empty(), "the state does not show it yet");
     apply_config(&mut world, THREE_MEMBERS);
     let replies = client.receive_all(&mut world);
-    assert_eq!(replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(), [(xid, 0), (read_xid, 0)]);
+    assert_eq!(
+        replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(),
+        [(xid, 0), (read_xid, 0)]
+    );
     let data = Reader::new(&replies[0].body).bytes().unwrap().unwrap();
     assert!(data.starts_with(THREE_MEMBERS.as_bytes()) && replies[0].body == replies[1].body);
 }
@@ -67,7 +72,11 @@ fn a_change_that_does_not_complete_returns_an_error() {
     assert_eq!(client.receive_all(&mut world), []);
     world.now = Nanos::from_millis(5_000);
     assert_eq!(client.receive_all(&mut world)[0].err, code::NEW_CONFIG_NO_QUORUM);
-    assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/", false)).err, 0, "the session continues");
+    assert_eq!(
+        client.call(&mut world, op::EXISTS, &read_record("/", false)).err,
+        0,
+        "the session continues"
+    );
 }
 
 #[test]
@@ -77,5 +86,8 @@ fn changing_the_configuration_requires_permission() {
     assert_eq!(client.call(&mut world, op::RECONFIG, &join_record()).err, code::NO_AUTH);
     let mut default_world = world_with(Config::default());
     let mut client = super_client(&mut default_world);
-    assert_eq!(client.call(&mut default_world, op::RECONFIG, &join_record()).err, code::RECONFIG_DISABLED);
+    assert_eq!(
+        client.call(&mut default_world, op::RECONFIG, &join_record()).err,
+        code::RECONFIG_DISABLED
+    );
 }

@@ -16,7 +16,8 @@ use crate::world::World;
 
 /// Creates a node that proposes its own password secret, derived from `index`.
 fn new_node(index: u8, local_sessions: LocalSessionMode, level: u16) -> World {
-    let mut door = door(Config { local_sessions, ..Config::default() }, &Arc::new(ServerStats::new(2)), index);
+    let mut door =
+        door(Config { local_sessions, ..Config::default() }, &Arc::new(ServerStats::new(2)), index);
     door.propose_secret([index + 1; 32]);
     world_with_door(door, index, level)
 }
@@ -30,7 +31,9 @@ fn copy_state(from: &mut World, to: &mut World) {
         match encoder.advance(1000) {
             EncodeStep::More => {}
             EncodeStep::Chunk(block) => _ = loader.feed(block.padded()).unwrap(),
-            EncodeStep::End => return to.apply_stage.machine_mut().install(loader.finish().unwrap()).unwrap(),
+            EncodeStep::End => {
+                return to.apply_stage.machine_mut().install(loader.finish().unwrap()).unwrap();
+            }
         }
     }
 }
@@ -50,10 +53,16 @@ fn the_id_of_a_session_does_not_reveal_its_password() {
         let mut owner = Client::new(&mut world);
         owner.call(&mut world, op::CREATE, &ephemeral_record("/lock"));
         let guesses = [wire::password(owner.session), Client::new(&mut world).password];
-        assert!(!guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)), "{local_sessions:?}");
+        assert!(
+            !guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)),
+            "{local_sessions:?}"
+        );
         assert!(!world.take_output(owner.conn).1, "the owner keeps its connection");
         world.disconnect(owner.conn);
-        assert!(!guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)), "{local_sessions:?}");
+        assert!(
+            !guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)),
+            "{local_sessions:?}"
+        );
         assert!(can_resume(&mut world, owner.session, owner.password), "{local_sessions:?}");
     }
 }
@@ -62,7 +71,10 @@ fn the_id_of_a_session_does_not_reveal_its_password() {
 fn each_cluster_has_its_own_passwords() {
     let [first_client, second_client] =
         [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off, LIMITS_LEVEL)));
-    assert!(first_client.session == second_client.session && first_client.password != second_client.password);
+    assert!(
+        first_client.session == second_client.session
+            && first_client.password != second_client.password
+    );
 }
 
 #[test]
@@ -81,7 +93,11 @@ fn old_imported_and_new_sessions_resume_on_another_node() {
         let mut second_node = new_node(1, LocalSessionMode::Off, level);
         copy_state(&mut first_node, &mut second_node);
         Client::new(&mut second_node);
-        assert!(!can_resume(&mut second_node, new_client.session, wire::password(new_client.session)));
+        assert!(!can_resume(
+            &mut second_node,
+            new_client.session,
+            wire::password(new_client.session)
+        ));
         assert!(can_resume(&mut second_node, new_client.session, new_client.password));
         assert!(can_resume(&mut second_node, old_client.session, old_client.password));
         assert!(can_resume(&mut second_node, 77, wire::password(77)));

@@ -33,12 +33,16 @@ impl io::Write for LogCapture {
 impl LogCapture {
     /// Runs `action` and returns its log output.
     fn capture(action: impl FnOnce()) -> String {
-        // `tracing` caches whether a log statement is enabled, and all threads share that cache. Without a global subscriber, a
-        // parallel test that reaches the statement first would disable it for this thread too.
-        _ = tracing::subscriber::set_global_default(tracing_subscriber::fmt().with_writer(std::io::sink).finish());
+        // `tracing` caches whether a log statement is enabled, and all threads share that cache.
+        // Without a global subscriber, a parallel test that reaches the statement first would
+        // disable it for this thread too.
+        _ = tracing::subscriber::set_global_default(
+            tracing_subscriber::fmt().with_writer(std::io::sink).finish(),
+        );
         let log = LogCapture::default();
         let writer = log.clone();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
+        let subscriber =
+            tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
         tracing::subscriber::with_default(subscriber.finish(), action);
         let bytes = log.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
@@ -64,7 +68,8 @@ pub(super) fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
     record
 }
 
-/// Encodes a `setWatches` record that restores the first `list_count` kinds of watch on `/hers`, with a last seen zxid of 0.
+/// Encodes a `setWatches` record that restores the first `list_count` kinds of watch on `/hers`,
+/// with a last seen zxid of 0.
 fn restore_record(list_count: usize) -> Vec<u8> {
     set_watches_record(0, &vec![&["/hers"][..]; list_count])
 }
@@ -76,16 +81,24 @@ fn test_case(code: i32) -> TestCase {
             Denied(create("/hers/new", None), "/hers/new")
         }
         op::CREATE_TTL => Denied(create("/hers/new", Some(1000)), "/hers/new"),
-        op::DELETE | op::TRY_REMOVE | op::REMOVE_RECURSIVE => Denied(path_and_int("/hers/child", -1), "/hers/child"),
+        op::DELETE | op::TRY_REMOVE | op::REMOVE_RECURSIVE => {
+            Denied(path_and_int("/hers/child", -1), "/hers/child")
+        }
         op::CHECK_NOT_EXISTS | op::LIST_RECURSIVE => Denied(path_and_int("/hers", -1), "/hers"),
         op::CHECK_STAT => Denied([path_and_int("/hers", -1), vec![0xff; 68]].concat(), "/hers"),
-        op::FILTERED_LIST | op::LIST_WITH_DATA => Denied([read_record("/hers", true), vec![0, 1, 1]].concat(), "/hers"),
-        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => Denied(read_record("/hers", true), "/hers"),
+        op::FILTERED_LIST | op::LIST_WITH_DATA => {
+            Denied([read_record("/hers", true), vec![0, 1, 1]].concat(), "/hers")
+        }
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            Denied(read_record("/hers", true), "/hers")
+        }
         op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => Denied(buffer("/hers"), "/hers"),
         op::SET_DATA => Denied(set_record("/hers"), "/hers"),
         op::SET_ACL => Denied([buffer("/hers"), owner_acl(), int(-1)].concat(), "/hers"),
         op::MULTI => Denied(multi_record(&[(op::SET_DATA, set_record("/hers"))]), "/hers"),
-        op::MULTI_READ => Denied(multi_record(&[(op::GET_DATA, read_record("/hers", false))]), "/hers"),
+        op::MULTI_READ => {
+            Denied(multi_record(&[(op::GET_DATA, read_record("/hers", false))]), "/hers")
+        }
         op::RECONFIG => Denied([&[0xff; 12][..], &[0; 8]].concat(), ""),
         op::SASL => Denied(buffer("token"), ""),
         op::AUTH => Denied(auth_record(b"digest", b"super:guessed"), "super"),
@@ -96,7 +109,9 @@ fn test_case(code: i32) -> TestCase {
         op::GET_EPHEMERALS | op::SYNC => Harmless(buffer("/")),
         op::PING | op::WHO_AM_I | op::CLOSE_SESSION => Harmless(Vec::new()),
         // Clients cannot send these as standalone requests.
-        op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => Harmless(path_and_int("/hers", -1)),
+        op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => {
+            Harmless(path_and_int("/hers", -1))
+        }
         unknown_op => panic!("add a test case for {}", op::name(unknown_op)),
     }
 }
@@ -111,12 +126,32 @@ struct Caller {
 
 const CALLERS: [Caller; 7] = [
     Caller { subject: None, password: None, audit_name: "anybody", is_allowed: false },
-    Caller { subject: None, password: Some(PASSWORDS[1]), audit_name: "user:eve", is_allowed: false },
+    Caller {
+        subject: None,
+        password: Some(PASSWORDS[1]),
+        audit_name: "user:eve",
+        is_allowed: false,
+    },
     Caller { subject: Some("CN=eve"), password: None, audit_name: "CN=eve", is_allowed: false },
-    Caller { subject: Some("CN=eve"), password: Some(PASSWORDS[1]), audit_name: "CN=eve user:eve", is_allowed: false },
-    Caller { subject: None, password: Some(PASSWORDS[0]), audit_name: "user:ann", is_allowed: true },
+    Caller {
+        subject: Some("CN=eve"),
+        password: Some(PASSWORDS[1]),
+        audit_name: "CN=eve user:eve",
+        is_allowed: false,
+    },
+    Caller {
+        subject: None,
+        password: Some(PASSWORDS[0]),
+        audit_name: "user:ann",
+        is_allowed: true,
+    },
     Caller { subject: Some("CN=ann"), password: None, audit_name: "CN=ann", is_allowed: true },
-    Caller { subject: None, password: Some(b"super:test"), audit_name: "super user:super", is_allowed: true },
+    Caller {
+        subject: None,
+        password: Some(b"super:test"),
+        audit_name: "super user:super",
+        is_allowed: true,
+    },
 ];
 
 impl Caller {
@@ -129,8 +164,8 @@ impl Caller {
         client
     }
 
-    /// Sends one request as this caller, then lets the user `ann` change the znode. Returns all frames that the caller has
-    /// received.
+    /// Sends one request as this caller, then lets the user `ann` change the znode. Returns all
+    /// frames that the caller has received.
     fn try_request(&self, code: i32, record: &[u8]) -> Vec<Frame> {
         let digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".into());
         let mut world = world_with(Config { super_digest: digest, ..Config::default() });
@@ -166,15 +201,22 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
             let mut frames = Vec::new();
             let log = LogCapture::capture(|| frames = caller.try_request(code, &record));
             let secrets = [&b"sesame"[..], b"guessed", b"test", &hash[4..], SECRET];
-            assert!(!secrets.iter().any(|secret| contains(log.as_bytes(), secret)), "{case}: {log}");
+            assert!(
+                !secrets.iter().any(|secret| contains(log.as_bytes(), secret)),
+                "{case}: {log}"
+            );
             let is_always_denied = matches!(code, op::RECONFIG | op::SASL | op::AUTH);
-            if let Some(denied_path) = denied_path.filter(|_| is_always_denied || !caller.is_allowed) {
+            if let Some(denied_path) =
+                denied_path.filter(|_| is_always_denied || !caller.is_allowed)
+            {
                 // The auth request has added `user:super` to the caller's identities.
                 let suffix = if code == op::AUTH { " user:super" } else { "" };
-                let audit_name = format!("{}{suffix}", caller.audit_name).replace("anybody user", "user");
+                let audit_name =
+                    format!("{}{suffix}", caller.audit_name).replace("anybody user", "user");
                 let action = format!("{name} {denied_path}");
                 let line = format!(
-                    "audit user=\"{audit_name}\" from=10.0.0.66:6 protocol=zk action=\"{}\" result=denied",
+                    "audit user=\"{audit_name}\" from=10.0.0.66:6 protocol=zk action=\"{}\" \
+                     result=denied",
                     action.trim_end()
                 );
                 assert_eq!(log.matches(&line).count(), 1, "{case}: {line}: {log}");
@@ -182,16 +224,23 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
                 assert!(!log.contains("result=denied"), "{case}: {log}");
             }
             if caller.is_allowed {
-                assert!(frames.iter().all(|frame| frame.err != code::NO_AUTH), "{case}: {frames:?}");
+                assert!(
+                    frames.iter().all(|frame| frame.err != code::NO_AUTH),
+                    "{case}: {frames:?}"
+                );
                 continue;
             }
-            // An unauthorized caller receives at most one response, no events, and none of the protected data.
+            // An unauthorized caller receives at most one response, no events, and none of the
+            // protected data.
             assert!(frames.len() <= 1, "{case}: {frames:?}");
             let body = frames.first().map_or(&[][..], |frame| &frame.body);
             for needle in [SECRET, &hash[4..], b"hers", b"child", b"ann"] {
                 assert!(!contains(body, needle), "{case}: {frames:?}");
             }
-            if denied_path.is_some() && !is_always_denied && !matches!(code, op::MULTI | op::MULTI_READ) {
+            if denied_path.is_some()
+                && !is_always_denied
+                && !matches!(code, op::MULTI | op::MULTI_READ)
+            {
                 assert_eq!((frames[0].err, body), (code::NO_AUTH, &[][..]), "{case}");
             }
         }
@@ -201,7 +250,8 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
 /// Checks that restored watches report missed changes only for znodes that the client may read.
 #[test]
 fn restored_watches_do_not_reveal_hidden_nodes() {
-    let count_frames = |caller: &Caller| caller.try_request(op::SET_WATCHES, &restore_record(3)).len();
+    let count_frames =
+        |caller: &Caller| caller.try_request(op::SET_WATCHES, &restore_record(3)).len();
     assert_eq!(count_frames(&CALLERS[0]), 1);
     assert!(count_frames(&CALLERS[4]) > 3);
 }

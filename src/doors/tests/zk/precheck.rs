@@ -10,7 +10,12 @@ use crate::world::World;
 /// Returns a world with the protected znode `/hers`, and a new client without credentials.
 fn world_with_acl() -> (World, Client) {
     let mut world = world();
-    assert_eq!(Client::new(&mut world).call(&mut world, op::CREATE, &permissions::create("/hers", None)).err, 0);
+    assert_eq!(
+        Client::new(&mut world)
+            .call(&mut world, op::CREATE, &permissions::create("/hers", None))
+            .err,
+        0
+    );
     let client = Client::new(&mut world);
     (world, client)
 }
@@ -32,7 +37,11 @@ fn writes_without_a_permitted_change_are_not_logged() {
         (op::MULTI, multi_record(&[check.clone(), (op::SET_DATA, set_record("/hers"))]), code::OK),
         (op::MULTI, multi_record(&[check]), code::OK),
     ] {
-        assert_eq!((eve.call(&mut world, code, &record).err, world.index), (err, start_index), "operation {code}");
+        assert_eq!(
+            (eve.call(&mut world, code, &record).err, world.index),
+            (err, start_index),
+            "operation {code}"
+        );
     }
 }
 

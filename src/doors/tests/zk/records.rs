@@ -6,7 +6,12 @@ use quorate_realms::tree::jute::Write;
 
 pub const EPHEMERAL: i32 = 1;
 
-pub fn connect_frame(last_zxid: i64, timeout_ms: i32, session: u64, password: &[u8; 16]) -> Vec<u8> {
+pub fn connect_frame(
+    last_zxid: i64,
+    timeout_ms: i32,
+    session: u64,
+    password: &[u8; 16],
+) -> Vec<u8> {
     let mut out = Vec::new();
     wire::write_frame(&mut out, |out| {
         out.put_i32(0);
@@ -64,7 +69,8 @@ pub fn auth_record(scheme: &[u8], credentials: &[u8]) -> Vec<u8> {
 
 /// Encodes an ACL that grants all permissions to each pair of a scheme and an id.
 pub fn encode_acl(entries: &[(&str, impl AsRef<[u8]>)]) -> Vec<u8> {
-    let encode = |(scheme, id): &(&str, _)| [int(acl::perm::ALL), buffer(scheme), buffer(id)].concat();
+    let encode =
+        |(scheme, id): &(&str, _)| [int(acl::perm::ALL), buffer(scheme), buffer(id)].concat();
     [int(entries.len() as i32), entries.iter().flat_map(encode).collect()].concat()
 }
 

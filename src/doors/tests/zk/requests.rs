@@ -133,15 +133,19 @@ fn replies_are_always_sent_in_request_order() {
     let frames = client.receive_all(&mut world);
     assert_eq!(frames.iter().map(|frame| frame.xid).collect::<Vec<_>>(), [1, 2, -2, 3, 4, 5, 6, 7]);
     assert!(frames.iter().all(|frame| frame.err == 0));
-    assert_eq!(&frames[1].body[..5], b"\0\0\0\x01v", "the read sees the write before it and not the one behind");
+    assert_eq!(
+        &frames[1].body[..5],
+        b"\0\0\0\x01v",
+        "the read sees the write before it and not the one behind"
+    );
     assert_eq!(&frames[4].body[..5], b"\0\0\0\x01w");
     assert_eq!(frames[5].body, buffer("/x"));
     assert_eq!(Stat::read(&mut Reader::new(&frames[6].body)).unwrap().version, 1);
     assert!(frames.windows(2).all(|pair| pair[0].zxid <= pair[1].zxid));
 }
 
-/// Checks that a read does not wait for the outcome of the preceding write, so that alternating reads and writes need only one
-/// commit.
+/// Checks that a read does not wait for the outcome of the preceding write, so that alternating
+/// reads and writes need only one commit.
 #[test]
 fn reads_between_writes_are_submitted_with_the_writes() {
     let (mut world, mut client) = world_with_client();
@@ -153,8 +157,13 @@ fn reads_between_writes_are_submitted_with_the_writes() {
     world.run_rounds(1);
     let frames = client.receive(&mut world);
     let xids: Vec<_> = frames.iter().map(|frame| frame.xid).collect();
-    assert_eq!(xids, [2, -1, 3, 4, -1, 5, 6, -1, 7], "each watch is set before the next write fires it");
-    let version_in = |index: usize| Stat::read(&mut Reader::new(&frames[index].body[5..])).unwrap().version;
+    assert_eq!(
+        xids,
+        [2, -1, 3, 4, -1, 5, 6, -1, 7],
+        "each watch is set before the next write fires it"
+    );
+    let version_in =
+        |index: usize| Stat::read(&mut Reader::new(&frames[index].body[5..])).unwrap().version;
     assert_eq!([version_in(0), version_in(3), version_in(6)], [0, 1, 2]);
     assert!(!world.apply(), "all three writes were in the log at once");
 }
@@ -164,9 +173,15 @@ fn an_event_comes_before_the_reply_that_caused_it() {
     let mut world = world();
     let mut first_client = Client::new(&mut world);
     let mut second_client = Client::new(&mut world);
-    assert_eq!(first_client.call(&mut world, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
+    assert_eq!(
+        first_client.call(&mut world, op::EXISTS, &read_record("/w", true)).err,
+        code::NO_NODE
+    );
     assert_eq!(first_client.call(&mut world, op::GET_CHILDREN, &read_record("/", true)).err, 0);
-    assert_eq!(first_client.call(&mut world, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
+    assert_eq!(
+        first_client.call(&mut world, op::GET_DATA, &read_record("/w", true)).err,
+        code::NO_NODE
+    );
     first_client.send(&mut world, op::CREATE, &create_record("/w"));
     let frames = first_client.receive_all(&mut world);
     let zxid = frames[2].zxid;
@@ -185,15 +200,24 @@ fn persistent_watches_stay_until_removed() {
     let (mut world, mut client) = world_with_client();
     assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/r", 1)).body, [0; 4]);
     assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 0)).err, 0);
-    assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 2)).err, code::MARSHALLING_ERROR);
+    assert_eq!(
+        client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 2)).err,
+        code::MARSHALLING_ERROR
+    );
     for path in ["/r", "/r/x", "/p", "/p/x"] {
         client.send(&mut world, op::CREATE, &create_record(path));
     }
     assert_events(&client.receive_all(&mut world), &[(1, "/r"), (1, "/r/x"), (1, "/p"), (4, "/p")]);
-    assert_eq!(client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 1)).err, code::NO_WATCHER);
+    assert_eq!(
+        client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 1)).err,
+        code::NO_WATCHER
+    );
     assert_eq!(client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 4)).err, 0);
     assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, 0);
-    assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, code::NO_WATCHER);
+    assert_eq!(
+        client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err,
+        code::NO_WATCHER
+    );
     assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/r", 5)).err, 0);
     assert_eq!(client.call(&mut world, op::SET_DATA, &set_record("/r/x")).err, 0);
 }
@@ -204,7 +228,10 @@ fn events_require_read_permission() {
     let mut first_client = Client::new(&mut world);
     let mut second_client = Client::new(&mut world);
     first_client.send_with_xid(&mut world, -4, op::AUTH, &auth_record(b"digest", b"u:p"));
-    assert_eq!(first_client.receive(&mut world), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
+    assert_eq!(
+        first_client.receive(&mut world),
+        [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]
+    );
     for client in [&mut first_client, &mut second_client] {
         client.call(&mut world, op::EXISTS, &read_record("/mine", true));
     }
@@ -216,7 +243,10 @@ fn events_require_read_permission() {
     );
     assert_eq!(watch_events(&first_client.receive_all(&mut world)).len(), 1);
     assert!(second_client.receive(&mut world).is_empty());
-    assert_eq!(second_client.call(&mut world, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
+    assert_eq!(
+        second_client.call(&mut world, op::GET_DATA, &read_record("/mine", false)).err,
+        code::NO_AUTH
+    );
     let identities = first_client.call(&mut world, op::WHO_AM_I, &[]).body;
     assert!(identities.ends_with(b"digest\0\0\0\x01u"));
 }
@@ -236,9 +266,11 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     let unknown_session = old_client.session + 99;
     let (_, output) = reattach(&mut world, unknown_session, wire::password(unknown_session), 0);
     assert_eq!(output, (expired_response, true), "an unknown session");
-    let (_, output) = reattach(&mut world, old_client.session, wire::password(old_client.session), 1 << 40);
+    let (_, output) =
+        reattach(&mut world, old_client.session, wire::password(old_client.session), 1 << 40);
     assert_eq!(output, (vec![], true), "a client that is ahead gets no response");
-    let (conn, (out, is_closing)) = reattach(&mut world, old_client.session, wire::password(old_client.session), 2);
+    let (conn, (out, is_closing)) =
+        reattach(&mut world, old_client.session, wire::password(old_client.session), 2);
     assert_eq!((out.len(), is_closing), (41, false));
     assert!(world.take_output(old_client.conn).1, "the old connection ends");
     world.disconnect(old_client.conn);
@@ -249,7 +281,13 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
     let mut payload = new_client.session.to_be_bytes().to_vec();
     payload.extend_from_slice(&5000i32.to_be_bytes());
     let origin = Origin::new(NodeId(2), 0, BootCount(1));
-    let envelope = Envelope { realm: 2, kind: kind::ATTACH_SESSION, origin, sequence: 1, ..Envelope::default() };
+    let envelope = Envelope {
+        realm: 2,
+        kind: kind::ATTACH_SESSION,
+        origin,
+        sequence: 1,
+        ..Envelope::default()
+    };
     world.apply_command(envelope, &payload);
     assert!(world.take_output(new_client.conn).1);
 }
@@ -269,8 +307,11 @@ fn installing_a_snapshot_closes_all_connections() {
 #[test]
 fn connections_per_address_are_counted_across_edges() {
     let stats = Arc::new(ServerStats::new(2));
-    let config = Config { per_address_max: 2, allowed_words: vec!["*".into()], ..Config::default() };
-    let mut edges = [0, 1].map(|edge_id| world_with_door(door(config.clone(), &stats, edge_id), edge_id, OLDEST_LEVEL));
+    let config =
+        Config { per_address_max: 2, allowed_words: vec!["*".into()], ..Config::default() };
+    let mut edges = [0, 1].map(|edge_id| {
+        world_with_door(door(config.clone(), &stats, edge_id), edge_id, OLDEST_LEVEL)
+    });
     let connect = |world: &mut World, from: &str| {
         let conn = world.connect_zk(from.parse().unwrap());
         (conn, world.take_output(conn).1)
@@ -303,13 +344,15 @@ fn a_connection_is_listed_with_its_statistics() {
     world.send_bytes(conn, b"cons");
     let listing = String::from_utf8(world.take_output(conn).0).unwrap();
     let line = format!(
-        " /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
+        " \
+         /10.0.0.7:999[1](queued=0,recved=2,sent=2,sid=0x{:x},lop=GETC,est=0,to=10000,lcxid=0x1,lzxid=0x1,lresp=0,llat=0,minlat=0,avglat=0,maxlat=0)\n",
         client.session
     );
     assert!(listing.starts_with(&line), "{listing}\n{line}");
 }
 
-/// Applies the leader's command that expires a session. The edge's clock does not advance, so its idle timeout has no effect.
+/// Applies the leader's command that expires a session. The edge's clock does not advance, so its
+/// idle timeout has no effect.
 fn expire_session(world: &mut World, session: u64) {
     let edge_time = std::mem::replace(&mut world.now, Nanos::from_millis(20_000));
     let envelope = Envelope { realm: 2, kind: kind::EXPIRE_SESSION, ..Envelope::default() };
@@ -350,17 +393,21 @@ fn requests_that_are_pipelined_with_a_close_request_get_their_replies() {
 
     for requests in pipelines {
         let (mut world, client) = world_with_client();
-        let bytes = (1..).zip(&requests).flat_map(|(xid, (opcode, record))| request_frame(xid, *opcode, record));
+        let bytes = (1..)
+            .zip(&requests)
+            .flat_map(|(xid, (opcode, record))| request_frame(xid, *opcode, record));
         let (out, is_closing) = world.exchange_zk(client.conn, &bytes.collect::<Vec<u8>>());
 
-        let replies: Vec<(i32, i32)> = parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
-        let expected: Vec<(i32, i32)> = (1..).zip(&requests).map(|(xid, _)| (xid, code::OK)).collect();
+        let replies: Vec<(i32, i32)> =
+            parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
+        let expected: Vec<(i32, i32)> =
+            (1..).zip(&requests).map(|(xid, _)| (xid, code::OK)).collect();
         assert_eq!((replies, is_closing), (expected, true), "{requests:?}");
     }
 }
 
-/// Checks that a read that is queued before a close request never reports the session's own ephemeral znode as missing, even if
-/// the session expires meanwhile.
+/// Checks that a read that is queued before a close request never reports the session's own
+/// ephemeral znode as missing, even if the session expires meanwhile.
 #[test]
 fn a_read_before_a_close_request_is_answered_first_or_never() {
     for should_expire in [false, true] {
@@ -373,13 +420,15 @@ fn a_read_before_a_close_request_is_answered_first_or_never() {
         }
         world.run_until_idle();
         let (out, is_closing) = world.take_output(client.conn);
-        let frames: Vec<(i32, i32)> = parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
+        let frames: Vec<(i32, i32)> =
+            parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
         let expected = if should_expire { vec![] } else { vec![(2, code::OK), (3, code::OK)] };
         assert_eq!((frames, is_closing), (expected, true));
     }
 }
 
-/// Checks that the pending requests of a closed connection are subtracted from the count of outstanding requests.
+/// Checks that the pending requests of a closed connection are subtracted from the count of
+/// outstanding requests.
 #[test]
 fn requests_of_a_closed_connection_are_no_longer_outstanding() {
     let stats = Arc::new(ServerStats::new(1));
@@ -399,7 +448,8 @@ fn restored_watches_report_missed_changes() {
     client.call(&mut world, op::CREATE, &create_record("/old"));
     let last_zxid = client.call(&mut world, op::CREATE, &create_record("/same")).zxid;
     client.call(&mut world, op::SET_DATA, &set_record("/old"));
-    let record = set_watches_record(last_zxid, &[&["/old", "/same"], &["/not"], &[], &["/keep"], &[]]);
+    let record =
+        set_watches_record(last_zxid, &[&["/old", "/same"], &["/not"], &[], &["/keep"], &[]]);
     client.send_with_xid(&mut world, -8, op::SET_WATCHES2, &record);
     let frames = client.receive_all(&mut world);
     assert_eq!(watch_events(&frames), [(-1, 3, "/old".into())]);
@@ -408,19 +458,34 @@ fn restored_watches_report_missed_changes() {
     client.send(&mut world, op::CREATE, &create_record("/not"));
     client.send(&mut world, op::CREATE, &create_record("/keep"));
     client.send(&mut world, op::CREATE, &create_record("/keep/x"));
-    assert_events(&client.receive_all(&mut world), &[(3, "/same"), (1, "/not"), (1, "/keep"), (4, "/keep")]);
+    assert_events(
+        &client.receive_all(&mut world),
+        &[(3, "/same"), (1, "/not"), (1, "/keep"), (4, "/keep")],
+    );
 }
 
 #[test]
 fn bad_input_gets_the_expected_response() {
     let call = call_in_new_session;
     for code in [op::CHECK, op::DELETE_CONTAINER, 0, 999, -10] {
-        assert_eq!(call(code, &path_and_int("/a", 0)), (Some(code::UNIMPLEMENTED), true), "operation {code}");
+        assert_eq!(
+            call(code, &path_and_int("/a", 0)),
+            (Some(code::UNIMPLEMENTED), true),
+            "operation {code}"
+        );
     }
-    assert_eq!(call(op::CREATE, &buffer("/a")), (Some(code::MARSHALLING_ERROR), false), "a short record");
+    assert_eq!(
+        call(op::CREATE, &buffer("/a")),
+        (Some(code::MARSHALLING_ERROR), false),
+        "a short record"
+    );
     assert_eq!(call(op::GET_DATA, &[0xff, 0xff, 0xff, 0xf0]), (None, true), "a negative length");
     assert_eq!(call(op::GET_DATA, &[0x7f, 0, 0, 0]), (None, true), "a length beyond the frame");
-    assert_eq!(call(op::MULTI, &[0, 0, 0, 14, 0]), (Some(code::MARSHALLING_ERROR), false), "half a header");
+    assert_eq!(
+        call(op::MULTI, &[0, 0, 0, 14, 0]),
+        (Some(code::MARSHALLING_ERROR), false),
+        "half a header"
+    );
     let long_record = [read_record("/", false), b"more".to_vec()].concat();
     assert_eq!(call(op::GET_DATA, &long_record), (Some(0), false), "trailing bytes are ignored");
     let huge_record = [vec![0; 8], int(i32::MAX)].concat();
@@ -431,7 +496,9 @@ fn bad_input_gets_the_expected_response() {
 
 #[test]
 fn a_connection_must_begin_with_a_handshake_or_a_four_letter_word() {
-    for bytes in [&b"\xff\xff\xff\xff"[..], b"\0\x20\0\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x04\0\0\0\0"] {
+    for bytes in
+        [&b"\xff\xff\xff\xff"[..], b"\0\x20\0\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x04\0\0\0\0"]
+    {
         let mut world = world();
         let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
         assert_eq!(world.exchange_zk(conn, bytes), (vec![], true), "{bytes:?}");
@@ -441,7 +508,8 @@ fn a_connection_must_begin_with_a_handshake_or_a_four_letter_word() {
 #[test]
 fn four_letter_words_are_answered_if_allowed() {
     let run_word = |words: &str, word: &str, is_serving: bool| {
-        let mut world = world_with(Config { allowed_words: vec![words.into()], ..Config::default() });
+        let mut world =
+            world_with(Config { allowed_words: vec![words.into()], ..Config::default() });
         let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
         world.set_serving(is_serving);
         if !is_serving {
@@ -453,13 +521,22 @@ fn four_letter_words_are_answered_if_allowed() {
         String::from_utf8(out).unwrap()
     };
     assert_eq!(run_word("*", "ruok", false), "imok");
-    assert_eq!(run_word("srvr", "ruok", true), "ruok is not executed because it is not in the whitelist.\n");
-    assert_eq!(run_word("*", "srvr", false), "This ZooKeeper instance is not currently serving requests\n");
+    assert_eq!(
+        run_word("srvr", "ruok", true),
+        "ruok is not executed because it is not in the whitelist.\n"
+    );
+    assert_eq!(
+        run_word("*", "srvr", false),
+        "This ZooKeeper instance is not currently serving requests\n"
+    );
     let srvr = run_word("srvr", "srvr", true);
     assert!(srvr.starts_with("Zookeeper version: 3.9.5-"), "{srvr}");
     assert!(srvr.contains("\nZxid: 0x0\nMode: standalone\nNode count: 5\n"), "{srvr}");
     let mntr = run_word("*", "mntr", true);
-    assert!(mntr.contains("zk_znode_count\t5\n") && mntr.contains("zk_server_state\tstandalone\n"), "{mntr}");
+    assert!(
+        mntr.contains("zk_znode_count\t5\n") && mntr.contains("zk_server_state\tstandalone\n"),
+        "{mntr}"
+    );
     assert!(run_word("*", "envi", true).contains("zookeeper.version=3.9.5"));
     assert_eq!(run_word("*", "wchs", true), "0 connections watching 0 paths\nTotal watches:0\n");
 }
@@ -482,7 +559,11 @@ fn a_connection_outlasts_a_short_election_but_not_a_long_one() {
     };
     world.set_serving(false);
     client.send_with_xid(&mut world, -2, op::PING, &[]);
-    assert_eq!(output_at(&mut world, client.conn, 999), (vec![], false), "a ping waits for a leader");
+    assert_eq!(
+        output_at(&mut world, client.conn, 999),
+        (vec![], false),
+        "a ping waits for a leader"
+    );
     world.set_serving(true);
     let (pong, is_closed) = output_at(&mut world, client.conn, 2000);
     assert_eq!((pong.len(), is_closed), (20, false));
@@ -497,7 +578,8 @@ fn a_write_does_not_wait_until_many_watches_are_restored() {
         let (mut world, mut watcher) = world_with_client();
         let mut writer = Client::new(&mut world);
         for request in 0..request_count {
-            let paths = Vec::from_iter((0..path_count).map(|n| format!("/{}", request * path_count + n)));
+            let paths =
+                Vec::from_iter((0..path_count).map(|n| format!("/{}", request * path_count + n)));
             watcher.send(&mut world, op::SET_WATCHES, &set_watches_record(0, &[&[], &paths, &[]]));
         }
         let read_xid = watcher.send(&mut world, op::EXISTS, &read_record("/999", false));
@@ -506,7 +588,11 @@ fn a_write_does_not_wait_until_many_watches_are_restored() {
             writer.send(&mut world, op::CREATE, &create_record(path));
         }
         let frames = watcher.receive_all(&mut world);
-        assert_eq!(frames.iter().filter(|frame| frame.xid == -1).count(), 2, "each watch fires once");
+        assert_eq!(
+            frames.iter().filter(|frame| frame.xid == -1).count(),
+            2,
+            "each watch fires once"
+        );
         assert_eq!(frames.last().map(|frame| (frame.xid, frame.err)), Some((read_xid, code::OK)));
     }
 }

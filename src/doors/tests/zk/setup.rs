@@ -33,9 +33,12 @@ pub fn world_with_door(door: Zk, edge_id: u8, level: u16) -> World {
 
 impl World {
     pub fn set_level(&mut self, level: u16) {
-        let envelope = Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+        let envelope =
+            Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
         self.apply_command(envelope, &level.to_le_bytes());
-        self.send_to_edge(EdgeOut::ClusterView(ClusterView { level, ..ClusterView::default() }.into()));
+        self.send_to_edge(EdgeOut::ClusterView(
+            ClusterView { level, ..ClusterView::default() }.into(),
+        ));
         self.turn();
     }
 
@@ -48,22 +51,24 @@ impl World {
         self.connect_zk_as(from, None)
     }
 
-    /// Opens a connection. If `subject` is given, the client presents a certificate with that subject.
+    /// Opens a connection. If `subject` is given, the client presents a certificate with that
+    /// subject.
     pub fn connect_zk_as(&mut self, from: SocketAddr, subject: Option<&str>) -> ConnId {
         self.client_address = from;
         let slot = self.unused_slot();
         self.connect_as(slot, PLAIN_LISTENER, subject)
     }
 
-    /// Sends bytes and runs the world until it is idle. Returns the client's output, and whether the edge has closed its
-    /// connection.
+    /// Sends bytes and runs the world until it is idle. Returns the client's output, and whether
+    /// the edge has closed its connection.
     pub fn exchange_zk(&mut self, conn: ConnId, bytes: &[u8]) -> (Vec<u8>, bool) {
         self.send_bytes(conn, bytes);
         self.run_until_idle();
         self.take_output(conn)
     }
 
-    /// Lets the edge send its output. Returns a client's output, and whether the edge has closed its connection.
+    /// Lets the edge send its output. Returns a client's output, and whether the edge has closed
+    /// its connection.
     pub fn take_output(&mut self, conn: ConnId) -> (Vec<u8>, bool) {
         // The edge closes a connection in the turn after its last send.
         self.turn();

@@ -10,14 +10,20 @@ impl Connections {
     /// Describes the client that caused the most work in this round.
     pub(in crate::edge) fn describe_work(&self) -> String {
         let (_, bytes, conn) = self.largest_call;
-        let client = self
-            .get(conn)
-            .map_or("a disconnected client".into(), |connection| format!("the client at {}", connection.remote_ip));
+        let client = self.get(conn).map_or("a disconnected client".into(), |connection| {
+            format!("the client at {}", connection.remote_ip)
+        });
         format!("{client} was given {} KiB at once", bytes >> 10)
     }
 
     /// Closes a connection immediately and discards its unsent output.
-    pub(super) fn disconnect(&mut self, doors: &mut Doors, conn: ConnId, reason: &'static str, net: &mut impl Net) {
+    pub(super) fn disconnect(
+        &mut self,
+        doors: &mut Doors,
+        conn: ConnId,
+        reason: &'static str,
+        net: &mut impl Net,
+    ) {
         self.log_disconnect(conn, reason);
         net.abort(conn);
         self.remove(doors, conn);
@@ -27,8 +33,11 @@ impl Connections {
     pub(in crate::edge) fn log_timeout(&mut self, conn: ConnId, reason: &'static str) {
         let Some(&Connection { remote_ip, .. }) = self.get(conn) else { return };
         self.counters.timed_out.add(1);
-        let format_message = || format!("a request of the client at {remote_ip} has timed out: {reason}");
-        if let Some(line) = self.log_throttle.record_line(self.now, reason, remote_ip, format_message) {
+        let format_message =
+            || format!("a request of the client at {remote_ip} has timed out: {reason}");
+        if let Some(line) =
+            self.log_throttle.record_line(self.now, reason, remote_ip, format_message)
+        {
             tracing::warn!("{line}");
         }
     }
@@ -39,11 +48,13 @@ impl Connections {
         let total_kib = self.memory.usage.total() >> 10;
         let format_message = || {
             format!(
-                "a client at {remote_ip} was disconnected: {reason} ({connection_kib} KiB held for it, {total_kib} KiB for all \
-                 clients of its thread)"
+                "a client at {remote_ip} was disconnected: {reason} ({connection_kib} KiB held for \
+                 it, {total_kib} KiB for all clients of its thread)"
             )
         };
-        if let Some(line) = self.log_throttle.record_line(self.now, reason, remote_ip, format_message) {
+        if let Some(line) =
+            self.log_throttle.record_line(self.now, reason, remote_ip, format_message)
+        {
             tracing::warn!("{line}");
         }
     }

@@ -1,4 +1,5 @@
-//! Passes client input to the session frame by frame, and buffers the input that the session cannot accept yet.
+//! Passes client input to the session frame by frame, and buffers the input that the session cannot
+//! accept yet.
 
 use quorate_base::ports::Net;
 use quorate_base::{ConnId, work};
@@ -7,7 +8,13 @@ use quorate_doors::{Consumed, Doors, PendingRequests, StopReason};
 use super::{Connections, InputBlock, find_connection};
 
 impl Connections {
-    pub(in crate::edge) fn on_bytes(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8], net: &mut impl Net) {
+    pub(in crate::edge) fn on_bytes(
+        &mut self,
+        doors: &mut Doors,
+        conn: ConnId,
+        bytes: &[u8],
+        net: &mut impl Net,
+    ) {
         self.counters.bytes_in.add(bytes.len() as u64);
         let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         if connection.link.close_reason.is_some() {
@@ -19,27 +26,38 @@ impl Connections {
             append_input(&mut connection.input, bytes, &mut self.pending);
             self.set_paused(conn, true, net);
         }
-        // Check memory now, because a lot of input can arrive between two turns, and parsing can expand it.
+        // Check memory now, because a lot of input can arrive between two turns, and parsing can
+        // expand it.
         self.update_usage(doors, conn, net);
         self.enforce_memory_limit(doors, net);
     }
 
-    /// Passes the buffered input and then `rest` to the session, and buffers the bytes that it does not consume.
-    fn process_input(&mut self, doors: &mut Doors, conn: ConnId, mut rest: &[u8], net: &mut impl Net) {
+    /// Passes the buffered input and then `rest` to the session, and buffers the bytes that it does
+    /// not consume.
+    fn process_input(
+        &mut self,
+        doors: &mut Doors,
+        conn: ConnId,
+        mut rest: &[u8],
+        net: &mut impl Net,
+    ) {
         let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         connection.input_block = InputBlock::Unblocked;
         let mut input = std::mem::take(&mut connection.input);
         let mut needed_bytes = connection.needed_bytes;
-        // First complete the partially buffered frame. Copy only its missing bytes, not all of the new input.
+        // First complete the partially buffered frame. Copy only its missing bytes, not all of the
+        // new input.
         while !input.is_empty() {
             let missing_bytes = needed_bytes.saturating_sub(input.len());
             if missing_bytes > rest.len() {
                 append_input(&mut input, rest, &mut self.pending);
                 return self.store_input(conn, input, needed_bytes, InputBlock::Unblocked, net);
             }
-            // A session that requests only one more byte does not know the frame's length yet. Copy up to as many bytes as are
-            // already buffered, because calling the session once per byte would reparse the whole input each time.
-            let copy_len = if missing_bytes == 1 { input.len().min(rest.len()) } else { missing_bytes };
+            // A session that requests only one more byte does not know the frame's length yet. Copy
+            // up to as many bytes as are already buffered, because calling the session once per
+            // byte would reparse the whole input each time.
+            let copy_len =
+                if missing_bytes == 1 { input.len().min(rest.len()) } else { missing_bytes };
             input.extend_from_slice(&rest[..copy_len]);
             rest = &rest[copy_len..];
             let Some(consumed) = self.offer_to_session(doors, conn, &input) else { return };
@@ -57,19 +75,34 @@ impl Connections {
             let Some(consumed) = self.offer_to_session(doors, conn, rest) else { return };
             unconsumed_input = &rest[consumed.bytes..];
             input_block = self.block_reason(conn, consumed.stop);
-            needed_bytes =
-                if input_block.is_some() { 1 } else { needed_frame_len(consumed.stop, unconsumed_input.len()) };
+            needed_bytes = if input_block.is_some() {
+                1
+            } else {
+                needed_frame_len(consumed.stop, unconsumed_input.len())
+            };
         }
         if unconsumed_input.is_empty() && input_block.is_none() {
             return self.store_input(conn, Vec::new(), 1, InputBlock::Unblocked, net);
         }
         let mut input = Vec::new();
         append_input(&mut input, unconsumed_input, &mut self.pending);
-        self.store_input(conn, input, needed_bytes, input_block.unwrap_or(InputBlock::Unblocked), net);
+        self.store_input(
+            conn,
+            input,
+            needed_bytes,
+            input_block.unwrap_or(InputBlock::Unblocked),
+            net,
+        );
     }
 
-    /// Passes `bytes` to the session and returns how much it consumed. Returns `None` if the connection is closing or closed.
-    fn offer_to_session(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Consumed> {
+    /// Passes `bytes` to the session and returns how much it consumed. Returns `None` if the
+    /// connection is closing or closed.
+    fn offer_to_session(
+        &mut self,
+        doors: &mut Doors,
+        conn: ConnId,
+        bytes: &[u8],
+    ) -> Option<Consumed> {
         let consumed = self.with_session(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
         let connection = find_connection(&mut self.slots, conn)?;
         assert!(consumed.bytes <= bytes.len(), "a session consumed more bytes than it received");
@@ -78,7 +111,8 @@ impl Connections {
 
     /// Returns the reason why the remaining input must stay buffered, if any.
     fn block_reason(&self, conn: ConnId, stop: StopReason) -> Option<InputBlock> {
-        let has_excess_output = self.get(conn)?.unsent_bytes() > self.limits.output_high_water_bytes;
+        let has_excess_output =
+            self.get(conn)?.unsent_bytes() > self.limits.output_high_water_bytes;
         match stop {
             StopReason::SessionBusy => Some(InputBlock::Session),
             StopReason::NoPermits => Some(InputBlock::Permits),
@@ -106,8 +140,8 @@ impl Connections {
                 self.counters.throttled.add(1);
                 self.parked_connections.push_back(conn);
             }
-            // The session is waiting for a commit during a handshake. The client usually waits too, so pause the connection only
-            // if more input arrives.
+            // The session is waiting for a commit during a handshake. The client usually waits too,
+            // so pause the connection only if more input arrives.
             InputBlock::Session if is_empty => return,
             InputBlock::Session | InputBlock::Output => {}
         }
@@ -123,8 +157,8 @@ impl Connections {
         }
     }
 
-    /// Retries input that may no longer be blocked. Returns true if a connection that waits because of the limit on requests in
-    /// flight can proceed in the next turn.
+    /// Retries input that may no longer be blocked. Returns true if a connection that waits because
+    /// of the limit on requests in flight can proceed in the next turn.
     pub(in crate::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) -> bool {
         let mut connections_to_retry = std::mem::take(&mut self.connections_to_retry);
         for conn in connections_to_retry.drain(..) {
@@ -136,7 +170,8 @@ impl Connections {
                 self.process_input(doors, conn, &[], net);
             }
         }
-        // Connections that `process_input` added to `connections_to_retry` again wait for the next turn.
+        // Connections that `process_input` added to `connections_to_retry` again wait for the next
+        // turn.
         connections_to_retry.append(&mut self.connections_to_retry);
         self.connections_to_retry = connections_to_retry;
         // Each waiting connection is called at most once per turn.
@@ -174,10 +209,15 @@ fn append_input(input: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests
     input.extend_from_slice(bytes);
 }
 
-/// Returns the bytes that the first frame needs. The result must exceed `available_bytes`, because the edge would otherwise call
-/// the session forever.
+/// Returns the bytes that the first frame needs. The result must exceed `available_bytes`, because
+/// the edge would otherwise call the session forever.
 fn needed_frame_len(stop: StopReason, available_bytes: usize) -> usize {
-    let StopReason::NeedBytes(needed_bytes) = stop else { unreachable!("the caller handles blocked input") };
-    assert!(needed_bytes > available_bytes, "a session waits for {needed_bytes} bytes and has {available_bytes}");
+    let StopReason::NeedBytes(needed_bytes) = stop else {
+        unreachable!("the caller handles blocked input")
+    };
+    assert!(
+        needed_bytes > available_bytes,
+        "a session waits for {needed_bytes} bytes and has {available_bytes}"
+    );
     needed_bytes
 }

@@ -22,11 +22,14 @@ pub(super) struct Listing {
 }
 
 impl Connections {
-    /// Executes admin commands and advances the connection listing. Returns true if the listing is incomplete.
+    /// Executes admin commands and advances the connection listing. Returns true if the listing is
+    /// incomplete.
     pub(in crate::edge) fn serve_admin_requests(&mut self, doors: &Doors) -> bool {
         for command in self.admin_handle.take_commands() {
             match command {
-                EdgeCommand::Disconnect(conn) => self.pending.evicted.push((conn, "an operator closed the connection")),
+                EdgeCommand::Disconnect(conn) => {
+                    self.pending.evicted.push((conn, "an operator closed the connection"))
+                }
                 EdgeCommand::Write(header, payload) => self.with_door_context(u32::MAX, |cx| {
                     cx.write(&header, 0, |out| out.extend_from_slice(&payload));
                 }),
@@ -43,8 +46,13 @@ impl Connections {
             let Some(connection) = &mut self.slots[slot] else { continue };
             let Some(session) = &connection.session else { continue };
             let conn = ConnId { slot: slot as u32, generation: connection.generation };
-            let request_rate = u64::from(std::mem::take(&mut connection.request_count)) * 1000 / elapsed_ms;
-            *self.listing.count_by_door.entry(NAMES[usize::from(connection.door_index)]).or_default() += 1;
+            let request_rate =
+                u64::from(std::mem::take(&mut connection.request_count)) * 1000 / elapsed_ms;
+            *self
+                .listing
+                .count_by_door
+                .entry(NAMES[usize::from(connection.door_index)])
+                .or_default() += 1;
             let cost = match sort_key {
                 SortKey::Requests => request_rate,
                 SortKey::Watches => doors.client_info(session, conn).watches as u64,
@@ -57,20 +65,38 @@ impl Connections {
             return true;
         }
         let Listing { top_connections, count_by_door, .. } = std::mem::take(&mut self.listing);
-        let rows = top_connections
-            .into_rows()
-            .filter_map(|(_, (conn, request_rate))| self.connection_info(doors, conn, request_rate));
-        self.admin_handle.publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door });
-        self.listing = Listing { completed_request_id: request_id, completed_at: self.now, ..Listing::default() };
+        let rows = top_connections.into_rows().filter_map(|(_, (conn, request_rate))| {
+            self.connection_info(doors, conn, request_rate)
+        });
+        self.admin_handle
+            .publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door });
+        self.listing = Listing {
+            completed_request_id: request_id,
+            completed_at: self.now,
+            ..Listing::default()
+        };
         false
     }
 
-    /// Builds the list entry for a connection. Returns `None` if the connection or its session has ended.
-    fn connection_info(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
+    /// Builds the list entry for a connection. Returns `None` if the connection or its session has
+    /// ended.
+    fn connection_info(
+        &self,
+        doors: &Doors,
+        conn: ConnId,
+        request_rate: u64,
+    ) -> Option<ConnectionInfo> {
         let connection = self.get(conn)?;
         let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
         let door = NAMES[usize::from(connection.door_index)];
         let remote_addr = (connection.remote_ip, connection.remote_port);
-        Some(ConnectionInfo { conn, door, remote_addr, client, request_rate, unread_bytes: connection.unsent_bytes() })
+        Some(ConnectionInfo {
+            conn,
+            door,
+            remote_addr,
+            client,
+            request_rate,
+            unread_bytes: connection.unsent_bytes(),
+        })
     }
 }

@@ -30,7 +30,11 @@ fn get_frame(kind: RequestKind) -> Vec<u8> {
 impl Node {
     /// A node with two clients, one key and an open view.
     fn new(value: &[u8]) -> Node {
-        let mut node = Node { harness: Harness::with_clients(2), gate: Gate::new(Machine::new()), applied: Index(0) };
+        let mut node = Node {
+            harness: Harness::with_clients(2),
+            gate: Gate::new(Machine::new()),
+            applied: Index(0),
+        };
         node.apply(ops::WRITE, &put(value));
         assert!(node.get(0).is_empty());
         let reads = node.harness.apply.try_recv().expect("the first read goes to the apply stage");
@@ -42,8 +46,14 @@ impl Node {
     }
 
     fn apply(&mut self, kind: u8, payload: &[u8]) {
-        let command = Command { envelope: Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() }, payload };
-        let _ = self.gate.apply(&ApplyContext::default(), &command, false, &mut Effects::default()).unwrap();
+        let command = Command {
+            envelope: Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() },
+            payload,
+        };
+        let _ = self
+            .gate
+            .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
+            .unwrap();
         self.applied = self.applied.next();
     }
 
@@ -63,7 +73,11 @@ impl Node {
     /// Runs a turn, and returns the values that a client has received.
     fn values(&mut self, slot: u32) -> Vec<Vec<u8>> {
         self.harness.turn();
-        let frames = self.harness.frames(slot).into_iter().filter(|frame| frame.0 == wire::ResponseKind::Found as u8);
+        let frames = self
+            .harness
+            .frames(slot)
+            .into_iter()
+            .filter(|frame| frame.0 == wire::ResponseKind::Found as u8);
         frames.map(|(.., body)| Found::open(&body).unwrap().kvs[0].value.to_vec()).collect()
     }
 
@@ -88,7 +102,8 @@ fn a_read_waits_for_the_next_view() {
     assert_eq!(node.forwarded_count(), 0);
 }
 
-/// A ZooKeeper session sets its watch when it gets the result, and the next turn may deliver changes.
+/// A ZooKeeper session sets its watch when it gets the result, and the next turn may deliver
+/// changes.
 #[test]
 fn a_session_gets_its_result_before_any_later_change() {
     let mut node = Node::new(b"v");
@@ -125,7 +140,10 @@ fn a_write_waits_for_the_waiting_reads_of_its_connection() {
         } else {
             node.harness.now = deadline
         }
-        assert_eq!((node.values(0).len(), node.forwarded_count()), if opens_view { (1, 0) } else { (0, 1) });
+        assert_eq!(
+            (node.values(0).len(), node.forwarded_count()),
+            if opens_view { (1, 0) } else { (0, 1) }
+        );
         assert!(!node.harness.order.is_empty());
     }
 }
@@ -146,7 +164,9 @@ fn a_linearizable_read_needs_a_view_of_its_index() {
     let mut node = Node::new(b"old");
     node.harness.receive(0, &get_frame(RequestKind::Read));
     assert!(node.values(0).is_empty());
-    let Some(EdgeIn::Reads { reads, .. }) = node.harness.order.try_recv() else { panic!("no reads") };
+    let Some(EdgeIn::Reads { reads, .. }) = node.harness.order.try_recv() else {
+        panic!("no reads")
+    };
     node.harness.from_order.send(EdgeOut::ReadAt { index: node.applied.next(), reads });
     assert!(node.values(0).is_empty());
     node.apply(ops::WRITE, &put(b"new"));
@@ -157,11 +177,14 @@ fn a_linearizable_read_needs_a_view_of_its_index() {
 #[test]
 fn a_stalled_apply_stage_does_not_hold_back_keep_alives_or_writes() {
     let mut harness = Harness::with_clients(1);
-    // Each keep-alive includes a linearizable read for the apply stage, whose channel has four slots.
+    // Each keep-alive includes a linearizable read for the apply stage, whose channel has four
+    // slots.
     for request_id in 0..10 {
         harness.receive(0, &frame(RequestKind::KeepAlive, request_id, &[1; 8]));
         harness.turn();
-        let Some(EdgeIn::Reads { reads, .. }) = harness.order.try_recv() else { panic!("no keep-alive") };
+        let Some(EdgeIn::Reads { reads, .. }) = harness.order.try_recv() else {
+            panic!("no keep-alive")
+        };
         harness.from_order.send(EdgeOut::ReadAt { index: Index(1), reads });
     }
     harness.send_put(0, 10, b"v");
@@ -196,8 +219,12 @@ fn a_large_value_is_sent_from_its_page() {
     drop(view);
     // A write must not change the bytes of a send that is in flight.
     node.apply(ops::WRITE, &put(&vec![0; value.len()]));
-    let slices_in_page =
-        node.harness.net.last_vectored_send.slices_after(0).filter(|slice| page.contains(&slice.as_ptr()));
+    let slices_in_page = node
+        .harness
+        .net
+        .last_vectored_send
+        .slices_after(0)
+        .filter(|slice| page.contains(&slice.as_ptr()));
     assert!(slices_in_page.eq([&value; 3]));
     assert!(node.values(0) == [&value[..]; 3]);
 }
@@ -210,7 +237,8 @@ fn small_reads_do_not_allocate() {
         for _ in 0..count {
             node.harness.receive(0, &frames);
             node.harness.turn();
-            let buffer = node.harness.net.in_flight.remove(&0).expect("the edge has served the reads");
+            let buffer =
+                node.harness.net.in_flight.remove(&0).expect("the edge has served the reads");
             node.harness.on_net(NetEvent::Sent { conn: conn(0), buffer });
         }
     };

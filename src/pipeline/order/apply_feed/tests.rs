@@ -1,4 +1,5 @@
-//! Tests how the order stage feeds batches to the apply stage. The tests hold the other end of each channel.
+//! Tests how the order stage feeds batches to the apply stage. The tests hold the other end of each
+//! channel.
 
 use quorate_base::channel::{Rx, channel};
 use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
@@ -9,8 +10,8 @@ use quorate_replica::{Options, RecoveredState, Replica, Timing};
 use super::*;
 use crate::order::{OrderChannels, OrderLimits};
 
-/// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns the receivers of the apply and
-/// store stages.
+/// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns
+/// the receivers of the apply and store stages.
 fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
     let options = Options {
         node_id: NodeId(1),
@@ -25,10 +26,16 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
     };
     let config = Membership::with_voters(3);
     let commit = Index(log.len() as u64);
-    let hard_state = HardState { config, commit, incarnation: Incarnation(1), ..HardState::default() };
+    let hard_state =
+        HardState { config, commit, incarnation: Incarnation(1), ..HardState::default() };
     let headers = log.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect();
-    let recovered =
-        RecoveredState { hard_state, headers, configs: vec![], leftover_snapshots: vec![], stateless: false };
+    let recovered = RecoveredState {
+        hard_state,
+        headers,
+        configs: vec![],
+        leftover_snapshots: vec![],
+        stateless: false,
+    };
     let (to_store, store) = channel(64);
     let (to_apply, apply) = channel(16);
     let channels = OrderChannels {
@@ -44,8 +51,8 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
     (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, store)
 }
 
-/// Checks that the log is read ahead with a bounded number of reads and bytes, and that the batches reach the apply stage in
-/// order even if the reads complete out of order.
+/// Checks that the log is read ahead with a bounded number of reads and bytes, and that the batches
+/// reach the apply stage in order even if the reads complete out of order.
 #[test]
 fn log_read_ahead_is_bounded() {
     let mut log: Vec<Batch> = Vec::new();
@@ -61,15 +68,23 @@ fn log_read_ahead_is_bounded() {
     let mut stall_count = 0;
     while delivered.len() < log.len() {
         order.send_committed_batches(Nanos(1));
-        while let Some(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) = store.try_recv() {
+        while let Some(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) =
+            store.try_recv()
+        {
             fetches.push((from, bytes));
         }
         while let Some(ApplyIn::Committed(batches)) = apply.try_recv() {
             delivered.extend(batches.iter().map(Batch::index));
         }
-        let prefetched = log[order.apply_feed.applied.0 as usize..order.apply_feed.last_requested.0 as usize].iter();
-        assert!(prefetched.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20 && fetches.len() <= 8);
-        // Complete the reads in reverse order. The applied index advances only when no read is in flight.
+        let prefetched = log
+            [order.apply_feed.applied.0 as usize..order.apply_feed.last_requested.0 as usize]
+            .iter();
+        assert!(
+            prefetched.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20
+                && fetches.len() <= 8
+        );
+        // Complete the reads in reverse order. The applied index advances only when no read is in
+        // flight.
         match fetches.pop() {
             Some((from, bytes)) => {
                 let batches = &log[from.prev().0 as usize..][..bytes / 400_000];

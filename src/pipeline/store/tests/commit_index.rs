@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Checks that the commit index is saved with the log. Otherwise a restarted member could show its clients an old or empty state.
+/// Checks that the commit index is saved with the log. Otherwise a restarted member could show its
+/// clients an old or empty state.
 #[test]
 fn the_commit_index_survives_a_restart() {
     let mut harness = Harness::format(Params::tiny());

@@ -1,5 +1,5 @@
-//! Tests recovery on an in-memory disk. After power loss or damage to a single copy, every acknowledged batch must be present or
-//! known to be lost, unless opening the directory fails.
+//! Tests recovery on an in-memory disk. After power loss or damage to a single copy, every
+//! acknowledged batch must be present or known to be lost, unless opening the directory fails.
 
 mod damage;
 
@@ -25,26 +25,46 @@ fn durable_log(voters: u8, params: &Params, count: usize, bytes: usize) -> (Test
     (harness.disk, batches)
 }
 
-/// Asserts that each acknowledged batch is either intact or an unknown slot, and never absent or replaced. Returns the number of
-/// unknown slots.
-fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], context: &str) -> usize {
-    let recovered =
-        examine(disk, params, ExpectedOwner::default()).unwrap_or_else(|error| panic!("{context}: {error}"));
+/// Asserts that each acknowledged batch is either intact or an unknown slot, and never absent or
+/// replaced. Returns the number of unknown slots.
+fn assert_no_silent_loss(
+    disk: &mut TestDisk,
+    params: &Params,
+    acked: &[Batch],
+    context: &str,
+) -> usize {
+    let recovered = examine(disk, params, ExpectedOwner::default())
+        .unwrap_or_else(|error| panic!("{context}: {error}"));
     let mut unknown_count = 0;
     for batch in acked.iter().filter(|batch| batch.index() >= recovered.log.first_index()) {
-        let slot = recovered.log.slot(batch.index()).unwrap_or_else(|| panic!("{context}: {} denied", batch.index()));
-        assert!(slot.header.is_none_or(|header| header == *batch.header()), "{context}: {} is another", batch.index());
+        let slot = recovered
+            .log
+            .slot(batch.index())
+            .unwrap_or_else(|| panic!("{context}: {} denied", batch.index()));
+        assert!(
+            slot.header.is_none_or(|header| header == *batch.header()),
+            "{context}: {} is another",
+            batch.index()
+        );
         unknown_count += usize::from(!slot.is_present());
     }
-    assert!(recovered.log.last_index() <= acked.last().unwrap().index(), "{context}: more than was written");
+    assert!(
+        recovered.log.last_index() <= acked.last().unwrap().index(),
+        "{context}: more than was written"
+    );
     unknown_count
 }
 
-/// Recovery scans the log below a snapshot backwards. Checks that it still reads only a small multiple of the log's size, instead
-/// of a megabyte for each page.
+/// Recovery scans the log below a snapshot backwards. Checks that it still reads only a small
+/// multiple of the log's size, instead of a megabyte for each page.
 #[test]
 fn a_log_is_read_once_forwards_or_backwards() {
-    let params = Params { segment_bytes: 2048 * PAGE as u64, header_slots: 900, window_batches: 8, ..Params::tiny() };
+    let params = Params {
+        segment_bytes: 2048 * PAGE as u64,
+        header_slots: 900,
+        window_batches: 8,
+        ..Params::tiny()
+    };
     let mut harness = Harness::format(params);
     let batches = harness.append_durably(800, 100);
     harness.execute(save_base(&harness, &batches[790]));
@@ -53,38 +73,56 @@ fn a_log_is_read_once_forwards_or_backwards() {
     assert_eq!(recovered.report.present_slots, 799, "the first batch becomes the start of the log");
     let log_bytes = 1700 * PAGE as u64;
     let bytes_read = harness.disk.bytes_read;
-    assert!((log_bytes..4 * log_bytes).contains(&bytes_read), "{bytes_read} bytes read of a log of {log_bytes}");
+    assert!(
+        (log_bytes..4 * log_bytes).contains(&bytes_read),
+        "{bytes_read} bytes read of a log of {log_bytes}"
+    );
 }
 
-/// A segment with large batches uses few of its frame slots. Checks that startup does not read all the unused slots.
+/// A segment with large batches uses few of its frame slots. Checks that startup does not read all
+/// the unused slots.
 #[test]
 fn startup_reads_only_existing_frames() {
-    let params = Params { segment_bytes: 2600 * PAGE as u64, header_slots: 2050, window_batches: 16, ..Params::tiny() };
+    let params = Params {
+        segment_bytes: 2600 * PAGE as u64,
+        header_slots: 2050,
+        window_batches: 16,
+        ..Params::tiny()
+    };
     let mut harness = Harness::format(params);
     harness.append_durably(200, 40_000);
     let file_count = harness.store.log().segments.len() as u64;
     harness.disk.bytes_read = 0;
     let (reopened, report) = harness.reopen();
     assert_eq!((file_count, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
-    // The limit allows for the whole frame area of the newest segment, which recovery reads completely.
+    // The limit allows for the whole frame area of the newest segment, which recovery reads
+    // completely.
     let frame_area_bytes = params.header_slots as u64 * PAGE as u64;
     let bytes_read = reopened.disk.bytes_read;
     assert!(bytes_read < 2 * frame_area_bytes + file_count * (1 << 20), "{bytes_read} bytes read");
 }
 
-/// Recovery normally stops reading a segment after a certain number of invalid frames in a row. This test erases more frames than
-/// that. Recovery still finds the later batches, because the next segment refers to them, and because it reads the newest segment
-/// completely.
+/// Recovery normally stops reading a segment after a certain number of invalid frames in a row.
+/// This test erases more frames than that. Recovery still finds the later batches, because the next
+/// segment refers to them, and because it reads the newest segment completely.
 #[test]
 fn a_long_gap_between_frames_does_not_end_the_log() {
-    let params = Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
+    let params = Params {
+        segment_bytes: 162 * PAGE as u64,
+        header_slots: 102,
+        window_batches: 2,
+        ..Params::tiny()
+    };
     let mut harness = Harness::format(params);
     harness.append_durably(150, 300);
     for file in 0..3 {
         let mut disk = harness.disk.clone();
         disk.files.get_mut(&File::Segment(file)).unwrap()[12 * PAGE..32 * PAGE].fill(0);
         let (reopened, report) = Harness::open(disk, &params);
-        assert_eq!((report.present_slots, report.unknown_slots.len(), report.frames_repaired), (150, 0, 20));
+        assert_eq!(
+            (report.present_slots, report.unknown_slots.len(), report.frames_repaired),
+            (150, 0, 20)
+        );
         assert_eq!(reopened.store.log().last_index(), Index(150));
     }
 }
@@ -126,7 +164,10 @@ impl World {
 
     /// Completes a random disk operation.
     fn complete_any(&mut self, harness: &mut Harness) {
-        assert!(!harness.disk.in_flight.is_empty(), "the store has not responded, and nothing is in flight");
+        assert!(
+            !harness.disk.in_flight.is_empty(),
+            "the store has not responded, and nothing is in flight"
+        );
         harness.complete(self.rng.below(harness.disk.in_flight.len() as u64) as usize);
     }
 
@@ -156,7 +197,8 @@ impl World {
 
     /// Truncates the log at a random index that is not below the commit index.
     fn truncate(&mut self, harness: &mut Harness) {
-        let after = Index(self.rng.between(self.hard_state.commit.max(self.start.index).0, self.last().0));
+        let after =
+            Index(self.rng.between(self.hard_state.commit.max(self.start.index).0, self.last().0));
         self.truncate_store(harness, after);
         self.truncate_model(harness, after);
         harness.durable = harness.durable.min(after);
@@ -181,15 +223,25 @@ impl World {
     fn reset_log(&mut self, harness: &mut Harness) {
         self.epoch += 1;
         let index = Index(self.last().0 + self.rng.below(10));
-        let base =
-            Base { index, epoch: Epoch(self.epoch), chain: Chain(u128::from(self.rng.next_u64())), ..Base::default() };
+        let base = Base {
+            index,
+            epoch: Epoch(self.epoch),
+            chain: Chain(u128::from(self.rng.next_u64())),
+            ..Base::default()
+        };
         let config = Membership::with_voters(3);
-        harness.tx.send(StoreIn::ResetLog { epoch: base.epoch, base, config, config_index: Index(1) });
+        harness.tx.send(StoreIn::ResetLog {
+            epoch: base.epoch,
+            base,
+            config,
+            config_index: Index(1),
+        });
         self.run_until(harness, |out| matches!(out, StoreOut::LogReset { .. }));
         self.log.clear();
         self.start = base;
         self.acked = index;
-        self.hard_state = HardState { base, commit: index, last_epoch: base.epoch, ..self.hard_state.clone() };
+        self.hard_state =
+            HardState { base, commit: index, last_epoch: base.epoch, ..self.hard_state.clone() };
         harness.continue_after(index, base.chain);
         harness.durable = index;
     }
@@ -204,18 +256,26 @@ impl World {
         self.acked = self.acked.max(harness.durable.min(self.last()));
     }
 
-    /// Opens the disk after a crash and compares the log with the model. Then does what the replica would do: repairs or
-    /// truncates the unknown slots.
+    /// Opens the disk after a crash and compares the log with the model. Then does what the replica
+    /// would do: repairs or truncates the unknown slots.
     fn reopen(&mut self, disk: TestDisk, corrupted_index: Option<Index>, seed: u64) -> Harness {
         let mut harness = Harness::new(disk, &self.params);
         let log = harness.store.log();
         for index in (log.first_index().0.max(self.start.index.0 + 1)..=self.acked.0).map(Index) {
-            let slot = log.slot(index).unwrap_or_else(|| panic!("seed {seed}: acknowledged {index} denied"));
+            let slot = log
+                .slot(index)
+                .unwrap_or_else(|| panic!("seed {seed}: acknowledged {index} denied"));
             let is_accounted_for = slot.is_present() || Some(index) == corrupted_index;
             assert!(is_accounted_for, "seed {seed}: acknowledged {index} unknown without damage");
-            assert_eq!(slot.header, Some(*self.batch_at(index).header()), "seed {seed}: {index} is another batch");
+            assert_eq!(
+                slot.header,
+                Some(*self.batch_at(index).header()),
+                "seed {seed}: {index} is another batch"
+            );
         }
-        assert!(log.first_index() <= self.hard_state.base.index.next().max(self.start.index.next()));
+        assert!(
+            log.first_index() <= self.hard_state.base.index.next().max(self.start.index.next())
+        );
         for slot in log.slots().filter(|slot| !slot.is_present()) {
             let is_torn = slot.state == SlotState::Unknown { torn: true };
             assert!(is_torn || Some(slot.index) == corrupted_index, "seed {seed}: {}", slot.index);
@@ -224,7 +284,8 @@ impl World {
         if let Some(index) = corrupted_index.filter(|index| harness.find_damage().contains(index)) {
             harness.execute(StoreIn::Repair { batch: self.batch_at(index).clone() });
         }
-        // Truncate the unacknowledged tail from the first unknown slot, as if other members had proved that slot absent.
+        // Truncate the unacknowledged tail from the first unknown slot, as if other members had
+        // proved that slot absent.
         let log = harness.store.log();
         let last_intact = log.first_unknown().map_or(log.last_index(), Index::prev);
         let last = log.last_index();
@@ -239,8 +300,8 @@ impl World {
     }
 }
 
-/// Repeatedly loses power at random moments and damages one copy of an acknowledged batch and of the superblock. No
-/// acknowledged batch may be reported absent.
+/// Repeatedly loses power at random moments and damages one copy of an acknowledged batch and of
+/// the superblock. No acknowledged batch may be reported absent.
 #[test]
 fn acknowledged_batches_survive_power_loss() {
     let mut truncations = 0;
@@ -252,8 +313,15 @@ fn acknowledged_batches_survive_power_loss() {
         let mut harness = Harness::format(params);
         let rng = Rng::new(seed);
         let hard_state = harness.hard_state.clone();
-        let mut world =
-            World { params, rng, log: Vec::new(), start: Base::default(), acked: Index(0), hard_state, epoch: 1 };
+        let mut world = World {
+            params,
+            rng,
+            log: Vec::new(),
+            start: Base::default(),
+            acked: Index(0),
+            hard_state,
+            epoch: 1,
+        };
         for _ in 0..6 {
             let step_count = world.rng.between(1, 120);
             world.run_random_steps(&mut harness, step_count);
@@ -266,38 +334,52 @@ fn acknowledged_batches_survive_power_loss() {
                 StoreOut::HardStateSaved(hard_state) => Some(hard_state.promised),
                 _ => None,
             });
-            let acked_entry = harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
+            let acked_entry =
+                harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
             let mut disk = harness.disk;
             disk.crash(&mut rng, crash_model);
             let mut corrupted_index = None;
             if let Some(location) = acked_entry.filter(|_| rng.chance(0.3)) {
                 // Damage either the batch's body or its frame, but not both.
                 let corrupts_body = rng.chance(0.7);
-                let offset = if corrupts_body { location.body_offset() } else { location.frame_offset() };
+                let offset =
+                    if corrupts_body { location.body_offset() } else { location.frame_offset() };
                 corrupt_page(&mut disk, location.file, offset, &mut rng);
                 corrupted_index = Some(world.acked).filter(|_| corrupts_body);
             }
             if rng.chance(0.3) {
                 let copy = rng.below(COPIES as u64) as usize;
-                disk.files.get_mut(&File::Superblock).unwrap()[copy * COPY_BYTES..][..COPY_BYTES].fill(0xff);
+                disk.files.get_mut(&File::Superblock).unwrap()[copy * COPY_BYTES..][..COPY_BYTES]
+                    .fill(0xff);
             }
             let recovered = examine(&mut disk, &params, ExpectedOwner::default()).unwrap();
-            assert!(recovered.superblock.hard_state.promised >= promised.unwrap_or_default(), "seed {seed}");
+            assert!(
+                recovered.superblock.hard_state.promised >= promised.unwrap_or_default(),
+                "seed {seed}"
+            );
             truncations += usize::from(recovered.report.truncation.is_some());
             torn_slots += recovered.report.unknown_slots.len();
-            reused_segment_count += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
+            reused_segment_count +=
+                usize::from(recovered.files.iter().any(|file| file.sequence > 8));
             repairs += usize::from(corrupted_index.is_some());
             assert_recovery_survives_crashes(&disk, &params, seed);
             harness = world.reopen(disk, corrupted_index, seed);
         }
     }
     // The runs must have covered each kind of event often enough.
-    assert!(truncations > 50 && torn_slots > 50, "{truncations} truncations, {torn_slots} torn slots");
-    assert!(reused_segment_count > 20 && repairs > 50, "{reused_segment_count} wraps, {repairs} repairs");
+    assert!(
+        truncations > 50 && torn_slots > 50,
+        "{truncations} truncations, {torn_slots} torn slots"
+    );
+    assert!(
+        reused_segment_count > 20 && repairs > 50,
+        "{reused_segment_count} wraps, {repairs} repairs"
+    );
 }
 
-/// Checks that recovery reaches the same result if it is interrupted at any of its writes and repeated. In particular, a
-/// truncated batch must not reappear when the frames of its replacement become invalid.
+/// Checks that recovery reaches the same result if it is interrupted at any of its writes and
+/// repeated. In particular, a truncated batch must not reappear when the frames of its replacement
+/// become invalid.
 fn assert_recovery_survives_crashes(disk: &TestDisk, params: &Params, seed: u64) {
     let mut reference_disk = disk.clone();
     reference_disk.writes = 0;
@@ -308,20 +390,29 @@ fn assert_recovery_survives_crashes(disk: &TestDisk, params: &Params, seed: u64)
         open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap_err();
         crashed_disk.writes_left = None;
         let opened = open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap();
-        // The watermark may exceed the reference, because the interrupted write may complete a torn frame that records a higher
-        // watermark.
+        // The watermark may exceed the reference, because the interrupted write may complete a torn
+        // frame that records a higher watermark.
         let watermark = opened.log.watermark();
         let reference_watermark = reference.log.watermark();
         assert!(watermark >= reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
-        let headers = |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
-        assert_eq!(headers(&opened.log), headers(&reference.log), "seed {seed}, stopped at write {crash_at_write}");
+        let headers = |log: &Log| {
+            log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            headers(&opened.log),
+            headers(&reference.log),
+            "seed {seed}, stopped at write {crash_at_write}"
+        );
         let is_same = opened.log.slots().eq(reference.log.slots());
-        assert!(is_same || watermark > reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
+        assert!(
+            is_same || watermark > reference_watermark,
+            "seed {seed}, stopped at write {crash_at_write}"
+        );
     }
 }
 
-/// A truncated batch may remain intact on disk behind the new end of the log. Only its chain and its era, a counter that each
-/// truncation increments, show that it is no longer valid.
+/// A truncated batch may remain intact on disk behind the new end of the log. Only its chain and
+/// its era, a counter that each truncation increments, show that it is no longer valid.
 #[test]
 fn truncated_batches_do_not_reappear() {
     let params = Params::tiny();
@@ -346,7 +437,8 @@ fn update_checksum(block: &mut [u8]) {
     block[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Opening a foreign or unreadable directory must fail with a specific error and must not modify it.
+/// Opening a foreign or unreadable directory must fail with a specific error and must not modify
+/// it.
 #[test]
 fn bad_directories_are_reported_and_left_unchanged() {
     let params = Params::tiny();
@@ -363,14 +455,20 @@ fn bad_directories_are_reported_and_left_unchanged() {
 
     let mut foreign_disk = TestDisk::default();
     foreign_disk.files.insert(File::Superblock, b"something else entirely\n".repeat(2000));
-    assert_eq!(open_error(&foreign_disk, any_owner), OpenError::ForeignFile { file: File::Superblock, offset: 0 });
+    assert_eq!(
+        open_error(&foreign_disk, any_owner),
+        OpenError::ForeignFile { file: File::Superblock, offset: 0 }
+    );
 
     let mut unfinished_disk = new_disk(3, &params);
     unfinished_disk.files.get_mut(&File::Superblock).unwrap().fill(0);
     assert_eq!(open_error(&unfinished_disk, any_owner), OpenError::FormatInterrupted);
     let mut wiped_disk = disk.clone();
     wiped_disk.files.get_mut(&File::Superblock).unwrap().fill(0);
-    assert!(matches!(open_error(&wiped_disk, any_owner), OpenError::SuperblockDamaged { .. }), "its log is in use");
+    assert!(
+        matches!(open_error(&wiped_disk, any_owner), OpenError::SuperblockDamaged { .. }),
+        "its log is in use"
+    );
 
     let other_cluster = ClusterId(99);
     let error = open_error(&disk, ExpectedOwner { cluster: Some(other_cluster), node: None });
@@ -386,7 +484,10 @@ fn bad_directories_are_reported_and_left_unchanged() {
     page[16] ^= 1;
     update_checksum(page);
     let error = open_error(&mixed_disk, any_owner);
-    assert!(matches!(error, OpenError::WrongCluster { file: File::Segment(0), offset: 8192, .. }), "{error}");
+    assert!(
+        matches!(error, OpenError::WrongCluster { file: File::Segment(0), offset: 8192, .. }),
+        "{error}"
+    );
 
     // A newer release has written the superblock or a segment.
     for (file, offset) in [(File::Superblock, 0), (File::Segment(0), 2 * PAGE)] {
@@ -415,11 +516,15 @@ fn bad_directories_are_reported_and_left_unchanged() {
     assert!(matches!(open_error(&rolled_back_disk, any_owner), OpenError::RolledBack { .. }));
 
     let error = open_error(&TestDisk { read_only: true, ..disk.clone() }, any_owner);
-    assert!(error.to_string().contains("read-only") && error.to_string().contains("super"), "{error}");
+    assert!(
+        error.to_string().contains("read-only") && error.to_string().contains("super"),
+        "{error}"
+    );
 
     let config = Membership::with_voters(3);
     let mut formatted_disk = disk.clone();
     let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-    let error = format(&mut formatted_disk, other_cluster, member, config, BootCount(0), &params).unwrap_err();
+    let error = format(&mut formatted_disk, other_cluster, member, config, BootCount(0), &params)
+        .unwrap_err();
     assert!(matches!(error, OpenError::Exists { .. }) && formatted_disk.files == disk.files);
 }

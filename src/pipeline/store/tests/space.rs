@@ -6,19 +6,29 @@ use super::*;
 fn log_space_is_counted_in_slots_and_pages() {
     let params = Params::tiny(); // Each 64 KiB segment holds four slots or ten pages.
     let mut harness = Harness::format(params);
-    let space = |harness: &Harness| (harness.store.log().used_bytes(), harness.store.log().free_bytes(true));
+    let space = |harness: &Harness| {
+        (harness.store.log().used_bytes(), harness.store.log().free_bytes(true))
+    };
     let (used_bytes, free_bytes) = space(&harness);
     harness.append_durably(1, 100);
     let slot_bytes = 16 << 10;
-    assert_eq!(space(&harness), (used_bytes + slot_bytes, free_bytes - slot_bytes), "a small batch takes a slot");
+    assert_eq!(
+        space(&harness),
+        (used_bytes + slot_bytes, free_bytes - slot_bytes),
+        "a small batch takes a slot"
+    );
     harness.append_durably(1, 24 << 10);
     let page_bytes = (64 << 10) * 8 / 10;
-    assert_eq!(space(&harness), (used_bytes + page_bytes, free_bytes - page_bytes), "seven pages and one");
+    assert_eq!(
+        space(&harness),
+        (used_bytes + page_bytes, free_bytes - page_bytes),
+        "seven pages and one"
+    );
     assert!(harness.store.log().free_bytes(false) < harness.store.log().free_bytes(true));
 }
 
-/// The log that is kept below the base for lagging members must not count as growth after a restart. Otherwise a restarted leader
-/// would request another snapshot immediately.
+/// The log that is kept below the base for lagging members must not count as growth after a
+/// restart. Otherwise a restarted leader would request another snapshot immediately.
 #[test]
 fn log_below_the_base_does_not_trigger_a_snapshot() {
     let params = Params::tiny();
@@ -32,7 +42,8 @@ fn log_below_the_base_does_not_trigger_a_snapshot() {
     assert_eq!(reopened.store.log().used_bytes(), params.segment_bytes);
 }
 
-/// Checks that appends are slowed down enough for the log not to fill up while a checkpoint is written, but never stall for long.
+/// Checks that appends are slowed down enough for the log not to fill up while a checkpoint is
+/// written, but never stall for long.
 #[test]
 fn the_log_lasts_until_the_checkpoint_is_finished() {
     append_during_checkpoint(0);
@@ -40,8 +51,9 @@ fn the_log_lasts_until_the_checkpoint_is_finished() {
     append_during_checkpoint(100);
 }
 
-/// Appends batches while a checkpoint is written, and asserts that appends never stall for long. The log starts with
-/// `initial_batches` batches, which are recycled soon after the checkpoint begins.
+/// Appends batches while a checkpoint is written, and asserts that appends never stall for long.
+/// The log starts with `initial_batches` batches, which are recycled soon after the checkpoint
+/// begins.
 fn append_during_checkpoint(initial_batches: usize) {
     const EXTENT_COUNT: u64 = 32;
     let params = Params::tiny();
@@ -52,14 +64,20 @@ fn append_during_checkpoint(initial_batches: usize) {
     let mut stalled_rounds = 0;
     let mut longest_stall = 0;
     let total_bytes = EXTENT_COUNT * params.extent_bytes();
-    harness.tx.send(StoreIn::Pacing(CheckpointPacing::Begin { attempt_id: 1, total_bytes, log_allowance_bytes: None }));
+    harness.tx.send(StoreIn::Pacing(CheckpointPacing::Begin {
+        attempt_id: 1,
+        total_bytes,
+        log_allowance_bytes: None,
+    }));
     for round in 0..2 * EXTENT_COUNT {
         // A leader has a few batches in flight, and none while the log is full.
         while !is_full && harness.next_index.0 - harness.durable.0 <= 4 {
             harness.append(1, 100);
         }
         // The checkpoint needs two rounds for each extent.
-        harness.tx.send(StoreIn::Pacing(CheckpointPacing::Written(round / 2 * params.extent_bytes())));
+        harness
+            .tx
+            .send(StoreIn::Pacing(CheckpointPacing::Written(round / 2 * params.extent_bytes())));
         if let Some(last) = batches.last().filter(|_| round == 2) {
             harness.tx.send(save_base(&harness, last));
             harness.tx.send(StoreIn::Recycle { below: last.index().next() });
@@ -75,7 +93,9 @@ fn append_during_checkpoint(initial_batches: usize) {
     }
     assert!(!is_full);
     assert!(
-        harness.outputs.iter().any(|out| matches!(out, StoreOut::CheckpointDue { bytes, .. } if *bytes >= total_bytes))
+        harness.outputs.iter().any(
+            |out| matches!(out, StoreOut::CheckpointDue { bytes, .. } if *bytes >= total_bytes)
+        )
     );
     assert!(longest_stall <= 8, "no batch was written for {longest_stall} rounds");
     assert!(harness.durable.0 > 80, "the log's free space is used: {}", harness.durable);

@@ -22,13 +22,18 @@ fn assert_fails(harness: &mut Harness, caller: Option<Caller>, ops: &[Op<'_>], e
     assert_eq!(harness.machine.digest(), digest_before);
 }
 
-/// A name that is too long for a table key fails its operation. The test runs at the oldest feature level, because logs from
-/// release 0.3.0 may contain such commands.
+/// A name that is too long for a table key fails its operation. The test runs at the oldest feature
+/// level, because logs from release 0.3.0 may contain such commands.
 #[test]
 fn oversized_name_is_rejected() {
     let mut harness = Harness::new();
     let name = &"x".repeat(33_000);
-    harness.write(&[Op::Grant(Verb::Cas, AclKind::Policy, [1; 16], Grant { name: "p", ..Grant::default() })]);
+    harness.write(&[Op::Grant(
+        Verb::Cas,
+        AclKind::Policy,
+        [1; 16],
+        Grant { name: "p", ..Grant::default() },
+    )]);
     for op in [
         Op::Query(Verb::Set, [1; 16], Query { name, ..Query::default() }),
         Op::Grant(Verb::Set, AclKind::Policy, [1; 16], Grant { name, ..Grant::default() }),
@@ -48,13 +53,14 @@ fn the_results_of_a_transaction_are_limited() {
     }
 }
 
-/// On a member that runs release 0.3.0, this transaction takes effect. At that feature level, it must take effect on this build
-/// too.
+/// On a member that runs release 0.3.0, this transaction takes effect. At that feature level, it
+/// must take effect on this build too.
 #[test]
 fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
     let mut harness = Harness::new();
     harness.write(&[key_op(Verb::Set, "k/0", &"v".repeat(100_000))]);
-    let ops = [&[key_op(Verb::GetTree, "k/", ""); 127][..], &[key_op(Verb::Set, "a", "1")]].concat();
+    let ops =
+        [&[key_op(Verb::GetTree, "k/", ""); 127][..], &[key_op(Verb::Set, "a", "1")]].concat();
     let (flags, body) = harness.write_with_flags(FLAG_TXN, &ops);
     assert_eq!((flags, body.len()), (ops::RESULTS_DROPPED, 0));
     assert!(harness.state().entry(b"a").is_some());
@@ -62,9 +68,15 @@ fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
 
 #[test]
 fn hidden_keys_count_towards_the_limit_of_a_transaction() {
-    let anonymous_caller = Some(Caller { token: crate::catalog::permissions::ANONYMOUS, default_allow: false });
+    let anonymous_caller =
+        Some(Caller { token: crate::catalog::permissions::ANONYMOUS, default_allow: false });
     let mut harness = harness_with_keys(200, "");
-    assert_fails(&mut harness, anonymous_caller, &[key_op(Verb::GetTree, "k/", ""); 127], "visit at most");
+    assert_fails(
+        &mut harness,
+        anonymous_caller,
+        &[key_op(Verb::GetTree, "k/", ""); 127],
+        "visit at most",
+    );
     assert!(harness.turns > 1);
 }
 
@@ -95,10 +107,15 @@ fn the_sessions_of_a_node_share_the_atomic_limit() {
     let mut harness = harness_with_keys(0, "");
     let limits = crate::WorkLimits { atomic_records_max: 4, ..Default::default() };
     harness.raise_level(crate::level::STORAGE_LEVEL);
-    let envelope = Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
-    _ = harness.apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
+    let envelope =
+        Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
+    _ = harness
+        .apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
     let mut is_accepted = |op| harness.write_with_flags(0, &[op]).0 & REJECTED == 0;
     assert_eq!([1, 2].map(|id| is_accepted(session_op(id, 1, 0))), [true, true]);
-    assert_eq!(["a", "b", "c"].map(|key| is_accepted(lock_op(Verb::Lock, key, 1))), [true, true, false]);
+    assert_eq!(
+        ["a", "b", "c"].map(|key| is_accepted(lock_op(Verb::Lock, key, 1))),
+        [true, true, false]
+    );
     assert_eq!([3, 4, 5].map(|id| is_accepted(session_op(id, 1, 0))), [true, true, false]);
 }

@@ -4,8 +4,8 @@ use super::{Auth, AuthOp, Permission, ROOT, Role};
 use crate::reply::Status;
 
 impl Auth {
-    /// Executes an operation that changes users, roles or settings. Returns false if the operation had no effect. A failed
-    /// operation changes nothing.
+    /// Executes an operation that changes users, roles or settings. Returns false if the operation
+    /// had no effect. A failed operation changes nothing.
     pub(super) fn apply_change(&mut self, op: AuthOp) -> Result<bool, Status> {
         if self.is_enabled() && op.removes_root() {
             return Err(Status::BadAuth);
@@ -14,14 +14,20 @@ impl Auth {
             AuthOp::Enable { secret } => return self.enable(secret),
             AuthOp::Disable => return Ok(std::mem::take(&mut self.settings.is_enabled)),
             AuthOp::UserAdd { name, .. } if name.is_empty() => return Err(Status::UserEmpty),
-            AuthOp::UserAdd { name, .. } if self.users.contains_key(&name) => return Err(Status::UserExists),
+            AuthOp::UserAdd { name, .. } if self.users.contains_key(&name) => {
+                return Err(Status::UserExists);
+            }
             AuthOp::UserAdd { name, hash } => self.add_user(&name, &hash, Vec::new()),
-            AuthOp::UserDelete { name } => drop(self.users.remove(&name).ok_or(Status::UserNotFound)?),
+            AuthOp::UserDelete { name } => {
+                drop(self.users.remove(&name).ok_or(Status::UserNotFound)?)
+            }
             AuthOp::UserChangePassword { name, hash } => self.change_password(&name, hash)?,
             AuthOp::UserGrant { name, role } => return self.grant_role(&name, role),
             AuthOp::UserRevoke { name, role } => self.revoke_role(&name, &role)?,
             AuthOp::RoleAdd { name } if name.is_empty() => return Err(Status::RoleEmpty),
-            AuthOp::RoleAdd { name } if self.roles.contains_key(&name) => return Err(Status::RoleExists),
+            AuthOp::RoleAdd { name } if self.roles.contains_key(&name) => {
+                return Err(Status::RoleExists);
+            }
             AuthOp::RoleAdd { name } => drop(self.roles.insert(name, Role::default())),
             AuthOp::RoleDelete { name } => self.delete_role(&name)?,
             AuthOp::RoleGrant { name, permission } => {
@@ -69,7 +75,11 @@ impl Auth {
 
     fn revoke_role(&mut self, name: &[u8], role: &[u8]) -> Result<(), Status> {
         let user = self.users.get_mut(name).ok_or(Status::UserNotFound)?;
-        let index = user.roles.iter().position(|existing| existing == role).ok_or(Status::RoleNotGranted)?;
+        let index = user
+            .roles
+            .iter()
+            .position(|existing| existing == role)
+            .ok_or(Status::RoleNotGranted)?;
         user.roles.remove(index);
         Ok(())
     }
@@ -86,7 +96,9 @@ impl Auth {
             return Err(Status::BadAuth);
         }
         let role = self.roles.get_mut(name).ok_or(Status::RoleNotFound)?;
-        let compare = |existing: &Permission| (&existing.key, &existing.end).cmp(&(&permission.key, &permission.end));
+        let compare = |existing: &Permission| {
+            (&existing.key, &existing.end).cmp(&(&permission.key, &permission.end))
+        };
         match role.permissions.binary_search_by(compare) {
             Ok(index) if role.permissions[index] == permission => return Ok(false),
             Ok(index) => role.permissions[index] = permission,
@@ -97,7 +109,8 @@ impl Auth {
 
     fn revoke_permission(&mut self, name: &[u8], key: &[u8], end: &[u8]) -> Result<(), Status> {
         let role = self.roles.get_mut(name).ok_or(Status::RoleNotFound)?;
-        let index = role.permissions.iter().position(|existing| existing.key == key && existing.end == end);
+        let index =
+            role.permissions.iter().position(|existing| existing.key == key && existing.end == end);
         role.permissions.remove(index.ok_or(Status::PermissionNotGranted)?);
         Ok(())
     }
@@ -112,9 +125,11 @@ impl Auth {
                 user.roles.iter().for_each(|role| put_bytes(out, role));
             }
             AuthOp::RoleGet { name } => {
-                let root_role = Role { permissions: vec![Permission { key: vec![], end: vec![0], kind: 2 }] };
+                let root_role =
+                    Role { permissions: vec![Permission { key: vec![], end: vec![0], kind: 2 }] };
                 let role = if name == ROOT { Some(&root_role) } else { self.roles.get(name) };
-                for Permission { key, end, kind } in &role.ok_or(Status::RoleNotFound)?.permissions {
+                for Permission { key, end, kind } in &role.ok_or(Status::RoleNotFound)?.permissions
+                {
                     out.push(*kind);
                     put_bytes(out, key);
                     put_bytes(out, end);
@@ -127,7 +142,8 @@ impl Auth {
 }
 
 impl AuthOp {
-    /// Whether the operation deletes the user `root` or the role `root`, or revokes that role from that user.
+    /// Whether the operation deletes the user `root` or the role `root`, or revokes that role from
+    /// that user.
     fn removes_root(&self) -> bool {
         match self {
             AuthOp::UserDelete { name } | AuthOp::RoleDelete { name } => name == ROOT,

@@ -1,4 +1,5 @@
-//! The size limits of users and roles. A command is checked against these limits before it changes anything.
+//! The size limits of users and roles. A command is checked against these limits before it changes
+//! anything.
 
 use quorate_state::TableKey;
 
@@ -6,9 +7,11 @@ use super::{Auth, AuthOp, AuthSnapshot, Permission, record_key, tag};
 use crate::level::LIMITS_LEVEL;
 use crate::reply::Status;
 
-/// The maximum size of a user's role list or a role's permission list. Each list is one record, which every grant rewrites.
+/// The maximum size of a user's role list or a role's permission list. Each list is one record,
+/// which every grant rewrites.
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of bytes that the encoding adds to each entry of a role list or permission list.
+/// The maximum number of bytes that the encoding adds to each entry of a role list or permission
+/// list.
 const ITEM_OVERHEAD_BYTES: usize = 20;
 
 fn check_name(name: &[u8]) -> Result<(), Status> {
@@ -28,7 +31,12 @@ impl AuthOp {
     pub fn adds_data(payload: &[u8]) -> bool {
         matches!(
             AuthOp::decode(payload),
-            Some(AuthOp::UserAdd { .. } | AuthOp::UserGrant { .. } | AuthOp::RoleAdd { .. } | AuthOp::RoleGrant { .. })
+            Some(
+                AuthOp::UserAdd { .. }
+                    | AuthOp::UserGrant { .. }
+                    | AuthOp::RoleAdd { .. }
+                    | AuthOp::RoleGrant { .. }
+            )
         )
     }
 
@@ -40,7 +48,8 @@ impl AuthOp {
                 existing_items.chain([role]).map(|role| ITEM_OVERHEAD_BYTES + role.len()).sum()
             }
             AuthOp::RoleGrant { name, permission } => {
-                let existing_items = auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
+                let existing_items =
+                    auth.roles.get(name).into_iter().flat_map(|role| &role.permissions);
                 existing_items
                     .chain(permission)
                     .map(|Permission { key, end, .. }| ITEM_OVERHEAD_BYTES + key.len() + end.len())
@@ -48,7 +57,11 @@ impl AuthOp {
             }
             _ => 0,
         };
-        if level >= LIMITS_LEVEL && record_bytes > RECORD_BYTES_MAX { Err(Status::TooLarge) } else { Ok(()) }
+        if level >= LIMITS_LEVEL && record_bytes > RECORD_BYTES_MAX {
+            Err(Status::TooLarge)
+        } else {
+            Ok(())
+        }
     }
 }
 

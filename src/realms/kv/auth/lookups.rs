@@ -1,4 +1,5 @@
-//! The auth operations that need no authenticated caller. They change nothing, so they can also run as queries.
+//! The auth operations that need no authenticated caller. They change nothing, so they can also run
+//! as queries.
 
 use quorate_base::Nanos;
 
@@ -6,27 +7,34 @@ use super::{Auth, AuthOp};
 use crate::Status;
 
 impl Auth {
-    /// Executes an operation for which `AuthOp::is_public` holds, and appends the body of its reply. Any other operation fails
-    /// with `Malformed`.
+    /// Executes an operation for which `AuthOp::is_public` holds, and appends the body of its
+    /// reply. Any other operation fails with `Malformed`.
     pub fn lookup(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
         match op {
             AuthOp::Status => {
                 out.push(u8::from(self.settings.is_enabled));
                 out.extend_from_slice(&self.settings.revision.to_le_bytes());
             }
-            AuthOp::GetPasswordHash { .. } if !self.is_enabled() => return Err(Status::AuthNotEnabled),
+            AuthOp::GetPasswordHash { .. } if !self.is_enabled() => {
+                return Err(Status::AuthNotEnabled);
+            }
             AuthOp::GetPasswordHash { name } => {
                 out.extend_from_slice(&self.users.get(&name).ok_or(Status::AuthFailed)?.hash)
             }
             AuthOp::Login { name, hash } => {
-                let user = self.users.get(&name).filter(|user| user.hash == hash && self.settings.is_enabled);
+                let user = self
+                    .users
+                    .get(&name)
+                    .filter(|user| user.hash == hash && self.settings.is_enabled);
                 let id = user.ok_or(Status::AuthFailed)?.id;
                 out.extend_from_slice(&self.issue_token(id, now));
             }
             AuthOp::LookupUser { name, hash } => {
                 let user = match (self.users.get(&name), hash) {
                     _ if !self.is_enabled() => 0,
-                    (Some(user), Some(hash)) if user.hash != hash => return Err(Status::AuthFailed),
+                    (Some(user), Some(hash)) if user.hash != hash => {
+                        return Err(Status::AuthFailed);
+                    }
                     (Some(user), _) => user.id,
                     (None, _) => return Err(Status::Denied),
                 };

@@ -12,7 +12,8 @@ pub enum MalformedReply {
     #[error("{0} bytes follow the last record or reply")]
     TrailingBytes(usize),
     #[error(
-        "a range has {actual} records, but its header says {expected}, or its continuation key contradicts its flags"
+        "a range has {actual} records, but its header says {expected}, or its continuation key \
+         contradicts its flags"
     )]
     InconsistentRange { actual: usize, expected: usize },
     #[error("the reply lacks {0}")]
@@ -23,19 +24,29 @@ pub type DecodeResult<T> = Result<T, MalformedReply>;
 
 pub fn to_model_record(record: Record<'_>) -> ModelRecord {
     let Record { mod_revision, create_revision, version, lease, .. } = record;
-    ModelRecord { key: record.key.into(), value: record.value.into(), mod_revision, create_revision, version, lease }
+    ModelRecord {
+        key: record.key.into(),
+        value: record.value.into(),
+        mod_revision,
+        create_revision,
+        version,
+        lease,
+    }
 }
 
 pub fn parse_records(bytes: &[u8]) -> DecodeResult<Vec<Rc<ModelRecord>>> {
     let mut rest = bytes;
-    let records =
-        std::iter::from_fn(|| Record::decode(&mut rest)).map(|record| Rc::new(to_model_record(record))).collect();
+    let records = std::iter::from_fn(|| Record::decode(&mut rest))
+        .map(|record| Rc::new(to_model_record(record)))
+        .collect();
     if rest.is_empty() { Ok(records) } else { Err(MalformedReply::TrailingBytes(rest.len())) }
 }
 
-/// Decodes the reply to a range read. Returns the result, and the key at which a partial read continues.
+/// Decodes the reply to a range read. Returns the result, and the key at which a partial read
+/// continues.
 pub fn range<'a>(reply: &Reply<'a>) -> DecodeResult<(OpResult, &'a [u8])> {
-    let result = RangeResult::parse(reply.body).ok_or(MalformedReply::Missing("the body of a range"))?;
+    let result =
+        RangeResult::parse(reply.body).ok_or(MalformedReply::Missing("the body of a range"))?;
     let records = parse_records(result.bytes)?;
     let is_complete = reply.flags & reply_flag::PARTIAL == 0;
     if records.len() != result.record_count as usize || is_complete != result.next_key.is_empty() {
@@ -54,7 +65,8 @@ fn txn_node(txn: &Txn, index: usize, reply: &Reply<'_>) -> DecodeResult<OpResult
     let mut rest = reply.body;
     let mut results = Vec::new();
     for step in if succeeded { &node.then } else { &node.otherwise } {
-        let reply = Reply::decode(&mut rest).ok_or(MalformedReply::Missing("the result of a step"))?;
+        let reply =
+            Reply::decode(&mut rest).ok_or(MalformedReply::Missing("the result of a step"))?;
         results.push(match step {
             Step::Put(_) => OpResult::Put(parse_records(reply.body)?.pop()),
             Step::Delete(_) => deletion(&reply)?,
@@ -62,16 +74,26 @@ fn txn_node(txn: &Txn, index: usize, reply: &Reply<'_>) -> DecodeResult<OpResult
             Step::Node(next) => txn_node(txn, *next as usize, &reply)?,
         });
     }
-    if rest.is_empty() { Ok(OpResult::Txn(succeeded, results)) } else { Err(MalformedReply::TrailingBytes(rest.len())) }
+    if rest.is_empty() {
+        Ok(OpResult::Txn(succeeded, results))
+    } else {
+        Err(MalformedReply::TrailingBytes(rest.len()))
+    }
 }
 
 fn deletion(reply: &Reply<'_>) -> DecodeResult<OpResult> {
-    let (count, records) = reply.body.split_first_chunk().ok_or(MalformedReply::Missing("the count of a deletion"))?;
+    let (count, records) =
+        reply.body.split_first_chunk().ok_or(MalformedReply::Missing("the count of a deletion"))?;
     let is_complete = reply.flags & reply_flag::PARTIAL == 0;
-    Ok(OpResult::Deleted { count: u64::from_le_bytes(*count), records: parse_records(records)?, is_complete })
+    Ok(OpResult::Deleted {
+        count: u64::from_le_bytes(*count),
+        records: parse_records(records)?,
+        is_complete,
+    })
 }
 
-/// Decodes the reply to one operation. Returns the result, and the store's revision after the operation.
+/// Decodes the reply to one operation. Returns the result, and the store's revision after the
+/// operation.
 pub fn operation(op: &Op, reply: &Reply<'_>) -> DecodeResult<(OpResult, u64)> {
     let result = match op {
         _ if reply.status != Status::Ok => OpResult::Rejected(reply.status),
@@ -84,7 +106,8 @@ pub fn operation(op: &Op, reply: &Reply<'_>) -> DecodeResult<(OpResult, u64)> {
 }
 
 impl OpResult {
-    /// Whether this result equals the model's. If this result is truncated, its records must be a prefix of the model's records.
+    /// Whether this result equals the model's. If this result is truncated, its records must be a
+    /// prefix of the model's records.
     pub fn matches(&self, model: &OpResult) -> bool {
         match (self, model) {
             (
@@ -98,7 +121,10 @@ impl OpResult {
             (OpResult::Txn(succeeded, steps), OpResult::Txn(expected_succeeded, expected)) => {
                 succeeded == expected_succeeded
                     && steps.len() == expected.len()
-                    && steps.iter().zip(expected).all(|(step, expected_step)| step.matches(expected_step))
+                    && steps
+                        .iter()
+                        .zip(expected)
+                        .all(|(step, expected_step)| step.matches(expected_step))
             }
             _ => self == model,
         }

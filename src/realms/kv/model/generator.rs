@@ -1,5 +1,5 @@
-//! Generates random operations. They use few keys and small numbers, so that they often conflict and their compares sometimes
-//! hold.
+//! Generates random operations. They use few keys and small numbers, so that they often conflict
+//! and their compares sometimes hold.
 
 use quorate_base::Rng;
 
@@ -10,8 +10,8 @@ pub struct OpGenerator<'a> {
     /// The last known compacted revision.
     pub compacted: u64,
     pub revision: u64,
-    /// The end that is used for ranges without an upper bound: `[0]`, or a key that keeps such a range small enough for a
-    /// compare.
+    /// The end that is used for ranges without an upper bound: `[0]`, or a key that keeps such a
+    /// range small enough for a compare.
     pub open_end: &'a [u8],
     pub leases: &'a [u64],
 }
@@ -39,7 +39,11 @@ impl OpGenerator<'_> {
     }
 
     fn lease(&mut self) -> u64 {
-        if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 }
+        if self.rng.chance(0.3) && !self.leases.is_empty() {
+            *self.rng.pick(self.leases)
+        } else {
+            0
+        }
     }
 
     fn revision(&mut self) -> u64 {
@@ -71,15 +75,16 @@ impl OpGenerator<'_> {
     pub fn range(&mut self) -> Range {
         let (key, end) = self.key_range();
         let revision_limit = self.revision + 2;
-        let random_bound = |rng: &mut Rng| if rng.chance(0.8) { 0 } else { rng.below(revision_limit) };
+        let random_bound =
+            |rng: &mut Rng| if rng.chance(0.8) { 0 } else { rng.below(revision_limit) };
         Range {
             key,
             end,
             revision: self.revision(),
             limit: if self.rng.chance(0.5) { 0 } else { self.rng.between(1, 6) as u32 },
             flags: flag::COUNT + self.flags(&[flag::KEYS_ONLY, flag::COUNT_ONLY, flag::DESCEND]),
-            // Do not sort by version, creation or value. Those orders can have ties, and the order of tied records is
-            // unspecified.
+            // Do not sort by version, creation or value. Those orders can have ties, and the order
+            // of tied records is unspecified.
             sort: *self.rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]),
             min_mod: random_bound(self.rng),
             max_mod: random_bound(self.rng),
@@ -98,7 +103,12 @@ impl OpGenerator<'_> {
             3 => Target::Lease(number),
             _ => Target::Value(vec![number as u8]),
         };
-        let op = *self.rng.pick(&[CompareOp::Equal, CompareOp::Greater, CompareOp::Less, CompareOp::NotEqual]);
+        let op = *self.rng.pick(&[
+            CompareOp::Equal,
+            CompareOp::Greater,
+            CompareOp::Less,
+            CompareOp::NotEqual,
+        ]);
         Compare { key, end, op, target }
     }
 
@@ -120,7 +130,8 @@ impl OpGenerator<'_> {
             steps.push(match self.rng.below(10) {
                 0..4 => Step::Put(self.put()),
                 4..6 => Step::Delete(self.delete()),
-                // Sort by key. A transaction's writes share one revision, so sorting by revision would produce ties.
+                // Sort by key. A transaction's writes share one revision, so sorting by revision
+                // would produce ties.
                 6..9 => Step::Range(Range { sort: Sort::Key, ..self.range() }),
                 _ if nodes.len() < 4 => {
                     nodes.push(Node::default());

@@ -1,4 +1,5 @@
-//! Searches for commands and queries that read many leaves without prefetching them. Each such read blocks the apply stage.
+//! Searches for commands and queries that read many leaves without prefetching them. Each such read
+//! blocks the apply stage.
 
 use std::sync::Arc;
 
@@ -28,7 +29,14 @@ impl EvictedKv {
     fn resident_kv(count: u64, value_bytes: usize) -> Kv {
         let mut kv = Kv::new();
         let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
-        let put = |n| Op::Put(Put { key: key(n), value: vec![1; value_bytes], lease: n % 2 * LEASE, ..Put::default() });
+        let put = |n| {
+            Op::Put(Put {
+                key: key(n),
+                value: vec![1; value_bytes],
+                lease: n % 2 * LEASE,
+                ..Put::default()
+            })
+        };
         for op in [grant].into_iter().chain((0..count).map(put)) {
             apply(&mut kv, &op);
         }
@@ -42,7 +50,8 @@ impl EvictedKv {
         EvictedKv { kv, disk }
     }
 
-    /// Loads the leaves that `request_leaves` lists, calls `run` for one turn, and asserts that the turn made few blocking reads.
+    /// Loads the leaves that `request_leaves` lists, calls `run` for one turn, and asserts that the
+    /// turn made few blocking reads.
     fn run_turn<R>(
         &mut self,
         label: &str,
@@ -55,14 +64,18 @@ impl EvictedKv {
         self.kv.store.tables[KEYS].clear_read_cache();
         let result = run(&mut self.kv);
         let blocking_reads = self.kv.store.tables[KEYS].cached_pages();
-        assert!(blocking_reads <= BLOCKING_READS_MAX, "{blocking_reads} blocking reads in one turn of {label}");
+        assert!(
+            blocking_reads <= BLOCKING_READS_MAX,
+            "{blocking_reads} blocking reads in one turn of {label}"
+        );
         result
     }
 
     fn query(&mut self, query: &Query) {
         let label = format!("{query:?}");
         let query = query.encode();
-        let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&query, prefetch);
+        let request_leaves =
+            |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&query, prefetch);
         self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
     }
 }
@@ -76,7 +89,8 @@ fn random_bounds(rng: &mut Rng) -> (Vec<u8>, Vec<u8>) {
 fn random_range(rng: &mut Rng) -> Range {
     let (key, end) = random_bounds(rng);
     let limit = *rng.pick(&[0, 0, 10, 500]);
-    let flags = flag::KEYS_ONLY | *rng.pick(&[0, flag::DESCEND, flag::COUNT, flag::DESCEND | flag::COUNT]);
+    let flags =
+        flag::KEYS_ONLY | *rng.pick(&[0, flag::DESCEND, flag::COUNT, flag::DESCEND | flag::COUNT]);
     let sort = *rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]);
     let min_mod = *rng.pick(&[0, 0, KEY_COUNT]);
     Range { key, end, limit, flags, sort, min_mod, ..Range::default() }
@@ -95,7 +109,11 @@ fn random_op(rng: &mut Rng) -> Op {
             let (key, end) = random_bounds(rng);
             let compare = exists(key, end);
             let random_step = |_| {
-                if rng.chance(0.7) { Step::Range(random_range(rng)) } else { Step::Delete(random_delete(rng)) }
+                if rng.chance(0.7) {
+                    Step::Range(random_range(rng))
+                } else {
+                    Step::Delete(random_delete(rng))
+                }
             };
             let then = (0..3).map(random_step).collect();
             txn(rng.chance(0.4).then_some(compare).into_iter().collect(), then)
@@ -112,8 +130,10 @@ fn every_turn_of_a_long_command_prefetches_its_leaves() {
         let payload = op.encode();
         let mut effects = Effects::default();
         let command = command(WRITE, &payload);
-        let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
-        let mut apply_turn = |kv: &mut Kv| kv.apply(&ApplyContext::default(), &command, &mut effects);
+        let request_leaves =
+            |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
+        let mut apply_turn =
+            |kv: &mut Kv| kv.apply(&ApplyContext::default(), &command, &mut effects);
         while node.run_turn(&label, request_leaves, &mut apply_turn) == Progress::Pending {}
     }
 }
@@ -128,14 +148,16 @@ fn query_prefetches_its_leaves() {
     }
 }
 
-/// Runs one step of a scan that starts at the key `from`. Returns the number of visited keys and the continuation key.
+/// Runs one step of a scan that starts at the key `from`. Returns the number of visited keys and
+/// the continuation key.
 fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
     let params = RangeParams { revision: u64::MAX, ..Default::default() };
     let mut key_count = 0;
-    let next_key = view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
-        key_count += 1;
-        true
-    });
+    let next_key =
+        view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
+            key_count += 1;
+            true
+        });
     (key_count, next_key)
 }
 
@@ -151,7 +173,8 @@ fn read_view_scans_in_short_steps_and_retains_no_leaf() {
         next = next_key;
     }
     let mut cursor = HistoryCursor::default();
-    let mut count_key = |change: &KeyChange<'_>| key_count += u64::from(change.is_current_at(u64::MAX));
+    let mut count_key =
+        |change: &KeyChange<'_>| key_count += u64::from(change.is_current_at(u64::MAX));
     while !view.walk(&mut cursor, &mut { VISITS_PER_TURN }, &mut count_key) {}
     assert_eq!((key_count, view.store.tables[KEYS].cached_pages()), (2 * KEY_COUNT, 0));
 }
@@ -170,14 +193,17 @@ fn scan_step_loads_few_large_values() {
 #[test]
 fn denied_write_prefetches_no_leaves() {
     let mut kv = EvictedKv::with_keys(10, 1_100).kv;
-    kv.auth_mut().replace(ops::AuthSnapshot { enabled: true, ..Default::default() }, [1; 32]).unwrap();
+    kv.auth_mut()
+        .replace(ops::AuthSnapshot { enabled: true, ..Default::default() }, [1; 32])
+        .unwrap();
     let mut prefetch = PrefetchSet::new();
     kv.request_leaves(&command(WRITE, &Op::Delete(delete_all()).encode()), &mut prefetch);
     assert!(prefetch.is_empty());
 }
 
-/// Applies `op` to a realm whose leaves are on disk and to one whose leaves are in memory, and asserts that the results are
-/// equal. Both realms hold `count` keys. With `should_prefetch`, loads the requested leaves before each turn.
+/// Applies `op` to a realm whose leaves are on disk and to one whose leaves are in memory, and
+/// asserts that the results are equal. Both realms hold `count` keys. With `should_prefetch`, loads
+/// the requested leaves before each turn.
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
     let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
     let payload = op.clone().encode();
@@ -195,7 +221,11 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
             progress = kv.apply(&ctx, &command, &mut effects);
             disk.end_turn();
         }
-        (effects.reply, kv.store.tables.each_ref().map(|table| table.digest()), kv.store.history.digest())
+        (
+            effects.reply,
+            kv.store.tables.each_ref().map(|table| table.digest()),
+            kv.store.history.digest(),
+        )
     });
     assert!(results[0] == results[1], "{op:?}");
 }
@@ -206,12 +236,16 @@ fn exists(key: Vec<u8>, end: Vec<u8>) -> Compare {
 
 #[test]
 fn a_turn_of_a_write_reads_few_large_records() {
-    let read = |key, end| Step::Range(Range { key, end, flags: flag::KEYS_ONLY, ..Range::default() });
+    let read =
+        |key, end| Step::Range(Range { key, end, flags: flag::KEYS_ONLY, ..Range::default() });
     let keep_value = |n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() });
     for op in [
         Op::Delete(Delete { key: key(0), end: vec![0], flags: 0 }),
         txn(vec![exists(key(0), vec![0])], vec![read(key(0), vec![0])]),
-        txn((0..20).map(|n| exists(key(n), vec![])).collect(), (0..20).map(|n| read(key(n), vec![])).collect()),
+        txn(
+            (0..20).map(|n| exists(key(n), vec![])).collect(),
+            (0..20).map(|n| read(key(n), vec![])).collect(),
+        ),
         txn(vec![], (0..20).map(keep_value).collect()),
         txn(vec![exists(key(0), vec![0])], vec![keep_value(0)]),
     ] {

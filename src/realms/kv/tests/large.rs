@@ -15,7 +15,8 @@ fn kv_with_keys(count: u32) -> Kv {
     kv
 }
 
-/// Reads a range page by page, as a client would. Returns the records, the total count and the number of pages.
+/// Reads a range page by page, as a client would. Returns the records, the total count and the
+/// number of pages.
 fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
     let mut records = Vec::new();
     let mut count = 0;
@@ -32,7 +33,8 @@ fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
             return (records, count, page_count);
         }
         assert!(result.record_count as usize <= VISITS_PER_TURN);
-        let range_bound = if range.flags & flag::DESCEND != 0 { &mut range.end } else { &mut range.key };
+        let range_bound =
+            if range.flags & flag::DESCEND != 0 { &mut range.end } else { &mut range.key };
         *range_bound = result.next_key.to_vec();
     }
 }
@@ -53,7 +55,8 @@ fn long_ranges_are_paginated_in_both_directions() {
     assert_eq!(read_all_pages(&kv, full_range(flag::COUNT_ONLY)).1, 3_500);
 }
 
-/// The first page of a range reports the count of the whole range, although the range has more keys than one query may scan.
+/// The first page of a range reports the count of the whole range, although the range has more keys
+/// than one query may scan.
 #[test]
 fn a_page_reports_the_total_count_without_a_scan() {
     let mut kv = kv_with_keys(20_000);
@@ -68,9 +71,14 @@ fn a_page_reports_the_total_count_without_a_scan() {
     for kv in [&kv, &loaded_kv] {
         for (revision, count) in [(0, current_count), (old_revision, 20_000)] {
             for flags in [flag::COUNT, flag::COUNT | flag::DESCEND, flag::COUNT_ONLY] {
-                let bytes = read(kv, &Query::Range(Range { revision, limit: 10, ..full_range(flags) }));
+                let bytes =
+                    read(kv, &Query::Range(Range { revision, limit: 10, ..full_range(flags) }));
                 let result = RangeResult::parse(decode_reply(&bytes).body).unwrap();
-                assert_eq!((result.count, result.next_key), (count, &[][..]), "at {revision}, {flags}");
+                assert_eq!(
+                    (result.count, result.next_key),
+                    (count, &[][..]),
+                    "at {revision}, {flags}"
+                );
             }
         }
     }
@@ -102,7 +110,8 @@ fn key_with_many_versions_does_not_exhaust_the_scan_budget() {
     for revision in [11, 12, 3_000, 0] {
         let (records, _, page_count) = read_all_pages(&kv, Range { revision, ..full_range(0) });
         assert_eq!((records.len(), page_count), (10, 1), "at revision {revision}");
-        let (descending_records, _, page_count) = read_all_pages(&kv, Range { revision, ..full_range(flag::DESCEND) });
+        let (descending_records, _, page_count) =
+            read_all_pages(&kv, Range { revision, ..full_range(flag::DESCEND) });
         assert_eq!((descending_records.len(), page_count), (10, 1), "at revision {revision}");
     }
 }
@@ -116,24 +125,44 @@ fn a_long_deletion_takes_several_turns_but_appears_atomic() {
     let revision = kv.revision();
     let mut effects = Effects::new(true);
     let mut turns = 1;
-    while kv.apply(&ApplyContext::default(), &command(WRITE, &payload), &mut effects) == Progress::Pending {
+    while kv.apply(&ApplyContext::default(), &command(WRITE, &payload), &mut effects)
+        == Progress::Pending
+    {
         turns += 1;
-        assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 2_600, "a partial deletion is visible");
-        assert_eq!(read_all_pages(&kv, full_range(flag::DESCEND)).0.len(), 2_600, "a partial deletion is visible");
+        assert_eq!(
+            read_all_pages(&kv, full_range(0)).0.len(),
+            2_600,
+            "a partial deletion is visible"
+        );
+        assert_eq!(
+            read_all_pages(&kv, full_range(flag::DESCEND)).0.len(),
+            2_600,
+            "a partial deletion is visible"
+        );
         let bytes = query_history(&kv, revision + 1);
         assert_eq!(decode_reply(&bytes).body.len(), 16, "a partial deletion is visible");
     }
     assert!(turns >= 10, "{turns}");
     assert_eq!((kv.revision(), read_all_pages(&kv, full_range(0)).0.len()), (revision + 1, 200));
     let records = (100..2_500).map(|n| Rc::new(expected_record(n))).collect();
-    assert_eq!(decode_result(&op, &effects.reply).0, OpResult::Deleted { count: 2_400, records, is_complete: true });
+    assert_eq!(
+        decode_result(&op, &effects.reply).0,
+        OpResult::Deleted { count: 2_400, records, is_complete: true }
+    );
     assert_eq!(event_groups(&effects.changes), [(revision + 1, 2_400)]);
 }
 
 fn expected_record(n: u32) -> ModelRecord {
     let mod_revision = u64::from(n) + 2;
     let value = n.to_le_bytes().into();
-    ModelRecord { key: key(n), value, mod_revision, create_revision: mod_revision, version: 1, lease: 0 }
+    ModelRecord {
+        key: key(n),
+        value,
+        mod_revision,
+        create_revision: mod_revision,
+        version: 1,
+        lease: 0,
+    }
 }
 
 #[test]
@@ -147,11 +176,18 @@ fn a_transaction_may_span_more_than_a_turn() {
         Step::Range(full_range(flag::COUNT_ONLY)),
     ];
     let op = txn(vec![], then);
-    let OpResult::Txn(true, results) = decode_result(&op, &apply(&mut kv, &op).reply).0 else { panic!("refused") };
-    let OpResult::Range { count: 2_501, records, more: true, .. } = &results[1] else { panic!("{:?}", results[1]) };
+    let OpResult::Txn(true, results) = decode_result(&op, &apply(&mut kv, &op).reply).0 else {
+        panic!("refused")
+    };
+    let OpResult::Range { count: 2_501, records, more: true, .. } = &results[1] else {
+        panic!("{:?}", results[1])
+    };
     assert_eq!((records.len(), &records[0].key[..]), (1, &b"key-new"[..]));
     assert_eq!(results[2], OpResult::Deleted { count: 1_000, records: vec![], is_complete: true });
-    assert_eq!(results[3], OpResult::Range { count: 1_501, records: vec![], more: false, is_complete: true });
+    assert_eq!(
+        results[3],
+        OpResult::Range { count: 1_501, records: vec![], more: false, is_complete: true }
+    );
     assert_eq!(kv.revision(), 2_502);
 }
 
@@ -166,15 +202,24 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
     query_history(&kv, 0);
     let mut effects = Effects::new(true);
     let mut turns = 1;
-    while kv.apply(&ApplyContext::default(), &command(EXPIRE, &5u64.to_le_bytes()), &mut effects) == Progress::Pending {
+    while kv.apply(&ApplyContext::default(), &command(EXPIRE, &5u64.to_le_bytes()), &mut effects)
+        == Progress::Pending
+    {
         turns += 1;
-        // While the expiry is unfinished, the query must not return the remaining keys as a complete list.
+        // While the expiry is unfinished, the query must not return the remaining keys as a
+        // complete list.
         let bytes = read(&kv, &Query::Lease { lease: 5, keys: true, from: vec![] });
         let reply = decode_reply(&bytes);
-        assert_eq!((reply.flags, &reply.body[24..]), (reply_flag::PARTIAL, &[0, 0, 0, 0, 1, 0, 0, 0, 0][..]));
+        assert_eq!(
+            (reply.flags, &reply.body[24..]),
+            (reply_flag::PARTIAL, &[0, 0, 0, 0, 1, 0, 0, 0, 0][..])
+        );
     }
     assert!(turns >= 6, "{turns}");
-    assert_eq!((kv.revision(), kv.store.live_keys, kv.store.tables[store::LEASE_KEYS].len()), (revision + 1, 0, 0));
+    assert_eq!(
+        (kv.revision(), kv.store.live_keys, kv.store.tables[store::LEASE_KEYS].len()),
+        (revision + 1, 0, 0)
+    );
     assert_eq!(event_groups(&effects.changes), [(revision + 1, 1_500)]);
 }
 
@@ -183,7 +228,9 @@ fn deletions_and_large_updates_report_the_work_of_their_last_turn() {
     let mut kv = Kv::new();
     for lease in [5, 6] {
         apply(&mut kv, &Op::Grant(Grant { lease, ttl_s: 10 }));
-        (0..200).for_each(|n| _ = apply(&mut kv, &Op::Put(Put { key: key(n), lease, ..Put::default() })));
+        (0..200).for_each(|n| {
+            _ = apply(&mut kv, &Op::Put(Put { key: key(n), lease, ..Put::default() }))
+        });
         let effects = match lease {
             5 => apply_kind(&mut kv, EXPIRE, &lease.to_le_bytes()),
             _ => apply(&mut kv, &Op::Revoke { lease }),
@@ -214,7 +261,12 @@ fn history_is_returned_in_slices_without_gaps_or_duplicates() {
         let request = HistoryQuery { key: vec![0], end: vec![0], revision, sub_revision, flags: 0 };
         let bytes = read(&kv, &Query::HistoryQuery(request));
         let reply = decode_reply(&bytes);
-        events.extend(decode_events(&reply.body[16..]).0.into_iter().map(|record| (record.mod_revision, record.key)));
+        events.extend(
+            decode_events(&reply.body[16..])
+                .0
+                .into_iter()
+                .map(|record| (record.mod_revision, record.key)),
+        );
         revision = u64::from_le_bytes(reply.body[..8].try_into().unwrap());
         sub_revision = u32::from_le_bytes(reply.body[8..12].try_into().unwrap());
         steps += 1;
@@ -252,8 +304,9 @@ fn compaction_applies_immediately_and_frees_incrementally() {
     assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 3_000);
 }
 
-/// If a node's first watch starts between two turns of a write, the events of the first turn were not recorded. The event group
-/// must then be marked as omitted, so that the watch reads the history.
+/// If a node's first watch starts between two turns of a write, the events of the first turn were
+/// not recorded. The event group must then be marked as omitted, so that the watch reads the
+/// history.
 #[test]
 fn watch_started_mid_write_resyncs_from_history() {
     let mut kv = kv_with_keys(3_000);
@@ -274,7 +327,10 @@ fn an_oversized_event_group_is_flagged() {
     apply_kind(&mut kv, WRITE, &Write { ops }.encode());
     let effects = apply(&mut kv, &Op::Delete(delete_all()));
     let group = EventGroup::decode(&mut &effects.changes[..]).unwrap();
-    assert_eq!((group.event_count, group.bytes.len(), group.revision), (EVENTS_OMITTED, 0, kv.revision()));
+    assert_eq!(
+        (group.event_count, group.bytes.len(), group.revision),
+        (EVENTS_OMITTED, 0, kv.revision())
+    );
     let bytes = query_history(&kv, kv.revision());
     let reply = decode_reply(&bytes);
     assert!(reply.flags == reply_flag::PARTIAL && decode_events(&reply.body[16..]).0.len() > 200);
@@ -286,7 +342,8 @@ fn repeated_scans_in_a_transaction_are_limited() {
     for n in 0..10_000u32 {
         apply(&mut kv, &Op::Put(Put { key: n.to_be_bytes().into(), ..Put::default() }));
     }
-    let read = Step::Range(Range { key: vec![0], end: vec![0], min_mod: u64::MAX, ..Range::default() });
+    let read =
+        Step::Range(Range { key: vec![0], end: vec![0], min_mod: u64::MAX, ..Range::default() });
     for step in [read, Step::Delete(delete_all())] {
         let payload = txn(vec![], vec![step; 128]).encode();
         let (_, turns) = apply_all_turns(&mut kv, at_level(LIMITS_LEVEL), command(WRITE, &payload));
@@ -298,8 +355,14 @@ fn repeated_scans_in_a_transaction_are_limited() {
 fn the_values_that_a_transaction_keeps_count_towards_its_size() {
     let mut kv = Kv::new();
     (0..6).for_each(|n| _ = apply(&mut kv, &put(key(n), vec![1; 1 << 20])));
-    let then = (0..6).map(|n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() })).collect();
-    let (effects, _) = apply_all_turns(&mut kv, at_level(LIMITS_LEVEL), command(WRITE, &txn(vec![], then).encode()));
+    let then = (0..6)
+        .map(|n| Step::Put(Put { key: key(n), flags: flag::KEEP_VALUE, ..Put::default() }))
+        .collect();
+    let (effects, _) = apply_all_turns(
+        &mut kv,
+        at_level(LIMITS_LEVEL),
+        command(WRITE, &txn(vec![], then).encode()),
+    );
     assert_eq!(decode_reply(&effects.reply).status, Status::TooLarge);
 }
 
@@ -309,9 +372,13 @@ fn kept_values_have_a_rate_limit() {
     apply(&mut kv, &put(key(0), vec![1; 1 << 20]));
     let payload = Op::Put(Put { key: key(0), flags: flag::KEEP_VALUE, ..Put::default() }).encode();
     for (millis, expected_count) in [(5_000, 8), (5_500, 4), (0, 8)] {
-        let ctx = ApplyContext { ticks: Nanos::from_millis(millis), ..at_level(crate::level::STORAGE_LEVEL) };
-        let statuses =
-            (0..20).map(|_| decode_reply(&apply_all_turns(&mut kv, ctx, command(WRITE, &payload)).0.reply).status);
+        let ctx = ApplyContext {
+            ticks: Nanos::from_millis(millis),
+            ..at_level(crate::level::STORAGE_LEVEL)
+        };
+        let statuses = (0..20).map(|_| {
+            decode_reply(&apply_all_turns(&mut kv, ctx, command(WRITE, &payload)).0.reply).status
+        });
         assert_eq!(statuses.filter(|status| *status == Status::Ok).count(), expected_count);
     }
 }
@@ -325,7 +392,8 @@ fn sorted_ranges_share_one_limit_from_feature_level_4() {
     for (level, expected) in [(3, [true; 3]), (4, [false, false, true])] {
         let (effects, _) = apply_all_turns(&mut kv, at_level(level), command(WRITE, &payload));
         let mut steps = decode_reply(&effects.reply).body;
-        let is_truncated = [(); 3].map(|()| Reply::decode(&mut steps).unwrap().flags & reply_flag::PARTIAL != 0);
+        let is_truncated =
+            [(); 3].map(|()| Reply::decode(&mut steps).unwrap().flags & reply_flag::PARTIAL != 0);
         assert_eq!(is_truncated, expected, "level {level}");
     }
 }

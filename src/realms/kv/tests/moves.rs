@@ -3,9 +3,11 @@
 use super::*;
 use crate::kv::move_state::{ForwardedRequest, MOVE, MoveOp, Phase};
 
-/// Applies a `MOVE` command with the fencing token `owner`. Returns the status and the flags of the reply.
+/// Applies a `MOVE` command with the fencing token `owner`. Returns the status and the flags of the
+/// reply.
 fn apply_move_as(kv: &mut Kv, owner: u64, op: &MoveOp) -> (Status, u16) {
-    let (effects, turns) = apply_all_turns(kv, ApplyContext::default(), command(MOVE, &op.encode(owner)));
+    let (effects, turns) =
+        apply_all_turns(kv, ApplyContext::default(), command(MOVE, &op.encode(owner)));
     assert_eq!(turns, 1);
     let reply = decode_reply(&effects.reply);
     (reply.status, reply.flags)
@@ -24,7 +26,11 @@ fn apply_all_ok(kv: &mut Kv, commands: impl IntoIterator<Item = MoveOp>) {
 /// Returns a realm that follows an empty source cluster.
 fn following_kv() -> Kv {
     let mut kv = Kv::new();
-    let load_ops = [MoveOp::Claim, MoveOp::Start { cluster_id: 7 }, MoveOp::Loaded { revision: 1, compacted: 0 }];
+    let load_ops = [
+        MoveOp::Claim,
+        MoveOp::Start { cluster_id: 7 },
+        MoveOp::Loaded { revision: 1, compacted: 0 },
+    ];
     apply_all_ok(&mut kv, load_ops);
     kv
 }
@@ -65,19 +71,29 @@ fn split_revision_is_never_partially_visible() {
         let mut rest = &all_changes[..];
         let mut after = (1, 0);
         while !rest.is_empty() {
-            let (part, remainder) = rest.split_at(rng.between(1, 4).min(rest.len() as u64) as usize);
+            let (part, remainder) =
+                rest.split_at(rng.between(1, 4).min(rest.len() as u64) as usize);
             rest = remainder;
             let next_position = rest.first().map_or((source.revision() + 1, 0), |change| change.0);
             let changes = part.iter().flat_map(|change| change.1.clone()).collect();
-            apply_all_ok(&mut copy, [MoveOp::Follow { after, changes, complete_revision: next_position.0 - 1 }]);
+            apply_all_ok(
+                &mut copy,
+                [MoveOp::Follow { after, changes, complete_revision: next_position.0 - 1 }],
+            );
             after = (next_position.0 - 1, next_position.1);
             copy = if rng.chance(0.2) { reload(&mut copy) } else { copy };
-            let query_at = |revision| Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() });
+            let query_at = |revision| {
+                Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() })
+            };
             let actual = read(&copy, &query_at(0));
             let expected = read(&source, &query_at(after.0));
             assert_eq!(decode_reply(&actual).body, decode_reply(&expected).body, "seed {seed}");
         }
-        assert_eq!((changes_after(&copy, 1), &copy.move_state.verification), (all_changes, &None), "seed {seed}");
+        assert_eq!(
+            (changes_after(&copy, 1), &copy.move_state.verification),
+            (all_changes, &None),
+            "seed {seed}"
+        );
 
         // A new load clears the old copy completely, and the state can be reloaded after each step.
         apply_all_ok(&mut copy, [MoveOp::Start { cluster_id: 7 }]);
@@ -93,7 +109,11 @@ fn split_revision_is_never_partially_visible() {
 fn gaps_and_stale_owners_are_rejected() {
     let mut kv = following_kv();
     assert_eq!(apply_move(&mut kv, follow_put(1, 3)), Status::Stale, "revision 2 is missing");
-    assert_eq!(apply_move(&mut kv, follow_put(2, 2)), Status::Stale, "the command before it is missing");
+    assert_eq!(
+        apply_move(&mut kv, follow_put(2, 2)),
+        Status::Stale,
+        "the command before it is missing"
+    );
     apply_all_ok(&mut kv, [follow_put(1, 2), MoveOp::Claim]);
     assert_eq!(apply_move_as(&mut kv, 1, &follow_put(2, 3)).0, Status::Stale);
     apply_all_ok(&mut kv, [MoveOp::Fence]);
@@ -112,19 +132,31 @@ fn a_realm_with_data_is_not_overwritten() {
 #[test]
 fn permissions_are_checked_before_forwarding_a_write() {
     let mut kv = following_kv();
-    let roles = vec![("r".into(), vec![Permission { key: "own".into(), end: Vec::new(), kind: 2 }])];
-    let users =
-        AuthSnapshot { enabled: true, revision: 5, users: vec![("ann".into(), Vec::new(), vec!["r".into()])], roles };
+    let roles =
+        vec![("r".into(), vec![Permission { key: "own".into(), end: Vec::new(), kind: 2 }])];
+    let users = AuthSnapshot {
+        enabled: true,
+        revision: 5,
+        users: vec![("ann".into(), Vec::new(), vec!["r".into()])],
+        roles,
+    };
     apply_all_ok(&mut kv, [MoveOp::SetAuth { users, secret: [1; 32] }]);
     let mut write = |key: &str| {
         let envelope = Envelope { kind: WRITE, principal: 1, ..Envelope::default() };
         let payload = put(key, "1").encode();
-        let (effects, _) = apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload: &payload });
+        let (effects, _) = apply_all_turns(
+            &mut kv,
+            ApplyContext::default(),
+            Command { envelope, payload: &payload },
+        );
         let reply = decode_reply(&effects.reply);
         let request = ForwardedRequest::parse(reply.body);
         (reply.status, request.map(|request| (request.is_auth_enabled, request.payload == payload)))
     };
-    assert_eq!([write("own"), write("other")], [(Status::Moved, Some((true, true))), (Status::Denied, None)]);
+    assert_eq!(
+        [write("own"), write("other")],
+        [(Status::Moved, Some((true, true))), (Status::Denied, None)]
+    );
     assert_eq!(kv.revision(), 1);
 }
 

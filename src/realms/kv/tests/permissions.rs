@@ -6,18 +6,26 @@ use crate::kv::permissions::LeaseChecks;
 const USER: u32 = 2;
 const LEASE: u64 = 7;
 
-/// Returns a realm with authentication enabled, in which `USER` can read and write the ranges in `permissions`. The keys in
-/// `leased_keys` exist and are attached to `LEASE`.
-fn kv_with_permissions(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, leased_keys: &[Vec<u8>]) -> Kv {
+/// Returns a realm with authentication enabled, in which `USER` can read and write the ranges in
+/// `permissions`. The keys in `leased_keys` exist and are attached to `LEASE`.
+fn kv_with_permissions(
+    permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
+    leased_keys: &[Vec<u8>],
+) -> Kv {
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
     for key in leased_keys {
         apply(&mut kv, &leased_put(key));
     }
     let make_user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
-    let roles = vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
+    let roles = vec![(
+        "writer".into(),
+        permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect(),
+    )];
     let users = vec![make_user("root", "root"), make_user("ann", "writer")];
-    kv.auth_mut().replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32]).unwrap();
+    kv.auth_mut()
+        .replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32])
+        .unwrap();
     kv
 }
 
@@ -36,11 +44,13 @@ fn numbered_keys(count: usize) -> Vec<Vec<u8>> {
 /// Applies a command as `user`. Returns the reply's status and the number of turns.
 fn apply_as(kv: &mut Kv, user: u32, kind: u8, payload: &[u8]) -> (Status, u32) {
     let envelope = Envelope { kind, principal: user, ..Envelope::default() };
-    let (effects, turns) = apply_all_turns(kv, ApplyContext::default(), Command { envelope, payload });
+    let (effects, turns) =
+        apply_all_turns(kv, ApplyContext::default(), Command { envelope, payload });
     (decode_reply(&effects.reply).status, turns)
 }
 
-/// Many puts on a lease with many keys must be authorized in a few record visits, not with one visit per put and key.
+/// Many puts on a lease with many keys must be authorized in a few record visits, not with one
+/// visit per put and key.
 #[test]
 fn a_transaction_checks_its_lease_once_instead_of_per_key() {
     let keys = numbered_keys(30_000);
@@ -48,7 +58,10 @@ fn a_transaction_checks_its_lease_once_instead_of_per_key() {
     let payload = leased_puts_txn(keys.into_iter().take(TXN_MAX)).encode();
     let mut visits = 1_000_000_000;
     let op = &Write::open(&payload).unwrap().ops[0];
-    assert_eq!(kv.authorize(USER, op, &mut LeaseChecks::default(), &mut visits), Ok(Progress::Done));
+    assert_eq!(
+        kv.authorize(USER, op, &mut LeaseChecks::default(), &mut visits),
+        Ok(Progress::Done)
+    );
     let visits_used = 1_000_000_000 - visits;
     assert!(visits_used <= 2, "{visits_used} visits");
 }
@@ -80,8 +93,14 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     assert_eq!(apply_as(&mut kv, 1, WRITE, &leased_put(b"k/000100x").encode()).0, Status::Ok);
     assert_eq!(apply_as(&mut kv, USER, WRITE, &cases[0].1), (Status::Denied, 1));
     assert_eq!(apply_as(&mut kv, USER, UPDATE, &cases[2].1), (Status::Denied, 1));
-    assert_eq!(apply_as(&mut kv, USER, WRITE, &Op::Revoke { lease: LEASE }.encode()), (Status::Denied, 1));
-    assert_eq!(apply_as(&mut kv, USER, WRITE, &put(first_key.clone(), "").encode()), (Status::Ok, 1));
+    assert_eq!(
+        apply_as(&mut kv, USER, WRITE, &Op::Revoke { lease: LEASE }.encode()),
+        (Status::Denied, 1)
+    );
+    assert_eq!(
+        apply_as(&mut kv, USER, WRITE, &put(first_key.clone(), "").encode()),
+        (Status::Ok, 1)
+    );
 }
 
 #[test]
@@ -92,9 +111,12 @@ fn a_lease_check_that_fits_into_one_turn_counts_as_work() {
     let mut update = Vec::new();
     GuardedPut { put, revision: 0, get_on_failure: false }.write(&mut update);
     let renewal = [LEASE, u64::from(USER)].map(u64::to_le_bytes).concat();
-    for (kind, payload) in [(WRITE, &leased_put(&keys[0]).encode()), (UPDATE, &update), (RENEW, &renewal)] {
+    for (kind, payload) in
+        [(WRITE, &leased_put(&keys[0]).encode()), (UPDATE, &update), (RENEW, &renewal)]
+    {
         let envelope = Envelope { kind, principal: USER, ..Envelope::default() };
-        let (effects, _) = apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload });
+        let (effects, _) =
+            apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload });
         assert!(effects.work >= visits_to_work(keys.len()), "kind {kind} counts {}", effects.work);
     }
 }
@@ -112,7 +134,8 @@ fn the_lease_check_agrees_with_checking_each_key() {
             .map(|(key, end)| if end > key { (key, end) } else { (key, Vec::new()) })
             .collect();
         let mut kv = kv_with_permissions(permissions.iter().cloned(), &keys);
-        let is_allowed = |key: &Vec<u8>| permissions.iter().any(|(from, end)| in_range(key, from, end));
+        let is_allowed =
+            |key: &Vec<u8>| permissions.iter().any(|(from, end)| in_range(key, from, end));
         let expected = if keys.iter().all(is_allowed) { Status::Ok } else { Status::Denied };
         allowed_count += u32::from(expected == Status::Ok);
         let status = apply_as(&mut kv, USER, WRITE, &Op::Revoke { lease: LEASE }.encode()).0;
@@ -122,10 +145,15 @@ fn the_lease_check_agrees_with_checking_each_key() {
 }
 
 fn apply_auth(kv: &mut Kv, op: &AuthOp) {
-    assert_eq!(decode_reply(&apply_kind(kv, AUTH, &op.encode()).reply).status, Status::Ok, "{op:?}");
+    assert_eq!(
+        decode_reply(&apply_kind(kv, AUTH, &op.encode()).reply).status,
+        Status::Ok,
+        "{op:?}"
+    );
 }
 
-/// A native keep-alive carries no user. If it renewed the lease, an unauthorised client could keep a dead holder's lock alive.
+/// A native keep-alive carries no user. If it renewed the lease, an unauthorised client could keep
+/// a dead holder's lock alive.
 #[test]
 fn keep_alive_does_not_renew_with_auth_enabled() {
     for is_auth_enabled in [false, true] {
@@ -149,7 +177,8 @@ fn keep_alive_does_not_renew_with_auth_enabled() {
 
 #[test]
 fn a_plain_put_equals_its_write() {
-    let new_kv = || kv_with_permissions([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &numbered_keys(1));
+    let new_kv =
+        || kv_with_permissions([(b"k/".to_vec(), b"k0".to_vec())].into_iter(), &numbered_keys(1));
     let mut put_kv = new_kv();
     let mut write_kv = new_kv();
     let mut rng = Rng::new(1);
@@ -168,7 +197,10 @@ fn a_plain_put_equals_its_write() {
             let (effects, _) = apply_all_turns(kv, at_level(level), Command { envelope, payload });
             (effects.reply, effects.changes, effects.work)
         };
-        assert_eq!(run(&mut put_kv, ops::PUT, &payload), run(&mut write_kv, WRITE, &put.to_op().encode()));
+        assert_eq!(
+            run(&mut put_kv, ops::PUT, &payload),
+            run(&mut write_kv, WRITE, &put.to_op().encode())
+        );
     }
     assert_eq!(digests(&mut put_kv), digests(&mut write_kv));
     assert_eq!(apply_as(&mut put_kv, USER, ops::PUT, &[9, 0, 1]).0, Status::Malformed);

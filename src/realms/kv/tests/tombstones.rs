@@ -4,8 +4,10 @@ use super::*;
 use crate::level::{LOCKS_LEVEL, STORAGE_LEVEL};
 
 fn run(kv: &mut Kv, tombstone_keys: u32, kind: u8, payload: &[u8]) -> Vec<u8> {
-    let ctx =
-        ApplyContext { limits: WorkLimits { tombstone_keys, ..WorkLimits::default() }, ..at_level(FEATURE_LEVEL) };
+    let ctx = ApplyContext {
+        limits: WorkLimits { tombstone_keys, ..WorkLimits::default() },
+        ..at_level(FEATURE_LEVEL)
+    };
     apply_all_turns(kv, ctx, command(kind, payload)).0.reply
 }
 
@@ -29,8 +31,9 @@ fn export(kv: &Kv) -> Vec<String> {
     let view = kv.read_view();
     let mut cursor = HistoryCursor::default();
     let mut changes = Vec::new();
-    while !view.walk(&mut cursor, &mut 7, |change| changes.push(format!("{:?} {:?}", change.revision, change.record))) {
-    }
+    while !view.walk(&mut cursor, &mut 7, |change| {
+        changes.push(format!("{:?} {:?}", change.revision, change.record))
+    }) {}
     changes
 }
 
@@ -47,7 +50,8 @@ fn random_operations_have_the_same_results() {
             let op = random_op(&mut rng, &model);
             let label = format!("seed {seed}, step {step}: {op:?}");
             let payload = op.clone().encode();
-            // Only the etcd door lets a transaction change a key twice, which `check_history` does not expect.
+            // Only the etcd door lets a transaction change a key twice, which `check_history` does
+            // not expect.
             let write = Write::open(&payload).unwrap();
             let is_native = seed % 2 == 0;
             if write.check_for_etcd().is_err() || is_native && write.check().is_err() {
@@ -93,7 +97,11 @@ fn random_operations_have_the_same_results() {
                 run(&mut kv, threshold, COMPACT_STEP, &[]);
             }
             kv.flush();
-            (kv.store.live_keys, kv.store.live_bytes, kv.store.tables.each_ref().map(Table::size_bytes))
+            (
+                kv.store.live_keys,
+                kv.store.live_bytes,
+                kv.store.tables.each_ref().map(Table::size_bytes),
+            )
         });
         assert_eq!(sizes[0], sizes[1], "seed {seed}");
         assert!(has_had_tombstones || threshold > 0, "seed {seed}");
@@ -113,8 +121,9 @@ fn watches_read_a_large_deletion_in_several_replies() {
             run(&mut kv, threshold, WRITE, &op.encode());
         }
         assert_eq!(kv.tombstone_count(), if threshold == 100 { 2 } else { 0 });
-        [(key(18_000), vec![]), (key(0), vec![0]), (key(10_000), key(17_000))]
-            .map(|(key, end)| watch(&kv, HistoryQuery { key, end, revision: 19_000, sub_revision: 0, flags: PREV_KV }))
+        [(key(18_000), vec![]), (key(0), vec![0]), (key(10_000), key(17_000))].map(|(key, end)| {
+            watch(&kv, HistoryQuery { key, end, revision: 19_000, sub_revision: 0, flags: PREV_KV })
+        })
     });
     assert!(with_tombstones == without);
 }
@@ -127,7 +136,9 @@ fn many_tombstones_are_compacted_after_a_delay() {
     }
     assert_eq!((due_commands(&mut kv, 9_000).len(), kv.next_deadline().as_millis()), (0, 10_000));
     while kv.next_deadline() < Nanos::MAX {
-        due_commands(&mut kv, 10_000).iter().for_each(|(kind, payload)| _ = run(&mut kv, 0, *kind, payload));
+        due_commands(&mut kv, 10_000)
+            .iter()
+            .for_each(|(kind, payload)| _ = run(&mut kv, 0, *kind, payload));
     }
     assert_eq!(kv.tombstone_count(), 64);
 }
@@ -142,8 +153,12 @@ fn put_keys(kv: &mut Kv, count: usize) {
 #[test]
 fn a_compare_may_span_many_keys_from_the_level_of_locks_on() {
     let compare_at = |kv: &mut Kv, level: u16| {
-        let compare =
-            Compare { key: b"k".to_vec(), end: b"l".to_vec(), op: CompareOp::Less, target: Target::Version(2) };
+        let compare = Compare {
+            key: b"k".to_vec(),
+            end: b"l".to_vec(),
+            op: CompareOp::Less,
+            target: Target::Version(2),
+        };
         let payload = txn(vec![compare], Vec::new()).encode();
         let bytes = apply_all_turns(kv, at_level(level), command(WRITE, &payload)).0.reply;
         let reply = decode_reply(&bytes);
@@ -166,7 +181,8 @@ fn a_compare_may_span_many_keys_from_the_level_of_locks_on() {
 fn a_live_watch_reads_a_large_deletion_after_its_compaction() {
     let mut kv = Kv::new();
     put_keys(&mut kv, 3_000);
-    let new_watch = HistoryQuery { key: b"k".to_vec(), end: b"l".to_vec(), ..HistoryQuery::default() };
+    let new_watch =
+        HistoryQuery { key: b"k".to_vec(), end: b"l".to_vec(), ..HistoryQuery::default() };
     assert_eq!(watch(&kv, new_watch.clone()), []);
 
     let late_watch = HistoryQuery { revision: kv.revision() + 1, ..new_watch };
@@ -179,7 +195,9 @@ fn a_live_watch_reads_a_large_deletion_after_its_compaction() {
         run(&mut kv, 100, COMPACT_STEP, &[]);
     }
 
-    let status_of = |kv: &Kv, query: &HistoryQuery| decode_reply(&read(kv, &Query::HistoryQuery(query.clone()))).status;
+    let status_of = |kv: &Kv, query: &HistoryQuery| {
+        decode_reply(&read(kv, &Query::HistoryQuery(query.clone()))).status
+    };
     assert_eq!(status_of(&kv, &late_watch), Status::Compacted);
     assert_eq!(watch(&kv, live_watch.clone()).len(), 3_001);
 

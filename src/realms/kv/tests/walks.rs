@@ -1,4 +1,5 @@
-//! Tests walks over the history of a `ReadView`: the changes that they yield, and the duration of each step.
+//! Tests walks over the history of a `ReadView`: the changes that they yield, and the duration of
+//! each step.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,8 @@ use super::*;
 
 const STEP_VISITS: usize = 1_000;
 
-/// Walks the history twice with the same cursor, and compares the changes of each pass with the model.
+/// Walks the history twice with the same cursor, and compares the changes of each pass with the
+/// model.
 pub fn check_walk(kv: &Kv, model: &Model) {
     let mut expected = clone_records(&model.records_in(b"\0", b"\0", model.compacted));
     expected.extend(clone_records(model.events(model.compacted + 1)));
@@ -70,13 +72,14 @@ fn step_size_is_limited_in_bytes() {
     let mut is_done = false;
     while !is_done {
         let mut bytes = 0;
-        is_done = view.walk(&mut cursor, &mut { STEP_VISITS }, |change| bytes += change.record.value.len());
+        is_done = view
+            .walk(&mut cursor, &mut { STEP_VISITS }, |change| bytes += change.record.value.len());
         assert!(bytes < 2 << 20, "{bytes} bytes in one slice");
     }
 }
 
-/// Checks that no step takes a large share of a walk's time. Repeats the walk and uses each step's shortest duration, because the
-/// thread can be preempted at any moment.
+/// Checks that no step takes a large share of a walk's time. Repeats the walk and uses each step's
+/// shortest duration, because the thread can be preempted at any moment.
 fn assert_even_steps(kv: &Kv) {
     let view = kv.read_view();
     let mut step_durations = Vec::new();

@@ -17,14 +17,22 @@ pub struct KeyCount {
 
 /// The start and the end of the index entries for a range.
 fn entry_bounds(tombstone: &Tombstone, range: ScanRange<'_>) -> [Vec<u8>; 2] {
-    let end = meta_key(INDEX_TAG, tombstone.change + u64::from(range.end.is_none()), range.end.unwrap_or_default());
+    let end = meta_key(
+        INDEX_TAG,
+        tombstone.change + u64::from(range.end.is_none()),
+        range.end.unwrap_or_default(),
+    );
     [meta_key(INDEX_TAG, tombstone.change, range.from), end]
 }
 
 impl Store {
     /// Returns `None` if no tombstone's range contains the key.
     fn index_entry(&self, key: &[u8]) -> Option<Vec<u8>> {
-        Some(meta_key(INDEX_TAG, self.tombstones.newest(self.tombstones.fragment(key).0)?.change, key))
+        Some(meta_key(
+            INDEX_TAG,
+            self.tombstones.newest(self.tombstones.fragment(key).0)?.change,
+            key,
+        ))
     }
 
     /// Records that a key was created or deleted.
@@ -61,11 +69,13 @@ impl Store {
             true => Box::new(table.descend(Bound::Excluded(&end))),
             false => Box::new(table.ascend(Bound::Included(&start))),
         };
-        let entries = entries.map(|(key, _)| key.to_vec()).take_while(move |key| start <= *key && *key < end);
+        let entries =
+            entries.map(|(key, _)| key.to_vec()).take_while(move |key| start <= *key && *key < end);
         entries.map(|mut key| key.split_off(1 + size_of::<u64>()))
     }
 
-    /// Whether a scan at this revision should use `uncovered_records`. The indexes describe only the newest state.
+    /// Whether a scan at this revision should use `uncovered_records`. The indexes describe only
+    /// the newest state.
     #[inline]
     pub fn can_skip_covered(&self, revision: u64) -> bool {
         !self.tombstones.is_empty()
@@ -74,16 +84,21 @@ impl Store {
     }
 
     /// The records of a range that no tombstone covers.
-    pub fn uncovered_records<'a>(&'a self, range: ScanRange<'a>) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
+    pub fn uncovered_records<'a>(
+        &'a self,
+        range: ScanRange<'a>,
+    ) -> impl Iterator<Item = (Key<'a>, &'a [u8])> {
         let keys = &self.tables[KEYS];
-        self.tombstones.split(range).into_iter().flat_map(move |(range, tombstone)| -> Box<dyn Iterator<Item = _>> {
-            match tombstone {
-                Some(tombstone) => {
-                    Box::new(self.indexed_keys(tombstone, range).filter_map(|key| keys.first_from(&key)))
+        self.tombstones.split(range).into_iter().flat_map(
+            move |(range, tombstone)| -> Box<dyn Iterator<Item = _>> {
+                match tombstone {
+                    Some(tombstone) => Box::new(
+                        self.indexed_keys(tombstone, range).filter_map(|key| keys.first_from(&key)),
+                    ),
+                    None => Box::new(records_in(keys, range)),
                 }
-                None => Box::new(records_in(keys, range)),
-            }
-        })
+            },
+        )
     }
 
     /// Counts the keys of a range in the newest state, without a scan.
@@ -94,8 +109,8 @@ impl Store {
                 count.live += self.tables[META].count_range(&start, Some(&end));
                 continue;
             }
-            let [all, deleted] =
-                [&self.tables[KEYS], &self.deleted_keys].map(|table| table.count_range(range.from, range.end));
+            let [all, deleted] = [&self.tables[KEYS], &self.deleted_keys]
+                .map(|table| table.count_range(range.from, range.end));
             count.live += all.saturating_sub(deleted); // An unreadable page appears empty.
             count.deleted += deleted;
         }

@@ -27,7 +27,13 @@ pub struct Entry<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Txn<'a> {
     /// Creates a znode. `owner` is `None` for an ephemeral znode of the entry's session.
-    Create { path: &'a [u8], data: Option<&'a [u8]>, acl: Vec<u8>, owner: Option<i64>, parent_cversion: i32 },
+    Create {
+        path: &'a [u8],
+        data: Option<&'a [u8]>,
+        acl: Vec<u8>,
+        owner: Option<i64>,
+        parent_cversion: i32,
+    },
     /// Deletes a znode, at a client's request or because it was an empty container.
     Delete { path: &'a [u8] },
     /// Writes a znode's data. `version` is the version after the write.
@@ -52,7 +58,8 @@ pub enum LogItem<'a> {
     Entry(Entry<'a>),
     /// The regular end of the file.
     End,
-    /// An incomplete entry. A torn entry is normal at the end of the newest file, and indicates corruption in any other file.
+    /// An incomplete entry. A torn entry is normal at the end of the newest file, and indicates
+    /// corruption in any other file.
     Torn,
 }
 
@@ -63,8 +70,8 @@ pub struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    /// Checks the file's header and returns a reader. Returns `None` if the file is empty or all zeros. ZooKeeper leaves such a
-    /// file if it stops before its first write.
+    /// Checks the file's header and returns a reader. Returns `None` if the file is empty or all
+    /// zeros. ZooKeeper leaves such a file if it stops before its first write.
     pub fn open(bytes: &'a [u8]) -> Result<Option<LogReader<'a>>, ImportError> {
         if bytes.iter().all(|&byte| byte == 0) {
             return Ok(None);
@@ -75,10 +82,16 @@ impl<'a> LogReader<'a> {
         let version = reader.i32().map_err(header_error)?;
         reader.i64().map_err(header_error)?;
         if magic != MAGIC {
-            return Err(ImportError::new(0, "not a ZooKeeper log: the file does not begin with ZKLG"));
+            return Err(ImportError::new(
+                0,
+                "not a ZooKeeper log: the file does not begin with ZKLG",
+            ));
         }
         if version != VERSION {
-            return Err(ImportError::new(4, format!("unsupported format {version}; expected {VERSION}")));
+            return Err(ImportError::new(
+                4,
+                format!("unsupported format {version}; expected {VERSION}"),
+            ));
         }
         Ok(Some(LogReader { bytes, offset: HEADER_BYTES }))
     }
@@ -96,14 +109,18 @@ impl<'a> LogReader<'a> {
         let Some((header, tail)) = rest.split_first_chunk::<12>() else { return Ok(LogItem::Torn) };
         let checksum = i64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
         let length = i32::from_be_bytes(header[8..].try_into().expect("four bytes"));
-        let body_and_tail = usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length));
+        let body_and_tail =
+            usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length));
         let Some((body @ [_, ..], [b'B', ..])) = body_and_tail else { return Ok(LogItem::Torn) };
         let actual_checksum = adler32(body);
         if actual_checksum != checksum {
-            let reason = format!("the entry has checksum {actual_checksum:#x}, but its header says {checksum:#x}");
+            let reason = format!(
+                "the entry has checksum {actual_checksum:#x}, but its header says {checksum:#x}"
+            );
             return Err(ImportError::new(self.offset, reason));
         }
-        let entry = parse_entry(body).map_err(|error| ImportError::malformed(self.offset + 12, error))?;
+        let entry =
+            parse_entry(body).map_err(|error| ImportError::malformed(self.offset + 12, error))?;
         self.offset += 12 + body.len() + 1;
         Ok(LogItem::Entry(entry))
     }
@@ -134,8 +151,8 @@ fn parse_entry(body: &[u8]) -> jute::Result<Entry<'_>> {
     Ok(Entry { session, zxid, time, txn, digest })
 }
 
-/// Decodes a transaction record. `is_in_multi` is true for a part of a multi. No digest follows such a record, so its length
-/// shows whether it has an older, shorter format.
+/// Decodes a transaction record. `is_in_multi` is true for a part of a multi. No digest follows
+/// such a record, so its length shows whether it has an older, shorter format.
 fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, is_in_multi: bool) -> jute::Result<Txn<'a>> {
     let path = |reader: &mut Reader<'a>| reader.bytes().map(Option::unwrap_or_default);
     Ok(match kind {
@@ -162,9 +179,11 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, is_in_multi: bool) -> jute:
         op::SET_DATA | op::RECONFIG => {
             Txn::SetData { path: path(reader)?, data: reader.bytes()?, version: reader.i32()? }
         }
-        op::SET_ACL => {
-            Txn::SetAcl { path: path(reader)?, acl: acl_or_open(reader.acl_vector()?), version: reader.i32()? }
-        }
+        op::SET_ACL => Txn::SetAcl {
+            path: path(reader)?,
+            acl: acl_or_open(reader.acl_vector()?),
+            version: reader.i32()?,
+        },
         op::CHECK => {
             path(reader)?;
             reader.i32()?;
@@ -172,7 +191,8 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, is_in_multi: bool) -> jute:
         }
         op::OPEN_SESSION => Txn::CreateSession { timeout_ms: reader.i32()? },
         op::CLOSE_SESSION => {
-            // ZooKeeper releases before 3.6 wrote no paths. In that case, the rest of the entry is empty or a digest.
+            // ZooKeeper releases before 3.6 wrote no paths. In that case, the rest of the entry is
+            // empty or a digest.
             let mut lookahead = *reader;
             let paths = match lookahead.string_vector() {
                 Ok(vector) if matches!(lookahead.rest().len(), 0 | 12) => {

@@ -26,15 +26,22 @@ pub fn is_complete(bytes: &[u8]) -> bool {
     bytes.len() > END_MARKER.len() && bytes.ends_with(END_MARKER)
 }
 
-/// Decodes a snapshot. `zxid` is the zxid in the snapshot's file name. The log is replayed from the next zxid on.
+/// Decodes a snapshot. `zxid` is the zxid in the snapshot's file name. The log is replayed from the
+/// next zxid on.
 pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
     let mut cursor = Cursor { bytes, reader: Reader::new(bytes) };
     if cursor.i32()? != MAGIC {
-        return Err(ImportError::new(0, "not a ZooKeeper snapshot: the file does not begin with ZKSN"));
+        return Err(ImportError::new(
+            0,
+            "not a ZooKeeper snapshot: the file does not begin with ZKSN",
+        ));
     }
     let version = cursor.i32()?;
     if version != VERSION {
-        return Err(ImportError::new(4, format!("unsupported format {version}; expected {VERSION}")));
+        return Err(ImportError::new(
+            4,
+            format!("unsupported format {version}; expected {VERSION}"),
+        ));
     }
     cursor.i64()?;
     let mut state = ImportState { zxid, ..ImportState::default() };
@@ -50,15 +57,17 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
     }
     loop {
         let offset = cursor.offset();
-        let path = cursor.read(Reader::bytes)?.ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
+        let path = cursor
+            .read(Reader::bytes)?
+            .ok_or_else(|| ImportError::new(offset, "a node without a path"))?;
         if path == b"/" {
             break;
         }
         let data = cursor.read(Reader::bytes)?.map(<[u8]>::to_vec);
         let acl = match cursor.i64()? {
             OPEN_ACL_ID => acl_or_open(None).into(),
-            // A fuzzy snapshot may refer to an ACL id that it does not define. Such an ACL denies all access, unless the log
-            // replaces it.
+            // A fuzzy snapshot may refer to an ACL id that it does not define. Such an ACL denies
+            // all access, unless the log replaces it.
             acl_id => acls.get(&acl_id).cloned().unwrap_or_default(),
         };
         let node = Node {
@@ -75,7 +84,10 @@ pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
             pzxid: cursor.i64()?,
         };
         if state.insert(path, node).is_some() {
-            return Err(ImportError::new(offset, format!("node {} twice", String::from_utf8_lossy(path))));
+            return Err(ImportError::new(
+                offset,
+                format!("node {} twice", String::from_utf8_lossy(path)),
+            ));
         }
     }
     cursor.verify_seal()?;
@@ -94,7 +106,10 @@ impl<'a> Cursor<'a> {
     }
 
     /// Reads one field with `decode`. An error includes the field's offset in the file.
-    fn read<T>(&mut self, decode: impl FnOnce(&mut Reader<'a>) -> jute::Result<T>) -> Result<T, ImportError> {
+    fn read<T>(
+        &mut self,
+        decode: impl FnOnce(&mut Reader<'a>) -> jute::Result<T>,
+    ) -> Result<T, ImportError> {
         let offset = self.offset();
         decode(&mut self.reader).map_err(|error| ImportError::malformed(offset, error))
     }
@@ -117,14 +132,16 @@ impl<'a> Cursor<'a> {
         }
         let actual_checksum = adler32(&self.bytes[..offset]);
         if actual_checksum != checksum {
-            let reason = format!("the data has checksum {actual_checksum:#x}, but the file says {checksum:#x}");
+            let reason = format!(
+                "the data has checksum {actual_checksum:#x}, but the file says {checksum:#x}"
+            );
             return Err(ImportError::new(offset, reason));
         }
         Ok(())
     }
 
-    /// Skips the optional digest and zxid at the end of the file. They have no tags, so only the remaining length shows which are
-    /// present.
+    /// Skips the optional digest and zxid at the end of the file. They have no tags, so only the
+    /// remaining length shows which are present.
     fn skip_trailers(&mut self) -> Result<(), ImportError> {
         const SEAL_BYTES: usize = 8 + 5;
         const DIGEST_TRAILER_BYTES: usize = 8 + 4 + 8 + SEAL_BYTES;
@@ -156,7 +173,10 @@ impl<'a> Cursor<'a> {
         self.i64()?;
         let version = self.i32()?;
         if version >= 2 {
-            return Err(ImportError::new(offset, format!("{remaining_bytes} unexpected bytes after the checksum")));
+            return Err(ImportError::new(
+                offset,
+                format!("{remaining_bytes} unexpected bytes after the checksum"),
+            ));
         }
         self.read(Reader::bytes)?;
         self.verify_seal()?;

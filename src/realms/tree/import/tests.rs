@@ -8,7 +8,13 @@ fn entry(zxid: i64, session: i64, txn: Txn<'_>) -> Entry<'_> {
 }
 
 fn create(path: &str, owner: Option<i64>, parent_cversion: i32) -> Txn<'_> {
-    Txn::Create { path: path.as_bytes(), data: Some(b"x"), acl: acl_or_open(None), owner, parent_cversion }
+    Txn::Create {
+        path: path.as_bytes(),
+        data: Some(b"x"),
+        acl: acl_or_open(None),
+        owner,
+        parent_cversion,
+    }
 }
 
 fn node<'a>(state: &'a ImportState, path: &str) -> &'a Node {
@@ -25,7 +31,11 @@ fn replay_is_idempotent() {
             entry(4, 7, create("/a/b", Some(0), 2)),
             entry(5, 7, Txn::SetData { path: b"/a/b", data: None, version: 1 }),
             entry(6, 7, Txn::Delete { path: b"/a/b" }),
-            entry(7, 7, Txn::Multi(vec![create("/a/c", Some(0), 3), Txn::Delete { path: b"/a/none" }])),
+            entry(
+                7,
+                7,
+                Txn::Multi(vec![create("/a/c", Some(0), 3), Txn::Delete { path: b"/a/none" }]),
+            ),
             entry(8, 7, Txn::Multi(vec![create("/a/d", Some(0), 4), Txn::Failed])),
             entry(9, 8, Txn::CloseSession { paths: vec![b"/a/other"] }),
         ];
@@ -36,10 +46,14 @@ fn replay_is_idempotent() {
     let parent = node(&first_state, "/a");
     let ephemeral = node(&first_state, "/a/e");
     assert_eq!((parent.cversion, parent.pzxid, parent.czxid), (3, 9, 2));
-    assert_eq!((ephemeral.owner, ephemeral.ctime, first_state.zxid, first_state.applied_txns), (7, 1003, 9, 9));
+    assert_eq!(
+        (ephemeral.owner, ephemeral.ctime, first_state.zxid, first_state.applied_txns),
+        (7, 1003, 9, 9)
+    );
     assert!(!first_state.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
-    // Replay the log again, on a fuzzy snapshot that claims zxid 0 but already contains all transactions.
+    // Replay the log again, on a fuzzy snapshot that claims zxid 0 but already contains all
+    // transactions.
     let nodes = first_state.nodes.clone();
     let sessions = first_state.sessions.clone();
     let mut second_state = ImportState { nodes, sessions, ..ImportState::default() };
@@ -74,8 +88,14 @@ fn the_owner_field_determines_the_node_kind() {
     let kind_of = |owner| Node { owner, ..Node::default() }.kind();
     assert_eq!(kind_of(0), NodeKind::Persistent);
     assert_eq!(kind_of(i64::MIN), NodeKind::Container);
-    assert_eq!(kind_of(0x0100_0000_0000_0005), NodeKind::Ephemeral { session: 0x0100_0000_0000_0005 });
-    assert_eq!(kind_of((0xff00_0000_0000_0000u64 | 5000) as i64), NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) });
+    assert_eq!(
+        kind_of(0x0100_0000_0000_0005),
+        NodeKind::Ephemeral { session: 0x0100_0000_0000_0005 }
+    );
+    assert_eq!(
+        kind_of((0xff00_0000_0000_0000u64 | 5000) as i64),
+        NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) }
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! ClickHouse Keeper's list operations. They list only the ephemeral or non-ephemeral children of a znode, its children with
-//! their `Stat`s and data, or all its descendants.
+//! ClickHouse Keeper's list operations. They list only the ephemeral or non-ephemeral children of a
+//! znode, its children with their `Stat`s and data, or all its descendants.
 
 use super::super::acl::{AuthIds, perm};
 use super::super::apply::ACL_BYTES_PER_VISIT;
@@ -21,7 +21,8 @@ pub struct ListRequest<'a> {
     limit: u32,
 }
 
-/// Selects what one scan over the listed znodes writes. Each column is a separate vector in the response.
+/// Selects what one scan over the listed znodes writes. Each column is a separate vector in the
+/// response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Column {
     Names,
@@ -32,9 +33,18 @@ enum Column {
 
 impl<'a> ListRequest<'a> {
     pub fn read(op: i32, reader: &mut Reader<'a>) -> jute::Result<ListRequest<'a>> {
-        let target = WatchedPath { path: reader.bytes()?, watch: op != op::LIST_RECURSIVE && reader.bool()? };
-        let mut request =
-            ListRequest { op, target, ephemeral_filter: None, with_stats: false, with_data: false, limit: u32::MAX };
+        let target = WatchedPath {
+            path: reader.bytes()?,
+            watch: op != op::LIST_RECURSIVE && reader.bool()?,
+        };
+        let mut request = ListRequest {
+            op,
+            target,
+            ephemeral_filter: None,
+            with_stats: false,
+            with_data: false,
+            limit: u32::MAX,
+        };
         if matches!(op, op::FILTERED_LIST | op::LIST_WITH_DATA) {
             request.ephemeral_filter = match reader.byte()? {
                 1 => Some(false),
@@ -64,21 +74,35 @@ impl<'a> ListRequest<'a> {
         Ok(())
     }
 
-    /// Lists the scans that build the response. Each has a column, and the key prefix to scan. The prefix is `None` if the client
-    /// did not request the column, which then stays empty.
+    /// Lists the scans that build the response. Each has a column, and the key prefix to scan. The
+    /// prefix is `None` if the client did not request the column, which then stays empty.
     fn scans(&self, path: &[u8]) -> Vec<(Column, Option<Vec<u8>>)> {
         if self.op == op::LIST_RECURSIVE {
-            return paths::descendant_prefixes(path).into_iter().map(|prefix| (Column::Paths, Some(prefix))).collect();
+            return paths::descendant_prefixes(path)
+                .into_iter()
+                .map(|prefix| (Column::Paths, Some(prefix)))
+                .collect();
         }
-        let columns = [(Column::Names, true), (Column::Stats, self.with_stats), (Column::Data, self.with_data)];
+        let columns = [
+            (Column::Names, true),
+            (Column::Stats, self.with_stats),
+            (Column::Data, self.with_data),
+        ];
         let columns = columns.into_iter().take(if self.op == op::LIST_WITH_DATA { 3 } else { 1 });
-        columns.map(|(column, is_requested)| (column, is_requested.then(|| paths::children_prefix(path)))).collect()
+        columns
+            .map(|(column, is_requested)| {
+                (column, is_requested.then(|| paths::children_prefix(path)))
+            })
+            .collect()
     }
 
-    /// Whether each child's ACL must be checked. The parent's ACL is enough only if the response reveals nothing but the
-    /// children's names.
+    /// Whether each child's ACL must be checked. The parent's ACL is enough only if the response
+    /// reveals nothing but the children's names.
     fn needs_child_acls(&self) -> bool {
-        self.ephemeral_filter.is_some() || self.with_stats || self.with_data || self.op == op::LIST_RECURSIVE
+        self.ephemeral_filter.is_some()
+            || self.with_stats
+            || self.with_data
+            || self.op == op::LIST_RECURSIVE
     }
 }
 
@@ -87,8 +111,9 @@ impl Tree {
         self.store.acl(node.acl()).len() / ACL_BYTES_PER_VISIT
     }
 
-    /// Appends the response to a list request. Returns false if the request needs another turn. `cursor.bytes` is the offset of
-    /// the current vector in the response, and `cursor.count` is the vector's length so far.
+    /// Appends the response to a list request. Returns false if the request needs another turn.
+    /// `cursor.bytes` is the offset of the current vector in the response, and `cursor.count` is
+    /// the vector's length so far.
     pub(in super::super) fn list(
         &self,
         request: &ListRequest<'_>,
@@ -113,7 +138,10 @@ impl Tree {
             let mut write_entry = |cursor: &mut QueryCursor, name: &[u8], node: Node<'_>| {
                 let start_len = out.len();
                 let is_ephemeral = matches!(node.kind(), NodeKind::Ephemeral { .. });
-                if request.ephemeral_filter.is_none_or(|ephemeral_filter| ephemeral_filter == is_ephemeral) {
+                if request
+                    .ephemeral_filter
+                    .is_none_or(|ephemeral_filter| ephemeral_filter == is_ephemeral)
+                {
                     cursor.count += 1;
                     match column {
                         Column::Names => out.put_bytes(paths::split(name).1),
@@ -139,7 +167,8 @@ impl Tree {
             });
             result?;
             let count_offset = cursor.response_offset + cursor.bytes as usize;
-            out[count_offset..count_offset + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
+            out[count_offset..count_offset + 4]
+                .copy_from_slice(&(cursor.count as i32).to_be_bytes());
             if is_full(cursor) {
                 break;
             }

@@ -18,7 +18,8 @@ impl Model {
         out: &mut Vec<u8>,
     ) -> Result<(), i32> {
         let descendants = self.nodes.range(descendant_range(path));
-        let mut listed: Vec<_> = descendants.filter_map(|(path, _)| Some((path, self.node_at(path, zxid)?))).collect();
+        let mut listed: Vec<_> =
+            descendants.filter_map(|(path, _)| Some((path, self.node_at(path, zxid)?))).collect();
         listed.sort_by_key(|&(path, _)| paths::split(path));
         if opcode == op::LIST_RECURSIVE {
             listed.truncate(options.i32()? as u32 as usize);
@@ -57,7 +58,8 @@ impl Model {
             let Ok(node) = self.node(checked_path) else { return Ok(Vec::new()) };
             check_acl(&node.acl, perm::DELETE, caller.ids)?;
         }
-        let descendants = self.paths().filter(|other| descendant_range(path).contains(&other.to_vec()));
+        let descendants =
+            self.paths().filter(|other| descendant_range(path).contains(&other.to_vec()));
         let mut subtree: Vec<Vec<u8>> = descendants.map(<[u8]>::to_vec).collect();
         subtree.sort_by(|first, other| paths::split(first).cmp(&paths::split(other)));
         subtree.insert(0, path.to_vec());

@@ -19,7 +19,10 @@ fn random_command(world: &mut World, rng: &mut Rng) {
         let path = *rng.pick(&paths);
         match rng.below(8) {
             5 => (op::TRY_REMOVE, versioned_record(path, -1)),
-            6 => (*rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]), versioned_record(path, 2)),
+            6 => (
+                *rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]),
+                versioned_record(path, 2),
+            ),
             0 | 1 => (op::CREATE2, create_record(path, b"12", acl, rng.below(5) as i32)),
             2 => (op::DELETE, versioned_record(path, -1)),
             3 => (op::CHECK, versioned_record(path, rng.below(3) as i32)),
@@ -65,13 +68,18 @@ fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
             random_command(&mut first_world, &mut rngs[0]);
             random_command(&mut second_world, &mut rngs[1]);
         }
-        assert_eq!(digest(&mut first_world.tree), digest(&mut second_world.tree), "seed {seed} after a load");
+        assert_eq!(
+            digest(&mut first_world.tree),
+            digest(&mut second_world.tree),
+            "seed {seed} after a load"
+        );
         assert_eq!(first_world.events, second_world.events, "seed {seed} after a load");
         check_consistency(&first_world);
     }
 }
 
-/// Checks that every znode has a parent with the right child count, and that every ephemeral znode has a session.
+/// Checks that every znode has a parent with the right child count, and that every ephemeral znode
+/// has a session.
 fn check_consistency(world: &World) {
     let mut node_count = 1;
     let mut stack = vec!["/".to_string()];
@@ -87,7 +95,10 @@ fn check_consistency(world: &World) {
         ));
         assert_eq!(stat.num_children as usize, children.len(), "{path}");
         if stat.ephemeral_owner != 0 {
-            assert!(world.tree.sessions.get(stat.ephemeral_owner as u64).is_some(), "{path} has no owner");
+            assert!(
+                world.tree.sessions.get(stat.ephemeral_owner as u64).is_some(),
+                "{path} has no owner"
+            );
         }
         node_count += children.len() as u64;
         stack.extend(children.iter().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));

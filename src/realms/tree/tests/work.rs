@@ -3,7 +3,9 @@
 use super::super::ops::{code, op};
 use super::super::read::Query;
 use super::super::{acl, multi};
-use super::world::{World, create_record, digest, encode_acl, multi_errors, read_record, versioned_record};
+use super::world::{
+    World, create_record, digest, encode_acl, multi_errors, read_record, versioned_record,
+};
 use crate::level::LIMITS_LEVEL;
 use crate::{Progress, QueryBudget, Realm};
 
@@ -17,8 +19,8 @@ fn world_with_tree(data_bytes: usize, child_count: usize) -> World {
     world
 }
 
-/// Runs a multi of `parts` followed by a check that fails. Returns the first error, which is `NO_NODE` if all of `parts`
-/// succeeded.
+/// Runs a multi of `parts` followed by a check that fails. Returns the first error, which is
+/// `NO_NODE` if all of `parts` succeeded.
 fn first_error(world: &mut World, parts: &[(i32, Vec<u8>)]) -> i32 {
     let old_digest = digest(&mut world.tree)[0];
     let (_, body) = world.multi(&[parts, &[(op::CHECK, versioned_record("/none", -1))]].concat());
@@ -27,7 +29,10 @@ fn first_error(world: &mut World, parts: &[(i32, Vec<u8>)]) -> i32 {
 }
 
 fn create_and_delete(path: &str, times: usize) -> Vec<(i32, Vec<u8>)> {
-    let pair = [(op::CREATE, create_record(path, b"", acl::OPEN, 0)), (op::DELETE, versioned_record(path, -1))];
+    let pair = [
+        (op::CREATE, create_record(path, b"", acl::OPEN, 0)),
+        (op::DELETE, versioned_record(path, -1)),
+    ];
     pair.into_iter().cycle().take(2 * times).collect()
 }
 
@@ -45,8 +50,8 @@ fn a_multi_does_not_remove_a_large_subtree_that_it_may_have_to_restore() {
     }
 }
 
-/// A multi must report its work even if it fails. It then has no events to account for, so many such multis could otherwise run
-/// in one turn of the apply stage.
+/// A multi must report its work even if it fails. It then has no events to account for, so many
+/// such multis could otherwise run in one turn of the apply stage.
 #[test]
 fn a_multi_that_fits_into_one_turn_reports_its_work() {
     let mut world = world_with_tree(0, 50);
@@ -57,8 +62,14 @@ fn a_multi_that_fits_into_one_turn_reports_its_work() {
 
 #[test]
 fn a_multi_does_not_rewrite_a_large_parent_without_limit() {
-    assert_eq!(first_error(&mut world_with_tree(1000, 0), &create_and_delete("/t/a", 5000)), code::NO_NODE);
-    assert_eq!(first_error(&mut world_with_tree(1 << 20, 0), &create_and_delete("/t/a", 50)), code::BAD_ARGUMENTS);
+    assert_eq!(
+        first_error(&mut world_with_tree(1000, 0), &create_and_delete("/t/a", 5000)),
+        code::NO_NODE
+    );
+    assert_eq!(
+        first_error(&mut world_with_tree(1 << 20, 0), &create_and_delete("/t/a", 50)),
+        code::BAD_ARGUMENTS
+    );
 }
 
 #[test]
@@ -70,8 +81,8 @@ fn a_multi_does_not_count_the_usage_of_a_quota_without_limit() {
     assert_eq!(first_error(&mut world, &parts), code::BAD_ARGUMENTS);
 }
 
-/// Lists the children of `/t` `times` times in one `multiRead`, in short turns. `filter` is 1 for persistent and 2 for ephemeral
-/// children. Returns the response's error code.
+/// Lists the children of `/t` `times` times in one `multiRead`, in short turns. `filter` is 1 for
+/// persistent and 2 for ephemeral children. Returns the response's error code.
 fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
     let mut record = Vec::new();
     let mut query = Vec::new();
@@ -81,7 +92,8 @@ fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
         record.extend([read_record("/t"), vec![filter]].concat());
     }
     multi::write_end(&mut record);
-    Query { session: 0, ids: world.ids.bytes(), opcode: op::MULTI_READ, record: &record }.write(&mut query);
+    Query { session: 0, ids: world.ids.bytes(), opcode: op::MULTI_READ, record: &record }
+        .write(&mut query);
     let mut budget = QueryBudget { visits: 100, resume: None };
     while world.tree.read_step(&query, &mut budget, &mut out) == Progress::Pending {
         budget.visits = 100;
@@ -111,13 +123,14 @@ fn a_multi_read_does_not_repeat_a_large_znode_without_limit() {
     }
 }
 
-/// When a part fails, it discards the output that it wrote in earlier turns. The response then shrinks during a turn, which the
-/// query must tolerate.
+/// When a part fails, it discards the output that it wrote in earlier turns. The response then
+/// shrinks during a turn, which the query must tolerate.
 #[test]
 fn a_part_of_a_multi_read_can_fail_in_a_later_turn() {
     let mut world = world_with_tree(0, 300);
     let persistent_only = 1;
-    let hidden_child = create_record("/t/z", b"", &encode_acl(acl::perm::WRITE, "world", "anyone"), 0);
+    let hidden_child =
+        create_record("/t/z", b"", &encode_acl(acl::perm::WRITE, "world", "anyone"), 0);
     assert_eq!(world.apply_request(op::CREATE, &hidden_child).0, code::OK);
     assert_eq!(list_repeatedly(&world, persistent_only, 1), code::OK);
 }

@@ -35,8 +35,12 @@ pub fn origin(node: u8) -> Origin {
 impl World {
     /// Creates a fresh tree with one open session.
     pub fn new() -> World {
-        let ctx =
-            ApplyContext { index: Index(1), wall_ms: 1_700_000_000_000, ticks: Nanos(0), ..ApplyContext::default() };
+        let ctx = ApplyContext {
+            index: Index(1),
+            wall_ms: 1_700_000_000_000,
+            ticks: Nanos(0),
+            ..ApplyContext::default()
+        };
         let mut ids = AuthIdSet::default();
         assert!(ids.add(Scheme::Ip, b"127.0.0.1"));
         let mut world = World {
@@ -61,7 +65,11 @@ impl World {
 
     /// Moves a session to the edge `self.origin`. Returns the error code.
     pub fn attach_session(&mut self, id: u64) -> i32 {
-        self.apply_command(kind::ATTACH_SESSION, &[&id.to_be_bytes()[..], &10_000i32.to_be_bytes()].concat()).0
+        self.apply_command(
+            kind::ATTACH_SESSION,
+            &[&id.to_be_bytes()[..], &10_000i32.to_be_bytes()].concat(),
+        )
+        .0
     }
 
     /// Advances time by the session's timeout and expires it.
@@ -73,7 +81,8 @@ impl World {
     pub fn apply_command(&mut self, kind: u8, payload: &[u8]) -> Reply {
         self.ctx.index = self.ctx.index.next();
         self.ctx.wall_ms += 1;
-        let envelope = Envelope { kind, session: self.session, origin: self.origin, ..Envelope::default() };
+        let envelope =
+            Envelope { kind, session: self.session, origin: self.origin, ..Envelope::default() };
         let command = Command { envelope, payload };
         let mut effects = Effects::new(true);
         let mut progress = Progress::Pending;
@@ -92,7 +101,9 @@ impl World {
                 self.events.push(match change {
                     Event::Created { path, .. } => format!("+{}", String::from_utf8_lossy(path)),
                     Event::Deleted { path, .. } => format!("-{}", String::from_utf8_lossy(path)),
-                    Event::DataChanged { path, .. } => format!("={}", String::from_utf8_lossy(path)),
+                    Event::DataChanged { path, .. } => {
+                        format!("={}", String::from_utf8_lossy(path))
+                    }
                     Event::SessionEnded { .. } => "ended".into(),
                     Event::SessionMoved { .. } => "moved".into(),
                 });
@@ -100,31 +111,48 @@ impl World {
         }
         let Some(header) = effects.reply.get(..12) else { return (0, Vec::new()) };
         let err = i32::from_be_bytes(header[8..].try_into().unwrap());
-        let reply = if err == code::NO_AUTH { acl::split_denied_path(&effects.reply).0 } else { &effects.reply };
+        let reply = if err == code::NO_AUTH {
+            acl::split_denied_path(&effects.reply).0
+        } else {
+            &effects.reply
+        };
         assert!(err == 0 || reply.len() == 12, "an error has no body");
         (err, reply[12..].to_vec())
     }
 
     pub fn apply_request(&mut self, opcode: i32, record: &[u8]) -> Reply {
         let payload = [self.ids.bytes(), record].concat();
-        // Every write of every test also checks that the precheck predicts the result of applying the write.
-        let (_, precheck_reply) =
-            self.query(internal_op::PRECHECK, &precheck::encode_record(self.ctx.level, opcode, record));
+        // Every write of every test also checks that the precheck predicts the result of applying
+        // the write.
+        let (_, precheck_reply) = self
+            .query(internal_op::PRECHECK, &precheck::encode_record(self.ctx.level, opcode, record));
         let (err, body) = self.apply_command(opcode as u8, &payload);
         if precheck_reply.is_empty() {
-            assert!(err != code::NO_AUTH || opcode == op::REMOVE_RECURSIVE, "a denied write passes its precheck");
-        } else if ![code::SESSION_EXPIRED, code::SESSION_MOVED, code::MARSHALLING_ERROR].contains(&err) {
-            let precheck_reply =
-                if err == code::NO_AUTH { acl::split_denied_path(&precheck_reply).0 } else { &precheck_reply };
+            assert!(
+                err != code::NO_AUTH || opcode == op::REMOVE_RECURSIVE,
+                "a denied write passes its precheck"
+            );
+        } else if ![code::SESSION_EXPIRED, code::SESSION_MOVED, code::MARSHALLING_ERROR]
+            .contains(&err)
+        {
+            let precheck_reply = if err == code::NO_AUTH {
+                acl::split_denied_path(&precheck_reply).0
+            } else {
+                &precheck_reply
+            };
             assert_eq!(precheck_reply[8..], [&err.to_be_bytes(), &body[..]].concat());
         }
         (err, body)
     }
 
     pub fn create(&mut self, path: &str, flags: i32) -> Result<String, i32> {
-        let (err, body) = self.apply_request(op::CREATE, &create_record(path, b"data", acl::OPEN, flags));
+        let (err, body) =
+            self.apply_request(op::CREATE, &create_record(path, b"data", acl::OPEN, flags));
         match err {
-            0 => Ok(String::from_utf8(Reader::new(&body).bytes().unwrap().unwrap().to_vec()).unwrap()),
+            0 => {
+                Ok(String::from_utf8(Reader::new(&body).bytes().unwrap().unwrap().to_vec())
+                    .unwrap())
+            }
             err => Err(err),
         }
     }
@@ -140,7 +168,8 @@ impl World {
     }
 
     pub fn set(&mut self, path: &str, data: &[u8], version: i32) -> Result<Stat, i32> {
-        let (err, body) = self.apply_request(op::SET_DATA, &set_data_record(path, Some(data), version));
+        let (err, body) =
+            self.apply_request(op::SET_DATA, &set_data_record(path, Some(data), version));
         if err == 0 { Ok(Stat::read(&mut Reader::new(&body)).unwrap()) } else { Err(err) }
     }
 

@@ -1,4 +1,5 @@
-//! The clients of the fuzz targets that test the doors. Connections 0 and 1 have credentials, and connections 2 and 3 have none.
+//! The clients of the fuzz targets that test the doors. Connections 0 and 1 have credentials, and
+//! connections 2 and 3 have none.
 
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
@@ -11,8 +12,9 @@ use super::{ACTIONS, CONNECTIONS, Options, Record, Target, frames, split_once};
 use crate::fixture::MEMORY_BYTES;
 use crate::{Event, Node, Protocol};
 
-// The following constants are the values of `Record::action`. Any value without a constant sends a framed request and then waits
-// until the node is idle. `PIPELINE` sends a framed request without waiting.
+// The following constants are the values of `Record::action`. Any value without a constant sends a
+// framed request and then waits until the node is idle. `PIPELINE` sends a framed request without
+// waiting.
 const PIPELINE: usize = 1;
 /// Sends the bytes without framing.
 const RAW: usize = 2;
@@ -25,11 +27,11 @@ const DATAGRAM: usize = 7;
 /// Sends a request several times at once.
 const REPEAT: usize = 8;
 const LARGE_WRITE: usize = 9;
-/// Depending on the protocol, sends a gRPC call with extra headers, a WebSocket frame, a Consul snapshot, or a handshake that
-/// resumes a ZooKeeper session.
+/// Depending on the protocol, sends a gRPC call with extra headers, a WebSocket frame, a Consul
+/// snapshot, or a handshake that resumes a ZooKeeper session.
 const WRAPPED: usize = 10;
-/// Depending on the protocol, sends an HTTP/2 request that is not gRPC, requests a ZooKeeper admin page, or responds to the
-/// node's health probe or DNS query.
+/// Depending on the protocol, sends an HTTP/2 request that is not gRPC, requests a ZooKeeper admin
+/// page, or responds to the node's health probe or DNS query.
 const AUXILIARY: usize = 11;
 /// Sends a request in two parts.
 const SPLIT: usize = 12;
@@ -38,7 +40,8 @@ const RESUME_READING: usize = 13;
 
 /// In a request, this text is replaced with the last token that etcd's gateway has issued.
 const TOKEN_PLACEHOLDER: &[u8] = b"$token";
-/// In a request sent by `REPEAT`, this text is replaced with a number that differs for each repetition.
+/// In a request sent by `REPEAT`, this text is replaced with a number that differs for each
+/// repetition.
 const COUNTER_PLACEHOLDER: &[u8] = b"$#";
 
 // These limits apply to the totals of one input, and keep its execution short.
@@ -68,16 +71,22 @@ struct Clients {
     slots: [Option<u32>; CONNECTIONS],
     /// The sequence number of the current request. Slots, stream ids and keys are derived from it.
     sequence: u32,
-    /// The ids that the node has returned so far: UUIDs, tokens, or ZooKeeper session ids with their passwords.
+    /// The ids that the node has returned so far: UUIDs, tokens, or ZooKeeper session ids with
+    /// their passwords.
     issued_ids: Vec<Vec<u8>>,
     wait_ms_left: u32,
     repetitions_left: u8,
     large_bytes_left: usize,
 }
 
-/// Runs the records against a new node and returns that node. Panics if the node panics, halts, exceeds its memory, never becomes
-/// idle, or cannot commit a write afterwards.
-pub fn run<'a>(target: Target, options: Options, records: impl Iterator<Item = Record<'a>>, on_ready: fn()) -> Node {
+/// Runs the records against a new node and returns that node. Panics if the node panics, halts,
+/// exceeds its memory, never becomes idle, or cannot commit a write afterwards.
+pub fn run<'a>(
+    target: Target,
+    options: Options,
+    records: impl Iterator<Item = Record<'a>>,
+    on_ready: fn(),
+) -> Node {
     let mut clients = Clients {
         target,
         server: Server::new(target, options),
@@ -105,15 +114,21 @@ pub fn run<'a>(target: Target, options: Options, records: impl Iterator<Item = R
 impl Clients {
     fn play(&mut self, event: Event) {
         self.server.node.play(event, |turn| {
-            assert!(turn.peak_bytes <= MEMORY_BYTES, "the {} stage exceeds the memory budget", turn.stage);
+            assert!(
+                turn.peak_bytes <= MEMORY_BYTES,
+                "the {} stage exceeds the memory budget",
+                turn.stage
+            );
             true
         });
     }
 
-    /// Returns the slot of `connection`, and opens the connection if necessary. If `is_raw` is true, always opens a new
-    /// connection and omits the handshake.
+    /// Returns the slot of `connection`, and opens the connection if necessary. If `is_raw` is
+    /// true, always opens a new connection and omits the handshake.
     fn connect(&mut self, connection: usize, is_raw: bool) -> u32 {
-        if let Some(slot) = self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot)) {
+        if let Some(slot) =
+            self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot))
+        {
             return slot;
         }
         let slot = self.sequence;
@@ -134,7 +149,10 @@ impl Clients {
         let (argument, rest) = record.argument();
         let protocol = self.target.protocol(connection);
         let sequence = self.sequence;
-        let slot = self.connect(connection, action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk));
+        let slot = self.connect(
+            connection,
+            action == HANDSHAKE || (action, protocol) == (WRAPPED, Protocol::Zk),
+        );
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),
             (STALL, _) => return self.play(Event::Stall { slot }),
@@ -154,7 +172,11 @@ impl Clients {
                 self.repetitions_left -= count;
                 self.sequence += u32::from(count);
                 let build_request = |sequence| {
-                    let body = replace_first(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes());
+                    let body = replace_first(
+                        rest,
+                        COUNTER_PLACEHOLDER,
+                        format!("{sequence:02x}").as_bytes(),
+                    );
                     frames::frame(protocol, sequence, &body)
                 };
                 Vec::from_iter((sequence..self.sequence).map(build_request)).concat()
@@ -166,13 +188,19 @@ impl Clients {
             }
             (WRAPPED | AUXILIARY, Protocol::Etcd) => {
                 let (headers, content) = split_once(body, b"\n\n").unwrap_or((b"", body));
-                (if action == WRAPPED { frames::grpc_frames } else { frames::http2_frames })(sequence, headers, content)
+                (if action == WRAPPED { frames::grpc_frames } else { frames::http2_frames })(
+                    sequence, headers, content,
+                )
             }
             (WRAPPED, Protocol::Gateway) => frames::websocket_frame(argument, rest),
             (WRAPPED, Protocol::Consul) => frames::restore_request(body),
             (WRAPPED, Protocol::Zk) => {
                 let timeout_ms = (u32::from(argument) * 100).to_be_bytes();
-                frames::frame(protocol, sequence, &[&[0; 12][..], &timeout_ms, self.issued_id(argument)].concat())
+                frames::frame(
+                    protocol,
+                    sequence,
+                    &[&[0; 12][..], &timeout_ms, self.issued_id(argument)].concat(),
+                )
             }
             (SPLIT, _) => {
                 let mut bytes = frames::frame(protocol, sequence, rest);
@@ -186,7 +214,8 @@ impl Clients {
         self.play(Event::Bytes { slot, bytes });
     }
 
-    /// Acts as the upstream DNS server: sends `response` to the node, prefixed with the id of the node's last query.
+    /// Acts as the upstream DNS server: sends `response` to the node, prefixed with the id of the
+    /// node's last query.
     fn respond_as_recursor(&mut self, response: &[u8]) {
         let Some((listener, query)) = self.server.node.ports.upstream_query.take() else { return };
         let mut datagrams = Datagrams::default();
@@ -194,13 +223,16 @@ impl Clients {
         self.server.node.on_net(NetEvent::Datagrams { listener, datagrams: &datagrams });
     }
 
-    /// Collects the ids and tokens in the node's responses. The fuzzer cannot guess them, so later requests take them from
-    /// `issued_ids`.
+    /// Collects the ids and tokens in the node's responses. The fuzzer cannot guess them, so later
+    /// requests take them from `issued_ids`.
     fn read_responses(&mut self) {
         for output in std::mem::take(&mut self.server.node.output).into_values() {
-            let value_after = |name: &[u8]| Some(split_once(split_once(&output, name)?.1, b"\"")?.0);
+            let value_after =
+                |name: &[u8]| Some(split_once(split_once(&output, name)?.1, b"\"")?.0);
             let ids = match self.target {
-                Target::Zk => vec![output.get(12..40).filter(|session| session[8..12] == [0, 0, 0, 16])],
+                Target::Zk => {
+                    vec![output.get(12..40).filter(|session| session[8..12] == [0, 0, 0, 16])]
+                }
                 Target::Etcd => vec![value_after(b"token\":\"")],
                 Target::Consul => [value_after(b"ID\":\""), value_after(b"SecretID\":\"")]
                     .map(|id| id.filter(|id| id.len() == ID_PLACEHOLDER.len() + 1))
@@ -230,19 +262,27 @@ impl Clients {
 }
 
 fn replace_first(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
-    split_once(bytes, old).map_or_else(|| bytes.into(), |(prefix, rest)| [prefix, new, rest].concat())
+    split_once(bytes, old)
+        .map_or_else(|| bytes.into(), |(prefix, rest)| [prefix, new, rest].concat())
 }
 
-/// Generates a random record for the mutator to add, so that the fuzzer need not guess valid requests. For most `WRAPPED` and
-/// `AUXILIARY` actions the body is only one byte, because the corpus already has real examples of these actions.
+/// Generates a random record for the mutator to add, so that the fuzzer need not guess valid
+/// requests. For most `WRAPPED` and `AUXILIARY` actions the body is only one byte, because the
+/// corpus already has real examples of these actions.
 pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
     let connection = rng.below(CONNECTIONS as u64).min(rng.below(2 * CONNECTIONS as u64)) as usize;
-    let action = if rng.chance(0.7) { rng.chance(0.2).into() } else { rng.below(ACTIONS as u64) as usize };
+    let action =
+        if rng.chance(0.7) { rng.chance(0.2).into() } else { rng.below(ACTIONS as u64) as usize };
     let argument = vec![rng.next_u64() as u8 >> rng.below(5)];
     let body = match (action, target.protocol(connection)) {
         (WRAPPED, Protocol::Etcd) => {
-            let headers =
-                ["token $token", "grpc-encoding gzip", "grpc-timeout 1u", "grpc-timeout 1S", "hasleader true"];
+            let headers = [
+                "token $token",
+                "grpc-encoding gzip",
+                "grpc-timeout 1u",
+                "grpc-timeout 1S",
+                "hasleader true",
+            ];
             let header = rng.pick(&headers);
             [header.as_bytes(), b"\n\n", &frames::random_body(Protocol::Etcd, rng)].concat()
         }

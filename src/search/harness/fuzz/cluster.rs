@@ -1,4 +1,5 @@
-//! A cluster of real members without doors, connected by an in-memory network. The members have a peer secret and directory keys.
+//! A cluster of real members without doors, connected by an in-memory network. The members have a
+//! peer secret and directory keys.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,7 +7,9 @@ use std::sync::{Arc, LazyLock};
 
 use quorate_base::channel::{Rx, channel};
 use quorate_base::ports::{CloseReason, Listener, NetEvent};
-use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
+use quorate_base::{
+    BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
+};
 use quorate_journal::{ExpectedOwner, Params};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{AdminRequest, EdgeIn, Proposals};
@@ -25,8 +28,9 @@ const ROUNDS_MAX: usize = 100_000;
 
 pub static KEYS: LazyLock<[Arc<DirKey>; 3]> =
     LazyLock::new(|| [1, 2, 3].map(|seed| DirKey::from_seed(&[seed; 32]).into()));
-pub static SECRETS: LazyLock<Secrets> =
-    LazyLock::new(|| Secrets::new(b"the secret of this cluster", false).expect("it is long enough"));
+pub static SECRETS: LazyLock<Secrets> = LazyLock::new(|| {
+    Secrets::new(b"the secret of this cluster", false).expect("it is long enough")
+});
 
 pub fn member_id(index: usize) -> MemberId {
     MemberId { id: NodeId(index as u8 + 1), incarnation: Incarnation(index as u64 + 1) }
@@ -48,7 +52,8 @@ fn journal_params() -> Params {
 
 pub struct Process {
     pub core: CoreStages,
-    /// The requests for admin pages that the peer port has accepted and forwarded to the admin server.
+    /// The requests for admin pages that the peer port has accepted and forwarded to the admin
+    /// server.
     pub page_requests: Rx<(ConnId, AdminQuery)>,
     ports: MemoryPorts,
     channels: EdgeChannels,
@@ -59,13 +64,25 @@ pub struct Process {
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
         let opened_journal =
-            quorate_journal::open(&mut ports, &journal_params(), ExpectedOwner::default(), 0).expect("an intact disk");
-        // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to fetch the whole state.
-        let order =
-            OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&journal_params()) };
-        let tuning = Tuning { order, seed: index as u64, digest_interval: 4, cache_bytes: 1024, ..Tuning::default() };
+            quorate_journal::open(&mut ports, &journal_params(), ExpectedOwner::default(), 0)
+                .expect("an intact disk");
+        // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to
+        // fetch the whole state.
+        let order = OrderLimits {
+            retained_batches: 0,
+            retained_bytes: 0,
+            ..OrderLimits::from_params(&journal_params())
+        };
+        let tuning = Tuning {
+            order,
+            seed: index as u64,
+            digest_interval: 4,
+            cache_bytes: 1024,
+            ..Tuning::default()
+        };
         let (mut core, mut channels, admin) =
-            CoreStages::new(ports.now, opened_journal, &mut ports, &tuning, 1).expect("an intact log");
+            CoreStages::new(ports.now, opened_journal, &mut ports, &tuning, 1)
+                .expect("an intact log");
         let (requests, page_requests) = channel(1);
         core.set_signing_key(Some(KEYS[index].clone()), [index as u8; 32]);
         core.peers.set_secrets(SECRETS.clone());
@@ -87,13 +104,19 @@ impl Process {
     pub fn submit(&mut self, envelope: Envelope, payload: &[u8]) {
         self.sequence += 1;
         let origin = Origin::new(self.replica().node_id(), 0, self.replica().boot());
-        let mut proposals = Proposals { origin, first_sequence: self.sequence, count: 1, commands: Vec::new() };
-        Envelope { origin, sequence: self.sequence, ..envelope }.write(payload, &mut proposals.commands);
+        let mut proposals =
+            Proposals { origin, first_sequence: self.sequence, count: 1, commands: Vec::new() };
+        Envelope { origin, sequence: self.sequence, ..envelope }
+            .write(payload, &mut proposals.commands);
         self.channels.to_order.send(EdgeIn::Proposals(proposals));
     }
 
     pub fn write(&mut self, register: u32) {
-        let envelope = Envelope { realm: RealmId::Register as u8, kind: register::WRITE, ..Envelope::default() };
+        let envelope = Envelope {
+            realm: RealmId::Register as u8,
+            kind: register::WRITE,
+            ..Envelope::default()
+        };
         self.submit(envelope, &register::encode_write(register, 1));
     }
 
@@ -111,26 +134,35 @@ impl Process {
             self.core.stages(None).on_disk(now, event, &mut self.ports);
         }
         let turn = self.core.stages(None).run_round(now, &mut self.ports);
-        while self.channels.from_apply.try_recv().or_else(|| self.channels.from_order.try_recv()).is_some() {}
+        while self
+            .channels
+            .from_apply
+            .try_recv()
+            .or_else(|| self.channels.from_order.try_recv())
+            .is_some()
+        {}
         while self.admin.responses.try_recv().is_some() {}
         if turn.has_more_work || !self.ports.completions.is_empty() { now } else { turn.deadline }
     }
 }
 
-// The indexes into `Connection::ends`. The `ConnId` of each end stores this index in its `generation` field.
+// The indexes into `Connection::ends`. The `ConnId` of each end stores this index in its
+// `generation` field.
 pub const CALLER: usize = 0;
 pub const CALLEE: usize = 1;
 
 #[derive(Default)]
 pub struct Connection {
-    /// The index of the process at each end, or `None` for an outsider, which is a non-member played by the fuzzer.
+    /// The index of the process at each end, or `None` for an outsider, which is a non-member
+    /// played by the fuzzer.
     pub ends: [Option<usize>; 2],
     /// The bytes that the outsider has received.
     pub received_bytes: Vec<u8>,
     pub is_closed: bool,
 }
 
-/// Modifies the bytes that one member sends to another. The cluster calls it for each send, and discards it once it returns true.
+/// Modifies the bytes that one member sends to another. The cluster calls it for each send, and
+/// discards it once it returns true.
 pub type TamperFn = Box<dyn Fn(&mut Vec<u8>) -> bool>;
 
 #[derive(Default)]
@@ -181,13 +213,17 @@ impl Cluster {
     }
 
     fn disconnect(&mut self, index: usize) {
-        self.open_slots(|ends| ends.contains(&Some(index))).into_iter().for_each(|slot| self.close(slot));
+        self.open_slots(|ends| ends.contains(&Some(index)))
+            .into_iter()
+            .for_each(|slot| self.close(slot));
     }
 
     /// The slots of the open connections whose ends satisfy `predicate`.
     pub fn open_slots(&self, predicate: impl Fn([Option<usize>; 2]) -> bool) -> Vec<u32> {
-        let open_connections =
-            self.connections.iter().filter(|(_, connection)| !connection.is_closed && predicate(connection.ends));
+        let open_connections = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| !connection.is_closed && predicate(connection.ends));
         open_connections.map(|(slot, _)| *slot).collect()
     }
 
@@ -195,13 +231,20 @@ impl Cluster {
         let slot = self.connections.len() as u32;
         let from = address(ends[CALLER].unwrap_or(9));
         self.connections.insert(slot, Connection { ends, ..Connection::default() });
-        self.notify(slot, CALLEE, |conn| NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None });
+        self.notify(slot, CALLEE, |conn| NetEvent::Accepted {
+            conn,
+            listener: Listener::PEERS,
+            from,
+            identity: None,
+        });
         slot
     }
 
     pub fn deliver(&mut self, slot: u32, end: usize, bytes: &[u8]) {
         match self.connections.get_mut(&slot) {
-            Some(connection) if connection.ends[end].is_none() => connection.received_bytes.extend(bytes),
+            Some(connection) if connection.ends[end].is_none() => {
+                connection.received_bytes.extend(bytes)
+            }
             _ => self.notify(slot, end, |conn| NetEvent::Bytes { conn, bytes }),
         }
     }
@@ -220,7 +263,8 @@ impl Cluster {
         }
     }
 
-    /// Carries out the dials, sends and closes that a process has requested. Returns whether there were any.
+    /// Carries out the dials, sends and closes that a process has requested. Returns whether there
+    /// were any.
     fn transmit(&mut self, index: usize) -> bool {
         let ports = &mut self.processes[index].ports;
         let dials = std::mem::take(&mut ports.dials);
@@ -275,6 +319,10 @@ impl Cluster {
 
     fn describe(&self) -> String {
         let cores = self.processes.iter().map(|process| &process.core);
-        cores.map(|core| format!("\nhalted: {:?}; {}", core.order.halt_reason(), core.describe_progress())).collect()
+        cores
+            .map(|core| {
+                format!("\nhalted: {:?}; {}", core.order.halt_reason(), core.describe_progress())
+            })
+            .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Converts between protocol requests and the bodies of fuzz records. A body is a request without its length fields.
+//! Converts between protocol requests and the bodies of fuzz records. A body is a request without
+//! its length fields.
 
 use quorate_base::Rng;
 use quorate_calls::{Dictionary, etcd};
@@ -18,38 +19,44 @@ use crate::Protocol;
 use crate::fixture::{LEASE, TOKEN, consul_put};
 use crate::keys::zk_create;
 
-/// The harness replaces this text and the digit after it with a UUID that the node has sent. The digit selects one of the most
-/// recent UUIDs.
+/// The harness replaces this text and the digit after it with a UUID that the node has sent. The
+/// digit selects one of the most recent UUIDs.
 pub const ID_PLACEHOLDER: &str = "ffffffff-ffff-ffff-ffff-fffffffffff";
 
 const HTTP2_FRAME_BYTES: usize = 16 << 10;
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 const CONTENT_LENGTH: &[u8] = b"\r\nContent-Length: ";
 
-/// Turns a record's body into a request by adding the protocol's framing. For gRPC, `index` determines the stream id.
+/// Turns a record's body into a request by adding the protocol's framing. For gRPC, `index`
+/// determines the stream id.
 pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
     match protocol {
-        Protocol::Native => [&((body.len() + 4).saturating_sub(HEADER_BYTES) as u32).to_le_bytes(), body].concat(),
+        Protocol::Native => {
+            [&((body.len() + 4).saturating_sub(HEADER_BYTES) as u32).to_le_bytes(), body].concat()
+        }
         Protocol::Zk => [&(body.len() as u32).to_be_bytes(), body].concat(),
         Protocol::Dns => [&(body.len() as u16).to_be_bytes(), body].concat(),
         Protocol::Etcd | Protocol::Http2 => grpc_frames(index, b"", body),
         Protocol::Gateway | Protocol::Consul => {
             let (head, content) = split_once(body, END_OF_HEAD).unwrap_or((body, b""));
-            [head, CONTENT_LENGTH, content.len().to_string().as_bytes(), END_OF_HEAD, content].concat()
+            [head, CONTENT_LENGTH, content.len().to_string().as_bytes(), END_OF_HEAD, content]
+                .concat()
         }
     }
 }
 
-/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` is an index into `METHODS`, and starts a new call. If the
-/// index is out of range, the message goes to the stream of an earlier request. `headers` has lines of the form `name value`.
+/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` is an index into `METHODS`,
+/// and starts a new call. If the index is out of range, the message goes to the stream of an
+/// earlier request. `headers` has lines of the form `name value`.
 pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let (&selector, message) = body.split_first().unwrap_or((&0, &[]));
     let mut out = Vec::new();
     let mut stream = 2 * index - 1;
     let mut flags = 0;
     if let Some((method, service, name)) = METHODS.get(usize::from(selector)) {
-        let default_headers =
-            format!(":method POST\n:scheme http\n:path /{service}/{name}\ncontent-type application/grpc\n");
+        let default_headers = format!(
+            ":method POST\n:scheme http\n:path /{service}/{name}\ncontent-type application/grpc\n"
+        );
         out = http2_headers(stream, &[default_headers.as_bytes(), headers].concat());
         flags = if method.is_bidi_stream() { 0 } else { frame::END_STREAM };
     } else {
@@ -57,7 +64,8 @@ pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     }
     let is_compressed = headers.ends_with(b"gzip");
     let message = if is_compressed { &gzip(message) } else { message };
-    let content = [&[is_compressed.into()][..], &(message.len() as u32).to_be_bytes(), message].concat();
+    let content =
+        [&[is_compressed.into()][..], &(message.len() as u32).to_be_bytes(), message].concat();
     put_data(&mut out, &content, flags, stream);
     out
 }
@@ -72,7 +80,9 @@ pub fn http2_frames(sequence: u32, headers: &[u8], content: &[u8]) -> Vec<u8> {
 fn http2_headers(stream: u32, lines: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut block = Vec::new();
-    for (name, value) in lines.split(|byte| *byte == b'\n').filter_map(|line| split_once(line, b" ")) {
+    for (name, value) in
+        lines.split(|byte| *byte == b'\n').filter_map(|line| split_once(line, b" "))
+    {
         hpack::put_header(&mut block, (0, name), value);
     }
     put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS, stream);
@@ -104,7 +114,9 @@ pub fn websocket_frame(opcode: u8, content: &[u8]) -> Vec<u8> {
 /// Encodes a request that restores a Consul snapshot with these records.
 pub fn restore_request(records: &[u8]) -> Vec<u8> {
     let files = [("meta.json", &b"{}"[..]), ("state.bin", records)];
-    let checksums = files.map(|(name, bytes)| format!("{}  {name}\n", hex::encode(digest(&SHA256, bytes)))).concat();
+    let checksums = files
+        .map(|(name, bytes)| format!("{}  {name}\n", hex::encode(digest(&SHA256, bytes))))
+        .concat();
     let mut archive = Vec::new();
     for (name, bytes) in files.into_iter().chain([("SHA256SUMS", checksums.as_bytes())]) {
         tar::put_header(&mut archive, name, bytes.len() as u64);
@@ -112,24 +124,34 @@ pub fn restore_request(records: &[u8]) -> Vec<u8> {
         archive.resize(archive.len().next_multiple_of(tar::BLOCK_BYTES), 0);
     }
     archive.extend(tar::END_MARKER);
-    let head = format!("PUT /v1/snapshot HTTP/1.1\r\nHost: localhost\r\nX-Consul-Token: {TOKEN}\r\n\r\n");
+    let head =
+        format!("PUT /v1/snapshot HTTP/1.1\r\nHost: localhost\r\nX-Consul-Token: {TOKEN}\r\n\r\n");
     frame(Protocol::Consul, 0, &[head.into(), gzip(&archive)].concat())
 }
 
-/// Encodes a request that writes a value of `size` bytes to the key `a/{sequence}`. The gateway and DNS get an empty request.
+/// Encodes a request that writes a value of `size` bytes to the key `a/{sequence}`. The gateway and
+/// DNS get an empty request.
 pub fn large_write(protocol: Protocol, sequence: u32, size: usize) -> Vec<u8> {
     let key = format!("a/{sequence}");
     let value = "v".repeat(size);
     let mut out = Vec::new();
     match protocol {
         Protocol::Native => {
-            let ops = vec![Op::Put(Put { key: key.into(), value: value.into(), lease: 0, flags: 0 })];
+            let ops =
+                vec![Op::Put(Put { key: key.into(), value: value.into(), lease: 0, flags: 0 })];
             put_frame(&mut out, RequestKind::Write as u8, sequence.into(), &Write { ops }.encode());
         }
-        Protocol::Zk => zk::wire::write_frame(&mut out, |out| zk_create(&key, value.as_bytes(), out)),
+        Protocol::Zk => {
+            zk::wire::write_frame(&mut out, |out| zk_create(&key, value.as_bytes(), out))
+        }
         Protocol::Etcd | Protocol::Http2 => {
-            out.extend(METHODS.iter().position(|(.., name)| *name == "Put").map(|index| index as u8));
-            put_fields(&mut out, &PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() });
+            out.extend(
+                METHODS.iter().position(|(.., name)| *name == "Put").map(|index| index as u8),
+            );
+            put_fields(
+                &mut out,
+                &PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() },
+            );
             out = grpc_frames(sequence, b"", &out);
         }
         Protocol::Gateway | Protocol::Dns => {}
@@ -163,11 +185,13 @@ pub fn random_body(protocol: Protocol, rng: &mut Rng) -> Vec<u8> {
         Protocol::Etcd | Protocol::Http2 => {
             let dict = random_dictionary(false, rng);
             let index = rng.below(METHODS.len() as u64) as usize;
-            [vec![index as u8], etcd::random_message(etcd::layout_of(METHODS[index].0), rng, &dict)].concat()
+            [vec![index as u8], etcd::random_message(etcd::layout_of(METHODS[index].0), rng, &dict)]
+                .concat()
         }
         Protocol::Gateway | Protocol::Consul => {
             let request = random_request(protocol, rng);
-            let (head, rest) = split_once(&request, CONTENT_LENGTH).expect("the length is the last header");
+            let (head, rest) =
+                split_once(&request, CONTENT_LENGTH).expect("the length is the last header");
             [head, END_OF_HEAD, split_once(rest, END_OF_HEAD).expect("a complete head").1].concat()
         }
     }

@@ -1,11 +1,13 @@
-//! The fuzz target for the peer port of a real cluster. The fuzzer plays either outsiders, which are not members, or a faulty
-//! member.
+//! The fuzz target for the peer port of a real cluster. The fuzzer plays either outsiders, which
+//! are not members, or a faulty member.
 //!
-//! An outsider must neither receive nor change the log or the state. The outsiders on connections 0 and 1 know the peer secret,
-//! and sign with a key that belongs to no current member. The other outsiders do not know the secret.
+//! An outsider must neither receive nor change the log or the state. The outsiders on connections 0
+//! and 1 know the peer secret, and sign with a key that belongs to no current member. The other
+//! outsiders do not know the secret.
 //!
-//! A faulty member must not cause a panic. Consensus trusts a member's messages about its log and its votes, so the target
-//! decodes such messages but does not deliver them. It delivers all other messages.
+//! A faulty member must not cause a panic. Consensus trusts a member's messages about its log and
+//! its votes, so the target decodes such messages but does not deliver them. It delivers all other
+//! messages.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +26,14 @@ use crate::heap;
 
 // The bits of `Options`. With `AS_MEMBER`, the fuzzer plays a faulty member instead of outsiders.
 const AS_MEMBER: u8 = 1;
-/// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and the outsiders have its key.
+/// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and the
+/// outsiders have its key.
 const THREE_MEMBERS: u8 = 2;
 
-// The following constants are the values of `Record::action`. Any value without a constant sends the record's body as a message.
-/// As a member, the fuzzer submits the body as a command. As an outsider, it sends the command inside a batch.
+// The following constants are the values of `Record::action`. Any value without a constant sends
+// the record's body as a message.
+/// As a member, the fuzzer submits the body as a command. As an outsider, it sends the command
+/// inside a batch.
 const COMMAND: usize = 1;
 const RAW: usize = 2;
 /// An outsider opens a new connection, and sends the record's body as its hello.
@@ -37,8 +42,8 @@ const CLOSE: usize = 4;
 const WAIT: usize = 5;
 /// An outsider requests the list of members or an admin page.
 const QUERY: usize = 6;
-/// As an outsider, the fuzzer answers a member's next hello with the record's body. As a member, it corrupts the next part of a
-/// state transfer.
+/// As an outsider, the fuzzer answers a member's next hello with the record's body. As a member, it
+/// corrupts the next part of a state transfer.
 const TAMPER: usize = 7;
 const WRITE: usize = 8;
 const SNAPSHOT: usize = 9;
@@ -53,7 +58,8 @@ const WAIT_MS_MAX: u64 = 12_000;
 const RESTARTS_MAX: usize = 3;
 /// The limit on the heap growth of all members together, in bytes.
 const HEAP_GROWTH_MAX: isize = 64 << 20;
-/// The size of the challenge that the accepting side of a connection sends. `RESPONSE_BYTES` is the size of the signed response.
+/// The size of the challenge that the accepting side of a connection sends. `RESPONSE_BYTES` is the
+/// size of the signed response.
 const CHALLENGE_BYTES: usize = 72;
 const RESPONSE_BYTES: usize = 104;
 
@@ -61,12 +67,14 @@ const RESPONSE_BYTES: usize = 104;
 struct Execution {
     cluster: Cluster,
     slots: [Option<u32>; CONNECTIONS],
-    /// The connections that members have opened to an outsider, by slot. The value is the offset of the first message in the
-    /// received bytes that has not been checked yet.
+    /// The connections that members have opened to an outsider, by slot. The value is the offset of
+    /// the first message in the received bytes that has not been checked yet.
     unchecked_offsets: BTreeMap<u32, usize>,
-    /// The bytes that the next member to connect to an outsider receives instead of a valid challenge.
+    /// The bytes that the next member to connect to an outsider receives instead of a valid
+    /// challenge.
     challenge: Option<Vec<u8>>,
-    /// Whether the faulty member has sent something that may legitimately stop the cluster, such as a command of a later release.
+    /// Whether the faulty member has sent something that may legitimately stop the cluster, such as
+    /// a command of a later release.
     is_faulty: bool,
     waited_ms: u64,
     restarts: usize,
@@ -77,13 +85,21 @@ pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_r
         let mut execution = Execution::new(options);
         on_ready();
         for record in records {
-            if options.has(AS_MEMBER) { execution.act_as_member(record) } else { execution.act_as_outsider(record) }
+            if options.has(AS_MEMBER) {
+                execution.act_as_member(record)
+            } else {
+                execution.act_as_outsider(record)
+            }
         }
         if !execution.is_faulty {
             execution.check_agreement();
         }
     });
-    assert!(growth.peak_bytes <= HEAP_GROWTH_MAX, "the members have allocated {} bytes", growth.peak_bytes);
+    assert!(
+        growth.peak_bytes <= HEAP_GROWTH_MAX,
+        "the members have allocated {} bytes",
+        growth.peak_bytes
+    );
 }
 
 /// Whether the outsider on this connection knows the peer secret.
@@ -95,27 +111,37 @@ fn log_position(process: &Process) -> (Epoch, Index) {
     (process.replica().promised(), process.replica().last_index())
 }
 
-/// Whether the message makes claims about the sender's log, state or votes that the receiver has no way to verify.
+/// Whether the message makes claims about the sender's log, state or votes that the receiver has no
+/// way to verify.
 fn needs_trust(message: &Msg) -> bool {
     use Msg::*;
     let is_about_votes = matches!(message, Vote(_) | VoteResponse { .. });
     is_about_votes
-        || matches!(message, Append(_) | AppendResponse { .. } | AppendRejected { .. } | SnapshotOffer { .. })
+        || matches!(
+            message,
+            Append(_) | AppendResponse { .. } | AppendRejected { .. } | SnapshotOffer { .. }
+        )
 }
 
 impl Execution {
     fn new(options: Options) -> Execution {
         let mut cluster = Cluster::new(if options.has(THREE_MEMBERS) { 3 } else { 2 });
-        cluster.run_until("reach the newest level", |process| process.core.order.level() == ADVERTISED_LEVEL);
+        cluster.run_until("reach the newest level", |process| {
+            process.core.order.level() == ADVERTISED_LEVEL
+        });
         if options.has(THREE_MEMBERS) && !options.has(AS_MEMBER) {
             cluster.stop(2);
             cluster.run_until("elect a leader", |process| {
                 process.replica().leader().is_some_and(|id| id != member_id(2).id)
             });
             for process in &mut cluster.processes {
-                process.send_admin_request(AdminRequest::ChangeMembers(vec![Step::Remove { id: member_id(2).id }]));
+                process.send_admin_request(AdminRequest::ChangeMembers(vec![Step::Remove {
+                    id: member_id(2).id,
+                }]));
             }
-            cluster.run_until("remove a member", |process| process.replica().config().members().len() == 2);
+            cluster.run_until("remove a member", |process| {
+                process.replica().config().members().len() == 2
+            });
         }
         let mut execution = Execution { cluster, ..Execution::default() };
         execution.check_agreement();
@@ -133,7 +159,11 @@ impl Execution {
         let states = apply_stages.filter_map(|apply| Some((apply.applied(), apply.digest()?)));
         let mut digests = BTreeMap::new();
         for (index, digest) in states {
-            assert_eq!(*digests.entry(index).or_insert(digest), digest, "the members differ at {index}");
+            assert_eq!(
+                *digests.entry(index).or_insert(digest),
+                digest,
+                "the members differ at {index}"
+            );
         }
     }
 
@@ -154,7 +184,9 @@ impl Execution {
             WAIT => self.wait(argument),
             WRITE => process.write(argument.into()),
             SNAPSHOT => process.send_admin_request(AdminRequest::Snapshot),
-            TRANSFER_LEADERSHIP => process.send_admin_request(AdminRequest::TransferLeadership(None)),
+            TRANSFER_LEADERSHIP => {
+                process.send_admin_request(AdminRequest::TransferLeadership(None))
+            }
             RESTART if self.restarts < RESTARTS_MAX => {
                 self.restarts += 1;
                 self.cluster.restart(from);
@@ -170,7 +202,8 @@ impl Execution {
             }
             TAMPER => {
                 let mask = rest.to_vec();
-                self.cluster.tamper = Some(Box::new(move |bytes| corrupt_part(bytes, argument.into(), &mask)));
+                self.cluster.tamper =
+                    Some(Box::new(move |bytes| corrupt_part(bytes, argument.into(), &mask)));
                 self.is_faulty = true;
             }
             _ => {
@@ -178,7 +211,11 @@ impl Execution {
                 if let Ok(Some(message)) = Msg::decode(&mut &bytes[..]) {
                     let encoded = encode(&message);
                     let decoded = Msg::decode(&mut &encoded[..]).ok().flatten();
-                    assert_eq!(decoded.as_ref().map(encode), Some(encoded), "encoding changes {message:?}");
+                    assert_eq!(
+                        decoded.as_ref().map(encode),
+                        Some(encoded),
+                        "encoding changes {message:?}"
+                    );
                     if needs_trust(&message) {
                         return;
                     }
@@ -208,12 +245,16 @@ impl Execution {
                 let bytes = messages::with_checksum(rest);
                 self.connect(connection);
                 match Hello::decode(&mut &bytes[..]) {
-                    Ok(Some(hello)) if has_secret(connection) => self.handshake(connection, hello, argument % 2 == 0),
+                    Ok(Some(hello)) if has_secret(connection) => {
+                        self.handshake(connection, hello, argument % 2 == 0)
+                    }
                     _ => _ = self.send(connection, &bytes),
                 }
             }
             _ => {
-                if self.slots[connection].is_none_or(|slot| self.cluster.connections[&slot].is_closed) {
+                if self.slots[connection]
+                    .is_none_or(|slot| self.cluster.connections[&slot].is_closed)
+                {
                     self.connect(connection);
                     if has_secret(connection) {
                         self.handshake(connection, messages::hello(2, connection), true);
@@ -221,9 +262,11 @@ impl Execution {
                 }
                 let bytes = match action {
                     RAW => body.into(),
-                    COMMAND => {
-                        encode(&messages::next_batch(self.cluster.processes[connection % 2].replica(), argument, rest))
-                    }
+                    COMMAND => encode(&messages::next_batch(
+                        self.cluster.processes[connection % 2].replica(),
+                        argument,
+                        rest,
+                    )),
                     _ => frame_record(body),
                 };
                 self.send(connection, &bytes);
@@ -238,7 +281,8 @@ impl Execution {
         self.slots[connection] = Some(self.cluster.connect([None, Some(connection % 2)]));
     }
 
-    /// Sends bytes from an outsider to a member. Returns everything that the member has sent on this connection.
+    /// Sends bytes from an outsider to a member. Returns everything that the member has sent on
+    /// this connection.
     fn send(&mut self, connection: usize, bytes: &[u8]) -> &[u8] {
         let slot = self.slots[connection].expect("the outsider has connected");
         self.cluster.deliver(slot, CALLEE, bytes);
@@ -255,36 +299,50 @@ impl Execution {
         authenticator.secrets = Some(SECRETS.clone());
         let hello = authenticator.sign_hello(hello);
         hello.encode(&mut bytes);
-        if let Ok(Some((response, _))) = authenticator.respond(&hello, self.send(connection, &bytes)) {
+        if let Ok(Some((response, _))) =
+            authenticator.respond(&hello, self.send(connection, &bytes))
+        {
             self.send(connection, &response);
             self.check_disclosure();
         }
     }
 
     fn send_query(&mut self, connection: usize, page: &[u8]) {
-        let query =
-            if page.is_empty() { PeerQuery::Members } else { PeerQuery::Page(String::from_utf8_lossy(page).into()) };
+        let query = if page.is_empty() {
+            PeerQuery::Members
+        } else {
+            PeerQuery::Page(String::from_utf8_lossy(page).into())
+        };
         self.connect(connection);
-        if let Some(nonce) =
-            self.send(connection, &query.encode()).strip_prefix(CHALLENGE_PREFIX).and_then(<[u8]>::first_chunk)
+        if let Some(nonce) = self
+            .send(connection, &query.encode())
+            .strip_prefix(CHALLENGE_PREFIX)
+            .and_then(<[u8]>::first_chunk)
         {
             let secrets = has_secret(connection).then_some(&*SECRETS);
-            let proof = query.challenge_response(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
+            let proof = query.challenge_response(
+                member_id(connection % 2).id,
+                nonce,
+                secrets,
+                Some(&KEYS[2]),
+            );
             self.send(connection, &proof);
         }
     }
 
-    /// Answers the hellos of members that have connected to an outsider, and checks that these members send only the membership.
-    /// Also checks that no outsider has reached the admin server.
+    /// Answers the hellos of members that have connected to an outsider, and checks that these
+    /// members send only the membership. Also checks that no outsider has reached the admin server.
     fn check_disclosure(&mut self) {
         for slot in self.cluster.open_slots(|ends| ends[CALLEE].is_none()) {
             let received_bytes = &self.cluster.connections[&slot].received_bytes;
             if !self.unchecked_offsets.contains_key(&slot)
-                && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::decode(&mut &received_bytes[..])
+                && let Ok(Some(Hello { nonce: Some(nonce), .. })) =
+                    Hello::decode(&mut &received_bytes[..])
             {
                 self.unchecked_offsets.insert(slot, received_bytes.len() + RESPONSE_BYTES);
                 let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
-                let challenge = self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
+                let challenge =
+                    self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
                 self.cluster.deliver(slot, CALLER, &challenge);
             }
         }
@@ -293,11 +351,15 @@ impl Execution {
             let received_bytes = &self.cluster.connections[slot].received_bytes;
             let Some(mut rest) = received_bytes.get(*offset..) else { continue };
             while let Some(message) = Msg::decode(&mut rest).expect("members send valid messages") {
-                assert!(matches!(message, Msg::Membership { .. }), "an outsider has received {message:?}");
+                assert!(
+                    matches!(message, Msg::Membership { .. }),
+                    "an outsider has received {message:?}"
+                );
             }
             *offset = received_bytes.len() - rest.len();
         }
-        let has_requests = self.cluster.processes.iter().any(|process| !process.page_requests.is_empty());
+        let has_requests =
+            self.cluster.processes.iter().any(|process| !process.page_requests.is_empty());
         assert!(!has_requests, "an outsider has reached the admin port");
     }
 }
@@ -307,8 +369,9 @@ fn frame_record(body: &[u8]) -> Vec<u8> {
     frame(fixed_part, batches)
 }
 
-/// If `frames` begins with a `SnapshotPart`, corrupts its data and returns true. `offset` says where, in 256ths of the data's
-/// length. The bytes from there on are XORed with `mask`, or cut off if `mask` is empty.
+/// If `frames` begins with a `SnapshotPart`, corrupts its data and returns true. `offset` says
+/// where, in 256ths of the data's length. The bytes from there on are XORed with `mask`, or cut off
+/// if `mask` is empty.
 fn corrupt_part(frames: &mut Vec<u8>, offset: usize, mask: &[u8]) -> bool {
     let mut rest = &frames[..];
     let Ok(Some(mut message)) = Msg::decode(&mut rest) else { return false };
@@ -341,8 +404,8 @@ pub fn random_record(rng: &mut Rng) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// Checks that the fuzz target detects a leaked log. The third member stops but is not removed, so the leader sends its log
-    /// to the outsider that takes over the member's address.
+    /// Checks that the fuzz target detects a leaked log. The third member stops but is not removed,
+    /// so the leader sends its log to the outsider that takes over the member's address.
     #[test]
     #[should_panic(expected = "an outsider has received Append")]
     fn the_target_notices_a_disclosed_log() {

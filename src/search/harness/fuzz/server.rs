@@ -1,4 +1,5 @@
-//! The node that the fuzz targets for the doors run against. Unlike the cost search, the fuzzers vary its configuration.
+//! The node that the fuzz targets for the doors run against. Unlike the cost search, the fuzzers
+//! vary its configuration.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -20,13 +21,16 @@ use quorate_realms::tree::acl::Scheme;
 use quorate_state::RealmId;
 
 use super::{Options, Target};
-use crate::fixture::{CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put};
+use crate::fixture::{
+    CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put,
+};
 use crate::{Event, Node, Protocol, Setup};
 
 // The following constants are the bits of `Options`.
 /// Access control is on.
 const AUTH_ENABLED: u8 = 1;
-/// ZooKeeper uses local sessions, etcd uses JSON Web Tokens, and Consul uses the default policy `allow`.
+/// ZooKeeper uses local sessions, etcd uses JSON Web Tokens, and Consul uses the default policy
+/// `allow`.
 const ALTERNATIVE_MODES: u8 = 2;
 /// The doors enable their optional restrictions, such as connection limits and quotas.
 const STRICT: u8 = 4;
@@ -47,7 +51,8 @@ const PASSWORD_HASH: &str = "$2b$04$......................ab4uk7zdS0i/IlhKXBIf8k
 const WALL_MS: u64 = 1_800_000_000_000;
 
 thread_local! {
-    /// The probes that wait for a response, oldest first. A probe is an outgoing health check or a request to another datacenter.
+    /// The probes that wait for a response, oldest first. A probe is an outgoing health check or a
+    /// request to another datacenter.
     static PROBES: RefCell<VecDeque<Probe>> = RefCell::default();
 }
 
@@ -74,14 +79,20 @@ impl Server {
                 }
                 _ => {
                     let limit = if options.has(STRICT) { 2 } else { 0 };
-                    doors.native =
-                        Some(native::Native::new(Arc::default(), limit).limit_sessions(Arc::default(), limit));
+                    doors.native = Some(
+                        native::Native::new(Arc::default(), limit)
+                            .limit_sessions(Arc::default(), limit),
+                    );
                     doors.etcd = Some(etcd_door(options, core, passwords));
                 }
             }
-            let account = Arc::new(MemoryAccount::new(if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES }, 1));
+            let account = Arc::new(MemoryAccount::new(
+                if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES },
+                1,
+            ));
             let mut edge_limits = account.edge_limits();
-            let mut limits = ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() };
+            let mut limits =
+                ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() };
             if options.has(SMALL_LIMITS) {
                 edge_limits.writes = 8;
                 edge_limits.reads = 8;
@@ -106,13 +117,18 @@ impl Server {
             node.commit(RealmId::Kv, &auth_ops.map(|op| (ops::AUTH, op.encode())));
         }
         if options.has(LEARNER) {
-            let change = MemberChange::Add { node: NodeId(2), address: "192.0.2.2:7400".into(), is_voter: false };
+            let change = MemberChange::Add {
+                node: NodeId(2),
+                address: "192.0.2.2:7400".into(),
+                is_voter: false,
+            };
             node.channels.to_order.send(EdgeIn::MemberChange { tag: 0, change });
             node.play_all([]);
         }
         if target == Target::Consul {
             let bytes = CATALOG_REQUESTS.map(|(path, body)| consul_put(path, body)).concat();
-            let connect = Event::Connect { slot: 0, protocol: Protocol::Consul, is_anonymous: false };
+            let connect =
+                Event::Connect { slot: 0, protocol: Protocol::Consul, is_anonymous: false };
             node.play_all([connect, Event::Bytes { slot: 0, bytes }]);
         }
         Server { node, zk_config, stats }
@@ -122,7 +138,11 @@ impl Server {
     pub fn render_page(&mut self, index: u8) {
         let apply = &self.node.core.apply;
         let now = self.node.ports.now;
-        self.stats.observe(&NodeState { now, cluster_view: apply.cluster_view(), machine: apply.machine() });
+        self.stats.observe(&NodeState {
+            now,
+            cluster_view: apply.cluster_view(),
+            machine: apply.machine(),
+        });
         let (name, ..) = zk::pages::COMMANDS[usize::from(index) % zk::pages::COMMANDS.len()];
         if zk::pages::needs_listings(name) {
             self.stats.listings.request();
@@ -131,8 +151,9 @@ impl Server {
         zk::pages::render(name, &self.stats, &self.zk_config, now.as_millis());
     }
 
-    /// Plays the remote host, and responds to the oldest probe. The low two bits of `mode` select how the exchange ends, and the
-    /// other bits select the size of the chunks in which `response` arrives.
+    /// Plays the remote host, and responds to the oldest probe. The low two bits of `mode` select
+    /// how the exchange ends, and the other bits select the size of the chunks in which `response`
+    /// arrives.
     pub fn respond_to_probe(&mut self, mode: u8, response: &[u8]) {
         let Some(mut probe) = PROBES.with_borrow_mut(VecDeque::pop_front) else { return };
         let mut event = probe::Event::Started;
@@ -143,7 +164,10 @@ impl Server {
                     (probe.on_done)(status, output);
                     break;
                 }
-                (_, 3) => probe::Event::Failed { reason: "refused".into(), is_reachable: response.is_empty() },
+                (_, 3) => probe::Event::Failed {
+                    reason: "refused".into(),
+                    is_reachable: response.is_empty(),
+                },
                 (Step::Connect(_), _) => probe::Event::Connected,
                 (Step::Http(_), code) => probe::Event::Response(probe::HttpResponse {
                     status: [200, 302, 307][usize::from(code)],
@@ -166,9 +190,11 @@ impl Server {
 }
 
 fn zk_config(options: Options) -> zk::Config {
-    let mut config = zk::Config { allowed_words: vec!["*".into()], reconfig: true, ..zk::Config::default() };
+    let mut config =
+        zk::Config { allowed_words: vec!["*".into()], reconfig: true, ..zk::Config::default() };
     if options.has(PRIVILEGED) {
-        config.super_digest = String::from_utf8(zk::auth::digest(format!("{USER}:{TOKEN}").as_bytes())).ok();
+        config.super_digest =
+            String::from_utf8(zk::auth::digest(format!("{USER}:{TOKEN}").as_bytes())).ok();
         config.sasl_super = Some(USER.into());
         config.advertised_address = Some("127.0.0.1:2181".into());
     }
@@ -176,29 +202,49 @@ fn zk_config(options: Options) -> zk::Config {
         config.required_schemes = vec![Scheme::Digest, Scheme::Sasl];
     }
     if options.has(ALTERNATIVE_MODES) {
-        config.local_sessions =
-            if options.has(STRICT) { zk::LocalSessionMode::On } else { zk::LocalSessionMode::Upgrade };
+        config.local_sessions = if options.has(STRICT) {
+            zk::LocalSessionMode::On
+        } else {
+            zk::LocalSessionMode::Upgrade
+        };
     }
     if options.has(STRICT) {
         config.settings = Some(Settings { ttl_nodes: false, enforce_quota: true });
-        config = zk::Config { allowed_words: Vec::new(), per_address_max: 2, reconfig: false, keeper: false, ..config };
+        config = zk::Config {
+            allowed_words: Vec::new(),
+            per_address_max: 2,
+            reconfig: false,
+            keeper: false,
+            ..config
+        };
     }
     config
 }
 
 fn zk_door(origin: Origin, config: &Arc<zk::Config>, stats: &Arc<zk::ServerStats>) -> zk::Zk {
     let mut door = zk::Zk::new(origin, config.clone(), stats.clone());
-    door.set_sasl_users(Some(zk::sasl::Users::new([(USER.into(), "a".into())].into(), || 0).into()));
+    door.set_sasl_users(Some(
+        zk::sasl::Users::new([(USER.into(), "a".into())].into(), || 0).into(),
+    ));
     door
 }
 
 fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::JobQueue>) -> etcd::Etcd {
-    let mut config =
-        etcd::Config { has_v2: true, progress_interval: Nanos::from_millis(5000), ..etcd::Config::default() };
+    let mut config = etcd::Config {
+        has_v2: true,
+        progress_interval: Nanos::from_millis(5000),
+        ..etcd::Config::default()
+    };
     if options.has(ALTERNATIVE_MODES) {
-        let jwt_options =
-            etcd::JwtOptions::parse("jwt,sign-method=HS256,priv-key=key").ok().flatten().expect("valid options");
-        config.jwt = Some(etcd::Jwt::new(&jwt_options, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
+        let jwt_options = etcd::JwtOptions::parse("jwt,sign-method=HS256,priv-key=key")
+            .ok()
+            .flatten()
+            .expect("valid options");
+        config.jwt = Some(
+            etcd::Jwt::new(&jwt_options, None, Some(b"key"), || WALL_MS)
+                .expect("a valid key")
+                .into(),
+        );
         config.jwt_options = Some(jwt_options);
         config.client_urls = Some("http://127.0.0.1:2379".into());
     }
@@ -239,8 +285,8 @@ fn start_probe(probe: Probe) {
 }
 
 fn datacenters() -> Datacenters {
-    let mut datacenters =
-        Datacenters::new(None, &["dc2=192.0.2.2".into(), "dc2=192.0.2.3".into()]).expect("valid addresses");
+    let mut datacenters = Datacenters::new(None, &["dc2=192.0.2.2".into(), "dc2=192.0.2.3".into()])
+        .expect("valid addresses");
     datacenters.probe = Some(start_probe);
     datacenters
 }
@@ -257,8 +303,9 @@ fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
     };
     config.secrets.admin.set(TOKEN);
     if options.has(AUTH_ENABLED) {
-        config.acl_mode =
-            if options.has(ALTERNATIVE_MODES) { "allow" } else { "deny" }.parse().expect("a valid policy");
+        config.acl_mode = if options.has(ALTERNATIVE_MODES) { "allow" } else { "deny" }
+            .parse()
+            .expect("a valid policy");
         config.secrets.management = TOKEN.into();
     }
     consul::Consul::new(0, config.into())

@@ -1,6 +1,8 @@
-//! A Consul client agent: the production `Registry`, driven as `tools/consul/client/sync.rs` drives it.
+//! A Consul client agent: the production `Registry`, driven as `tools/consul/client/sync.rs` drives
+//! it.
 //!
-//! Invariant 51: whenever the agent finds nothing to repair, the catalog has exactly its services. After the faults, it reaches that state.
+//! Invariant 51: whenever the agent finds nothing to repair, the catalog has exactly its services.
+//! After the faults, it reaches that state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -43,22 +45,31 @@ impl Agent {
             0..5 => {
                 let body = json!({"Name": id, "Port": port, "Check": {"TTL": "1h"}}).to_string();
                 let change = Change::parse("/v1/agent/service/register", "", body.as_bytes());
-                self.registry.apply(change.ok().flatten().expect("the request is valid"), "", false);
+                self.registry.apply(
+                    change.ok().flatten().expect("the request is valid"),
+                    "",
+                    false,
+                );
                 self.ports.insert(id, port);
             }
             // Another client, or a delayed request, changes the service in the catalog.
-            5 => self
-                .requests
-                .push_back(("PUT /v1/agent/service/register".into(), json!({"Name": id, "Port": 1}).to_string())),
+            5 => self.requests.push_back((
+                "PUT /v1/agent/service/register".into(),
+                json!({"Name": id, "Port": 1}).to_string(),
+            )),
             6 | 7 => {
                 self.ports.remove(&id);
                 self.registry.apply(Change::DeregisterService(id), "", false);
             }
-            8 => self.registry = Registry::load(&self.registry.save(), false).expect("the agent can restart"),
-            // An operator removes the node from the catalog.
-            _ => {
-                self.requests.push_back(("PUT /v1/catalog/deregister".into(), json!({"Node": self.name()}).to_string()))
+            8 => {
+                self.registry =
+                    Registry::load(&self.registry.save(), false).expect("the agent can restart")
             }
+            // An operator removes the node from the catalog.
+            _ => self.requests.push_back((
+                "PUT /v1/catalog/deregister".into(),
+                json!({"Node": self.name()}).to_string(),
+            )),
         }
         self.is_synced = false;
     }
@@ -91,9 +102,13 @@ impl Agent {
                     "51: {name} has {ports:?}, but leaves {listed:?} in the catalog"
                 );
                 shared.stats.agent_repairs += calls.len() as u64;
-                self.requests.extend(calls.iter().map(|call| (format!("PUT {}", call.path), call.body.to_string())));
+                self.requests.extend(
+                    calls.iter().map(|call| (format!("PUT {}", call.path), call.body.to_string())),
+                );
             }
-            (request, status) => ensure!(status == 200, "51: {request} returned {status}: {}", response.text()),
+            (request, status) => {
+                ensure!(status == 200, "51: {request} returned {status}: {}", response.text())
+            }
         }
         Ok(())
     }
@@ -123,8 +138,10 @@ impl ProtocolClient for Agent {
                 self.random_change(shared.next_id() % 60_000);
             }
             if !self.is_synced {
-                self.requests
-                    .push_back(("PUT /v1/internal/agent/heartbeat".into(), json!({"Node": self.name()}).to_string()));
+                self.requests.push_back((
+                    "PUT /v1/internal/agent/heartbeat".into(),
+                    json!({"Node": self.name()}).to_string(),
+                ));
                 self.requests.extend([SERVICES, CHECKS].map(|line| (line.into(), String::new())));
             }
         }

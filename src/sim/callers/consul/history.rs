@@ -31,7 +31,8 @@ impl ConsulHistory {
         self.max_indexes.get(key).copied().unwrap_or(0)
     }
 
-    /// Invariant 5: a write that was reported as failed never takes effect, neither before nor after the report.
+    /// Invariant 5: a write that was reported as failed never takes effect, neither before nor
+    /// after the report.
     pub fn on_failed(&mut self, value: String) -> Result<()> {
         ensure!(
             !self.applied_values.contains(&value),
@@ -56,13 +57,18 @@ impl ConsulHistory {
             return Ok(());
         }
         self.state_index = state.index();
-        state.entries(b"", b"").try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
+        state
+            .entries(b"", b"")
+            .try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
     }
 
-    /// Checks and records that `key` had `value` at `index`. `min_index` is the lowest index allowed, given the responses that
-    /// arrived before the request was sent.
+    /// Checks and records that `key` had `value` at `index`. `min_index` is the lowest index
+    /// allowed, given the responses that arrived before the request was sent.
     pub fn observe(&mut self, key: &str, index: u64, value: &str, min_index: u64) -> Result<()> {
-        ensure!(index >= min_index, "12: a read of {key} returned index {index}, but a client had seen {min_index}");
+        ensure!(
+            index >= min_index,
+            "12: a read of {key} returned index {index}, but a client had seen {min_index}"
+        );
         self.on_applied(value.into())?;
         let recorded_value = self.values.entry((key.into(), index)).or_insert_with(|| value.into());
         ensure!(recorded_value == value, "10: {key} has two values at index {index}");

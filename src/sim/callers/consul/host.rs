@@ -1,6 +1,6 @@
-//! A simulated host with services. It registers them through the agent or catalog API, refreshes their TTL checks
-//! (sometimes too late), and deregisters them. It also opens and closes the services' ports, and the servers must
-//! detect those changes by probing.
+//! A simulated host with services. It registers them through the agent or catalog API, refreshes
+//! their TTL checks (sometimes too late), and deregisters them. It also opens and closes the
+//! services' ports, and the servers must detect those changes by probing.
 
 use anyhow::{Context, Result, bail};
 use quorate_base::Nanos;
@@ -19,7 +19,8 @@ struct Service {
     id: String,
     port: u16,
     ttl: Nanos,
-    /// The number that the service's TTL check reports as its output. A refresh that changes the output is written to the log.
+    /// The number that the service's TTL check reports as its output. A refresh that changes the
+    /// output is written to the log.
     check_output: u64,
     /// When the check is refreshed next.
     next_refresh_at: Nanos,
@@ -27,8 +28,8 @@ struct Service {
 
 enum PendingRequest {
     Register(Service),
-    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh is written to the log. Otherwise the
-    /// refresh is only a heartbeat to the leader.
+    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh is
+    /// written to the log. Otherwise the refresh is only a heartbeat to the leader.
     Refresh(String, bool),
     Deregister,
 }
@@ -84,7 +85,10 @@ impl ServiceHost {
                 }
             });
             let service = Service { ttl: Nanos(0), next_refresh_at: Nanos::MAX, ..service };
-            return (PendingRequest::Register(service), encode_request("PUT", "catalog/register", &body.to_string()));
+            return (
+                PendingRequest::Register(service),
+                encode_request("PUT", "catalog/register", &body.to_string()),
+            );
         }
         shared.catalog_oracle.checks.insert(ttl_check_id(id), TtlState::new(*ttl, now));
         let body = json!({
@@ -94,11 +98,18 @@ impl ServiceHost {
                 { "CheckID": tcp_check, "TCP": format!("localhost:{port}"), "Interval": "1s", "Status": "passing" }
             ]
         });
-        (PendingRequest::Register(service), encode_request("PUT", "agent/service/register", &body.to_string()))
+        (
+            PendingRequest::Register(service),
+            encode_request("PUT", "agent/service/register", &body.to_string()),
+        )
     }
 
     /// Refreshes a TTL check, if one is due.
-    fn refresh(&mut self, now: Nanos, shared: &mut SharedState) -> Option<(PendingRequest, Vec<u8>)> {
+    fn refresh(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+    ) -> Option<(PendingRequest, Vec<u8>)> {
         let rng = &mut self.conn.rng;
         let service = self.services.iter_mut().find(|service| service.next_refresh_at <= now)?;
         let ttl_state = shared.catalog_oracle.checks.get_mut(&ttl_check_id(&service.id))?;
@@ -110,12 +121,18 @@ impl ServiceHost {
             service.check_output += 1;
         }
         ttl_state.renewed_at = now;
-        let path = format!("agent/check/pass/{}?note={}", ttl_check_id(&service.id), service.check_output);
-        Some((PendingRequest::Refresh(service.id.clone(), is_logged), encode_request("PUT", &path, "")))
+        let path =
+            format!("agent/check/pass/{}?note={}", ttl_check_id(&service.id), service.check_output);
+        Some((
+            PendingRequest::Refresh(service.id.clone(), is_logged),
+            encode_request("PUT", &path, ""),
+        ))
     }
 
     fn deregister(&mut self) -> (PendingRequest, Vec<u8>) {
-        let index = self.conn.rng.below((self.unconfirmed_services.len() + self.services.len()) as u64) as usize;
+        let index =
+            self.conn.rng.below((self.unconfirmed_services.len() + self.services.len()) as u64)
+                as usize;
         let service = if index < self.unconfirmed_services.len() {
             self.unconfirmed_services.swap_remove(index)
         } else {
@@ -167,8 +184,12 @@ impl ProtocolClient for ServiceHost {
         }
         let (pending, bytes) = match self.refresh(now, shared) {
             Some(refresh) => refresh,
-            None if self.services.len() < SERVICES_MAX && self.conn.rng.chance(0.03) => self.register(now, shared),
-            None if self.services.len() + self.unconfirmed_services.len() > 1 && self.conn.rng.chance(0.003) => {
+            None if self.services.len() < SERVICES_MAX && self.conn.rng.chance(0.03) => {
+                self.register(now, shared)
+            }
+            None if self.services.len() + self.unconfirmed_services.len() > 1
+                && self.conn.rng.chance(0.003) =>
+            {
                 self.deregister()
             }
             None => return Vec::new(),
@@ -193,18 +214,24 @@ impl ProtocolClient for ServiceHost {
                 (PendingRequest::Register(_), _) if response.is_definite_failure() => {}
                 (PendingRequest::Register(service), 500) => self.unconfirmed_services.push(service),
                 (PendingRequest::Refresh(id, is_logged), 200) => {
-                    if let Some(ttl_state) = shared.catalog_oracle.checks.get_mut(&ttl_check_id(&id)) {
+                    if let Some(ttl_state) =
+                        shared.catalog_oracle.checks.get_mut(&ttl_check_id(&id))
+                    {
                         ttl_state.on_renewal_acked(self.sent_at, now, is_logged);
                     }
                 }
-                // A deregistration may return 404, because a service with an unknown outcome may never have been
-                // registered.
+                // A deregistration may return 404, because a service with an unknown outcome may
+                // never have been registered.
                 (PendingRequest::Deregister, 200 | 404)
                 | (PendingRequest::Refresh(..) | PendingRequest::Deregister, 500) => {}
                 (PendingRequest::Refresh(id, _), 404) => {
                     bail!("5: the registration of service {id} is lost ({})", response.text());
                 }
-                (_, status) => bail!("12: host {} received status {status}: {}", self.conn.client_id, response.text()),
+                (_, status) => bail!(
+                    "12: host {} received status {status}: {}",
+                    self.conn.client_id,
+                    response.text()
+                ),
             }
         }
         Ok(Vec::new())

@@ -1,5 +1,5 @@
-//! The oracle for the Consul catalog. It compares the servers' state with the clients' records to check TTLs, blocking
-//! queries and the assignment of health checks to servers.
+//! The oracle for the Consul catalog. It compares the servers' state with the clients' records to
+//! check TTLs, blocking queries and the assignment of health checks to servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use quorate_realms::catalog::records::{CRITICAL, Check};
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{State, format_uuid};
 
-/// How late an expiry, a probe or a response may come in the absence of faults. This covers a round of heartbeats, a commit and
-/// the delivery to a client.
+/// How late an expiry, a probe or a response may come in the absence of faults. This covers a round
+/// of heartbeats, a commit and the delivery to a client.
 const DELAY_MAX: Nanos = Nanos(1_000_000_000);
 /// Every health check must be assigned to a server within this time after the last disturbance.
 const SETTLE_TIME: Nanos = Nanos(3_000_000_000);
@@ -23,10 +23,12 @@ pub const HOST_PORT: u16 = 8500;
 /// How often the oracle looks for overdue expiries, responses and probes.
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
 
-/// Returns the index at which a query's result last changed, or `None` if its service does not exist.
+/// Returns the index at which a query's result last changed, or `None` if its service does not
+/// exist.
 type ChangeIndexFn = fn(&State) -> Option<u64>;
 
-/// The blocking queries that a `Watcher` chooses from: the path of each, and how to find the index of its last change.
+/// The blocking queries that a `Watcher` chooses from: the path of each, and how to find the index
+/// of its last change.
 pub const QUERIES: [(&str, ChangeIndexFn); 6] = [
     ("health/service/a", |state| health_index("a", state)),
     ("health/service/b", |state| health_index("b", state)),
@@ -63,11 +65,13 @@ impl TtlState {
         TtlState { ttl, renewed_at: sent_at, earliest_expiry, is_destroying: false }
     }
 
-    /// Records the response to a renewal that was sent at `sent_at`. `is_logged` says whether the renewal was written to the log.
-    /// If it was not, and it may have come too late, the earliest expiry becomes unknown.
+    /// Records the response to a renewal that was sent at `sent_at`. `is_logged` says whether the
+    /// renewal was written to the log. If it was not, and it may have come too late, the earliest
+    /// expiry becomes unknown.
     pub fn on_renewal_acked(&mut self, sent_at: Nanos, now: Nanos, is_logged: bool) {
         let is_certain = is_logged || now < self.earliest_expiry;
-        self.earliest_expiry = if is_certain { sent_at.plus(min_real_duration(self.ttl)) } else { Nanos(0) };
+        self.earliest_expiry =
+            if is_certain { sent_at.plus(min_real_duration(self.ttl)) } else { Nanos(0) };
     }
 
     pub fn must_be_alive(&self, now: Nanos) -> bool {
@@ -119,8 +123,8 @@ pub struct CatalogOracle {
     pub is_quiescing: bool,
     /// The time since which there has been no disturbance, and all members have been intact.
     pub stable_since: Option<Nanos>,
-    /// When a server last lost power. A connection from before that time may be dead, yet appear healthy until the client sends
-    /// data.
+    /// When a server last lost power. A connection from before that time may be dead, yet appear
+    /// healthy until the client sends data.
     pub power_lost_at: Nanos,
     /// When `stop_one_server` stopped a server that is still down.
     pub server_stopped_at: Option<Nanos>,
@@ -135,9 +139,18 @@ impl CatalogOracle {
     }
 
     /// Invariant 28: a query's index never decreases, and equal indexes mean equal results.
-    pub fn observe(&mut self, query_id: usize, index: u64, content_hash: u128, min_index: u64) -> Result<()> {
+    pub fn observe(
+        &mut self,
+        query_id: usize,
+        index: u64,
+        content_hash: u128,
+        min_index: u64,
+    ) -> Result<()> {
         let name = QUERIES[query_id].0;
-        ensure!(index >= min_index, "28: {name} returned index {index}, but a client had seen {min_index}");
+        ensure!(
+            index >= min_index,
+            "28: {name} returned index {index}, but a client had seen {min_index}"
+        );
         if *self.response_hashes.entry((query_id, index)).or_insert(content_hash) != content_hash {
             bail!("28: {name} has two different results at index {index}");
         }
@@ -146,8 +159,15 @@ impl CatalogOracle {
         Ok(())
     }
 
-    pub fn record_blocked_query(&mut self, client_id: usize, query_id: usize, seen_index: u64, sent_at: Nanos) {
-        self.blocked_queries.insert(client_id, BlockedQuery { query_id, seen_index, sent_at, stale_since: None });
+    pub fn record_blocked_query(
+        &mut self,
+        client_id: usize,
+        query_id: usize,
+        seen_index: u64,
+        sent_at: Nanos,
+    ) {
+        self.blocked_queries
+            .insert(client_id, BlockedQuery { query_id, seen_index, sent_at, stale_since: None });
     }
 
     /// Records the start of a leader's epoch.
@@ -169,7 +189,8 @@ impl CatalogOracle {
             self.check_locks(&state)?;
             self.check_sessions(&state, now)?;
             self.check_ttl_checks(&state, now)?;
-            for (change_index, (_, change_index_of)) in self.change_indexes.iter_mut().zip(QUERIES) {
+            for (change_index, (_, change_index_of)) in self.change_indexes.iter_mut().zip(QUERIES)
+            {
                 match (change_index_of(&self.state), change_index_of(&state)) {
                     (_, Some(index)) => *change_index = index,
                     // The service was removed at some index after the previous state.
@@ -182,7 +203,8 @@ impl CatalogOracle {
         if now.since(self.last_checked_at) <= CHECK_INTERVAL {
             return Ok(());
         }
-        // The other servers must take over the health checks of a stopped server once the catalog shows its failure.
+        // The other servers must take over the health checks of a stopped server once the catalog
+        // shows its failure.
         if self.server_stopped_at.is_some_and(|stopped_at| stopped_at < self.servers_changed_at) {
             self.last_checked_at = now;
             return self.check_probes(self.servers_changed_at.plus(SETTLE_TIME), now);
@@ -204,7 +226,11 @@ impl CatalogOracle {
     fn check_locks(&self, state: &State) -> Result<()> {
         for (key, entry) in state.entries(b"", b"") {
             if let Some(holder) = entry.session.filter(|holder| state.session(holder).is_none()) {
-                bail!("23: {} is held by session {}, which has ended", key.escape_ascii(), format_uuid(&holder));
+                bail!(
+                    "23: {} is held by session {}, which has ended",
+                    key.escape_ascii(),
+                    format_uuid(&holder)
+                );
             }
         }
         Ok(())
@@ -246,17 +272,21 @@ impl CatalogOracle {
         Ok(())
     }
 
-    /// Invariant 24: without faults, a session or check that is not renewed expires at most `DELAY_MAX` after its TTL.
+    /// Invariant 24: without faults, a session or check that is not renewed expires at most
+    /// `DELAY_MAX` after its TTL.
     fn check_overdue(&self, not_before: Nanos, now: Nanos) -> Result<()> {
         let check_deadline = |name: &str, id: &str, ttl_state: Option<&TtlState>, ttl: Nanos| {
             // A session has no `TtlState` if the response to its creation was lost.
-            let renewed_at =
-                ttl_state.map(|ttl_state| ttl_state.renewed_at).or(self.first_seen_at.get(id).copied()).unwrap_or(now);
+            let renewed_at = ttl_state
+                .map(|ttl_state| ttl_state.renewed_at)
+                .or(self.first_seen_at.get(id).copied())
+                .unwrap_or(now);
             let ttl_ms = ttl.as_millis();
             let age_ms = now.since(renewed_at).as_millis();
             ensure!(
                 now <= renewed_at.max(not_before).plus(ttl).plus(DELAY_MAX),
-                "24: {name} {id} with a TTL of {ttl_ms} ms still exists {age_ms} ms after its last renewal"
+                "24: {name} {id} with a TTL of {ttl_ms} ms still exists {age_ms} ms after its last \
+                 renewal"
             );
             Ok(())
         };
@@ -276,9 +306,13 @@ impl CatalogOracle {
         self.state.checks_after(b"").map(|(_, check)| check).filter(is_live)
     }
 
-    /// Invariant 28: a blocking query returns once all running servers have applied a change to its result.
+    /// Invariant 28: a blocking query returns once all running servers have applied a change to its
+    /// result.
     fn check_blocked_queries(&mut self, stable_since: Nanos, now: Nanos) -> Result<()> {
-        let running_servers = self.server_indexes.values().filter(|(_, sampled_at)| now.since(*sampled_at) < DELAY_MAX);
+        let running_servers = self
+            .server_indexes
+            .values()
+            .filter(|(_, sampled_at)| now.since(*sampled_at) < DELAY_MAX);
         let min_applied = running_servers.map(|(index, _)| *index).min().unwrap_or(0);
         for (client_id, query) in &mut self.blocked_queries {
             let name = QUERIES[query.query_id].0;
@@ -291,25 +325,34 @@ impl CatalogOracle {
             let stale_since = *query.stale_since.get_or_insert(now);
             if query.sent_at > stable_since && now > stale_since.plus(DELAY_MAX) {
                 bail!(
-                    "28: watcher {client_id} blocks on {name} at index {seen_index}, and missed the change at {index}"
+                    "28: watcher {client_id} blocks on {name} at index {seen_index}, and missed \
+                     the change at {index}"
                 );
             }
         }
         Ok(())
     }
 
-    /// Records a probe. Once the cluster has settled, checks that only one server probes each service port, and at most two probe
-    /// each `HOST_PORT`.
+    /// Records a probe. Once the cluster has settled, checks that only one server probes each
+    /// service port, and at most two probe each `HOST_PORT`.
     pub fn record_probe(&mut self, prober: NodeId, target: &Endpoint, now: Nanos) -> Result<()> {
         self.probe_count += 1;
         let probe_times = self.probe_times.entry((target.host.clone(), target.port)).or_default();
         probe_times.insert(prober, now);
         let Some(stable_since) = self.stable_since else { return Ok(()) };
         let settled_at = stable_since.max(self.servers_changed_at).plus(SETTLE_TIME);
-        let owners: Vec<u8> =
-            probe_times.iter().filter(|(_, time)| **time > settled_at).map(|(node, _)| node.0).collect();
+        let owners: Vec<u8> = probe_times
+            .iter()
+            .filter(|(_, time)| **time > settled_at)
+            .map(|(node, _)| node.0)
+            .collect();
         let owners_max = if target.port == HOST_PORT { 2 } else { 1 };
-        ensure!(owners.len() <= owners_max, "O: {}:{} is probed by nodes {owners:?}", target.host, target.port);
+        ensure!(
+            owners.len() <= owners_max,
+            "O: {}:{} is probed by nodes {owners:?}",
+            target.host,
+            target.port
+        );
         Ok(())
     }
 
@@ -317,31 +360,44 @@ impl CatalogOracle {
     fn check_probes(&self, settled_at: Nanos, now: Nanos) -> Result<()> {
         for (_, check) in self.state.checks_after(b"") {
             let Some(port) = port_of(check.id) else { continue };
-            let assigned_at = self.first_seen_at.get(check.id).copied().unwrap_or(now).max(settled_at);
+            let assigned_at =
+                self.first_seen_at.get(check.id).copied().unwrap_or(now).max(settled_at);
             let port_probes = self.probe_times.iter().filter(|((_, target), _)| *target == port);
-            let last_probe_at = port_probes.flat_map(|(_, times)| times.values()).copied().max().unwrap_or(Nanos(0));
+            let last_probe_at = port_probes
+                .flat_map(|(_, times)| times.values())
+                .copied()
+                .max()
+                .unwrap_or(Nanos(0));
             if now > last_probe_at.max(assigned_at).plus(PROBE_INTERVAL).plus(DELAY_MAX) {
                 let elapsed_ms = now.since(last_probe_at.max(assigned_at)).as_millis();
                 bail!("O: no server has probed check {} for {elapsed_ms} ms", check.id);
             }
-            let toggled_at = self.toggled_at.get(&port).copied().unwrap_or(Nanos(0)).max(assigned_at);
+            let toggled_at =
+                self.toggled_at.get(&port).copied().unwrap_or(Nanos(0)).max(assigned_at);
             let is_closed = self.closed_ports.contains(&port);
-            if (check.status == CRITICAL) != is_closed && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX) {
+            if (check.status == CRITICAL) != is_closed
+                && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX)
+            {
                 let id = check.id;
                 let status = check.status;
                 let elapsed_ms = now.since(toggled_at).as_millis();
-                bail!("O: check {id} is {status}, but its port has had closed={is_closed} for {elapsed_ms} ms");
+                bail!(
+                    "O: check {id} is {status}, but its port has had closed={is_closed} for \
+                     {elapsed_ms} ms"
+                );
             }
         }
         Ok(())
     }
 
-    /// Describes the sessions and checks that must expire before the run can end, or returns `None` if there are none.
+    /// Describes the sessions and checks that must expire before the run can end, or returns `None`
+    /// if there are none.
     pub fn busy_reason(&self) -> Option<String> {
         let session_count = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
         let check_count = self.live_ttl_checks().count();
-        (session_count + check_count > 0)
-            .then(|| format!("{session_count} sessions and {check_count} checks have yet to expire"))
+        (session_count + check_count > 0).then(|| {
+            format!("{session_count} sessions and {check_count} checks have yet to expire")
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! A Consul client that creates keys in the other datacenter. Invariant 52: each write executes there, only there, and at most once.
+//! A Consul client that creates keys in the other datacenter. Invariant 52: each write executes
+//! there, only there, and at most once.
 
 use anyhow::{Context, Result, ensure};
 use quorate_base::Nanos;
@@ -52,8 +53,12 @@ impl ProtocolClient for RemoteClient {
         };
         match *self.pending.insert(request) {
             // A second execution would return `false`.
-            Request::Create(key) => encode_request("PUT", &format!("kv/{key}?dc=dc2&cas=0"), &key.to_string()),
-            Request::ReadRemotely(key) => encode_request("GET", &format!("kv/{key}?dc=dc2&raw"), ""),
+            Request::Create(key) => {
+                encode_request("PUT", &format!("kv/{key}?dc=dc2&cas=0"), &key.to_string())
+            }
+            Request::ReadRemotely(key) => {
+                encode_request("GET", &format!("kv/{key}?dc=dc2&raw"), "")
+            }
             Request::ReadLocally(key) => encode_request("GET", &format!("kv/{key}"), ""),
         }
     }
@@ -73,7 +78,10 @@ impl ProtocolClient for RemoteClient {
                 Request::ReadLocally(_) => (404, String::new()),
             };
             let actual = (response.status, response.text().trim().to_owned());
-            ensure!(actual == expected, "52: {request:?} returned {actual:?} instead of {expected:?}");
+            ensure!(
+                actual == expected,
+                "52: {request:?} returned {actual:?} instead of {expected:?}"
+            );
         }
         Ok(Vec::new())
     }

@@ -1,5 +1,6 @@
-//! A client that runs blocking queries in a loop, like `consul watch` and Prometheus. Each query passes the index of
-//! the previous response. `CatalogOracle::check_blocked_queries` checks for missed changes.
+//! A client that runs blocking queries in a loop, like `consul watch` and Prometheus. Each query
+//! passes the index of the previous response. `CatalogOracle::check_blocked_queries` checks for
+//! missed changes.
 
 use anyhow::{Context, Result, anyhow, ensure};
 use quorate_base::Nanos;
@@ -10,7 +11,8 @@ use super::super::{ClientConn, ProtocolClient};
 use super::oracle::QUERIES;
 use super::wire::{Response, encode_request, parse_response};
 
-/// The timeout of a blocking query. The timeout is longer than any run, so only a change can end a query.
+/// The timeout of a blocking query. The timeout is longer than any run, so only a change can end a
+/// query.
 const WAIT_TIME: &str = "10m";
 
 struct PendingQuery {
@@ -27,7 +29,8 @@ pub struct Watcher {
     /// The `X-Consul-Index` of the last response, or 0.
     seen_index: u64,
     connected_at: Nanos,
-    /// Whether the query was sent after all faults had ended, so that the client waits without a timeout.
+    /// Whether the query was sent after all faults had ended, so that the client waits without a
+    /// timeout.
     skips_timeout: bool,
 }
 
@@ -63,7 +66,9 @@ impl ProtocolClient for Watcher {
         let is_conn_reliable = self.connected_at > catalog_oracle.power_lost_at;
         if let Some(pending) = &self.pending {
             self.skips_timeout = is_conn_reliable
-                && catalog_oracle.stable_since.is_some_and(|stable_since| pending.sent_at > stable_since);
+                && catalog_oracle
+                    .stable_since
+                    .is_some_and(|stable_since| pending.sent_at > stable_since);
             return Vec::new();
         }
         if self.conn.rng.chance(0.02) && !catalog_oracle.is_quiescing {
@@ -94,8 +99,17 @@ impl ProtocolClient for Watcher {
             }
             shared.stats.consul_blocking_replies += 1;
             let Response { status, index, .. } = response;
-            ensure!(status == 200, "28: a blocking query returned status {status}: {}", response.text());
-            let result = catalog_oracle.observe(self.query_id, index, hash128(&response.body), pending.min_index);
+            ensure!(
+                status == 200,
+                "28: a blocking query returned status {status}: {}",
+                response.text()
+            );
+            let result = catalog_oracle.observe(
+                self.query_id,
+                index,
+                hash128(&response.body),
+                pending.min_index,
+            );
             result.map_err(|error| anyhow!("{error} (watcher {})", self.conn.client_id))?;
             self.seen_index = index;
         }

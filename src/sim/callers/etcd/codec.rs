@@ -13,7 +13,9 @@ pub fn decode<M: Message + Default>(response: &[u8]) -> Result<M> {
     M::decode(response).map_err(|error| anyhow!("12: a response is malformed: {error}"))
 }
 
-pub fn to_record(KeyValue { key, value, mod_revision, create_revision, version, lease }: KeyValue) -> ModelRecord {
+pub fn to_record(
+    KeyValue { key, value, mod_revision, create_revision, version, lease }: KeyValue,
+) -> ModelRecord {
     ModelRecord { key, value, mod_revision, create_revision, version, lease }
 }
 
@@ -30,14 +32,25 @@ fn put_result(response: PutResponse) -> OpResult {
 }
 
 fn delete_result(response: DeleteRangeResponse) -> OpResult {
-    OpResult::Deleted { count: response.deleted, records: to_records(response.prev_kvs), is_complete: true }
+    OpResult::Deleted {
+        count: response.deleted,
+        records: to_records(response.prev_kvs),
+        is_complete: true,
+    }
 }
 
 fn txn_result(response: TxnResponse) -> OpResult {
     let op_result = |ResponseOp { range, put, delete_range, txn }| {
-        range.map(range_result).or(put.map(put_result)).or(delete_range.map(delete_result)).or(txn.map(txn_result))
+        range
+            .map(range_result)
+            .or(put.map(put_result))
+            .or(delete_range.map(delete_result))
+            .or(txn.map(txn_result))
     };
-    OpResult::Txn(response.succeeded, response.responses.into_iter().filter_map(op_result).collect())
+    OpResult::Txn(
+        response.succeeded,
+        response.responses.into_iter().filter_map(op_result).collect(),
+    )
 }
 
 /// Decodes the response to a write. `kind` is the write's field number in a `RequestOp`.
@@ -52,6 +65,8 @@ pub fn write_result(kind: u64, response: &[u8]) -> Result<OpResult> {
 /// Clears the lease ids, as etcd does in a keys-only range.
 pub fn clear_leases(range: &mut OpResult) {
     if let OpResult::Range { records, .. } = range {
-        records.iter_mut().for_each(|record| *record = Rc::new(ModelRecord { lease: 0, ..ModelRecord::clone(record) }));
+        records.iter_mut().for_each(|record| {
+            *record = Rc::new(ModelRecord { lease: 0, ..ModelRecord::clone(record) })
+        });
     }
 }

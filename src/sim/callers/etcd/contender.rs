@@ -1,5 +1,6 @@
-//! A simulated client of etcd's Lock and Election services. It competes for one lock with `Lock` and `Campaign`. It times out, cancels
-//! calls, and retries them at other members with the same lease.
+//! A simulated client of etcd's Lock and Election services. It competes for one lock with `Lock`
+//! and `Campaign`. It times out, cancels calls, and retries them at other members with the same
+//! lease.
 
 use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::Nanos;
@@ -8,8 +9,8 @@ use quorate_mover::translate::encode_request;
 use quorate_realms::kv::ops::{Grant, Op};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::etcd::{
-    CampaignRequest, LeaderKey, LeaseId, LeaseKeepAliveResponse, LockRequest, ProclaimRequest, UnlockRequest,
-    header_revision, rpc,
+    CampaignRequest, LeaderKey, LeaseId, LeaseKeepAliveResponse, LockRequest, ProclaimRequest,
+    UnlockRequest, header_revision, rpc,
 };
 use quorate_wire::protobuf::Message;
 
@@ -39,7 +40,8 @@ enum State {
         until: Nanos,
     },
     Releasing,
-    /// The client ends its lease. It must do so after a release with an unknown outcome, which may still be on its way.
+    /// The client ends its lease. It must do so after a release with an unknown outcome, which may
+    /// still be on its way.
     Revoking,
 }
 
@@ -86,12 +88,18 @@ impl Contender {
     fn acquire(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>) {
         // Without faults, few calls time out, because a retry would hide a call that hangs.
         let is_patient = self.conn.rng.chance(if shared.is_calm { 0.9 } else { 0.3 });
-        let timeout_ms = if is_patient { 100_000 } else { *self.conn.rng.pick(&[10, 100, 300, 600]) };
+        let timeout_ms =
+            if is_patient { 100_000 } else { *self.conn.rng.pick(&[10, 100, 300, 600]) };
         let deadline = now.plus(Nanos::from_millis(self.conn.rng.between(1, timeout_ms)));
         let name = ELECTION_NAME.to_vec();
 
         if self.conn.rng.chance(0.5) {
-            self.start_call(out, rpc::LOCK.path, &LockRequest { name, lease: self.lease }.encode_to_vec(), deadline);
+            self.start_call(
+                out,
+                rpc::LOCK.path,
+                &LockRequest { name, lease: self.lease }.encode_to_vec(),
+                deadline,
+            );
         } else {
             let value = shared.next_id().to_string().into_bytes();
             self.start_call(
@@ -103,32 +111,56 @@ impl Contender {
         }
     }
 
-    /// Without faults, the queue is mostly short. A new contender then often reads it while its predecessor releases the lock.
+    /// Without faults, the queue is mostly short. A new contender then often reads it while its
+    /// predecessor releases the lock.
     fn may_join_queue(&mut self, shared: &SharedState) -> bool {
-        !shared.is_calm || self.conn.rng.chance(0.05) || candidates_at(&shared.oracle.model, u64::MAX).len() < 2
+        !shared.is_calm
+            || self.conn.rng.chance(0.05)
+            || candidates_at(&shared.oracle.model, u64::MAX).len() < 2
     }
 
     fn leader_request(&self, create_revision: u64, value: Vec<u8>) -> Vec<u8> {
-        let leader =
-            LeaderKey { name: ELECTION_NAME.to_vec(), key: self.key(), rev: create_revision, lease: self.lease };
+        let leader = LeaderKey {
+            name: ELECTION_NAME.to_vec(),
+            key: self.key(),
+            rev: create_revision,
+            lease: self.lease,
+        };
         ProclaimRequest { leader: Some(leader), value }.encode_to_vec()
     }
 
     fn release(&mut self, out: &mut Vec<u8>, create_revision: u64) {
         self.state = State::Releasing;
         match self.conn.rng.below(3) {
-            0 => self.start_call(out, rpc::UNLOCK.path, &UnlockRequest { key: self.key() }.encode_to_vec(), Nanos::MAX),
-            1 => self.start_call(out, RESIGN, &self.leader_request(create_revision, Vec::new()), Nanos::MAX),
+            0 => self.start_call(
+                out,
+                rpc::UNLOCK.path,
+                &UnlockRequest { key: self.key() }.encode_to_vec(),
+                Nanos::MAX,
+            ),
+            1 => self.start_call(
+                out,
+                RESIGN,
+                &self.leader_request(create_revision, Vec::new()),
+                Nanos::MAX,
+            ),
             _ => self.state = State::Revoking,
         }
     }
 
-    fn start_next_call(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool, out: &mut Vec<u8>) {
+    fn start_next_call(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+        is_active: bool,
+        out: &mut Vec<u8>,
+    ) {
         let may_join_queue = is_active && self.state == State::Idle && self.may_join_queue(shared);
         match self.state {
             State::NeedsLease if is_active => {
                 // The ids are unique, and their order differs from that of the queue.
-                self.lease = u64::from((shared.next_id() as u32).wrapping_mul(0x9e37_79b1)) | 1 << 32;
+                self.lease =
+                    u64::from((shared.next_id() as u32).wrapping_mul(0x9e37_79b1)) | 1 << 32;
                 let ttl_s = self.conn.rng.between(2, 4);
                 self.send_lease_op(shared, out, Op::Grant(Grant { lease: self.lease, ttl_s }));
             }
@@ -137,11 +169,14 @@ impl Contender {
                 self.acquire(now, shared, out);
             }
             State::Acquiring => self.acquire(now, shared, out),
-            State::Holding { create_revision, until } if now >= until => self.release(out, create_revision),
+            State::Holding { create_revision, until } if now >= until => {
+                self.release(out, create_revision)
+            }
             State::Holding { create_revision, .. } if self.conn.rng.chance(0.3) => {
                 // Values that follow each other closely reach an observer's node in one batch.
                 for _ in 0..self.conn.rng.between(1, 3) {
-                    let request = self.leader_request(create_revision, shared.next_id().to_string().into_bytes());
+                    let request = self
+                        .leader_request(create_revision, shared.next_id().to_string().into_bytes());
                     self.start_call(out, PROCLAIM, &request, Nanos::MAX);
                 }
             }
@@ -164,7 +199,12 @@ impl Contender {
         if self.keep_alive_stream == 0 {
             self.keep_alive_stream = self.grpc.start_call(out, rpc::LEASE_KEEP_ALIVE.path);
         }
-        self.grpc.write_message(out, self.keep_alive_stream, &LeaseId { id: self.lease }.encode_to_vec(), false);
+        self.grpc.write_message(
+            out,
+            self.keep_alive_stream,
+            &LeaseId { id: self.lease }.encode_to_vec(),
+            false,
+        );
         self.next_renewal_at = now.plus(RENEWAL_INTERVAL);
     }
 
@@ -174,51 +214,80 @@ impl Contender {
         let key = self.key();
         let holder = leader_at(&shared.oracle.model, revision).filter(|holder| holder.key == key);
         let Some(create_revision) = holder.map(|holder| holder.create_revision) else {
-            bail!("29: {} was granted the lock at revision {revision}, but was not the oldest key", key.escape_ascii());
+            bail!(
+                "29: {} was granted the lock at revision {revision}, but was not the oldest key",
+                key.escape_ascii()
+            );
         };
 
         if shared.oracle.model.leases.contains_key(&self.lease) {
             let last_token = std::mem::replace(&mut shared.last_lock_token, create_revision);
-            ensure!(create_revision > last_token, "29: the token {create_revision} follows the token {last_token}");
+            ensure!(
+                create_revision > last_token,
+                "29: the token {create_revision} follows the token {last_token}"
+            );
         }
         shared.stats.locks_granted += 1;
 
-        // Without faults, many short turns find the most. With faults, a holder must outlast a partition.
-        let hold_times_ms: &[u64] = if shared.is_calm { &[0, 0, 0, 20] } else { &[0, 0, 20, 100, 700] };
+        // Without faults, many short turns find the most. With faults, a holder must outlast a
+        // partition.
+        let hold_times_ms: &[u64] =
+            if shared.is_calm { &[0, 0, 0, 20] } else { &[0, 0, 20, 100, 700] };
         let hold_ms = *self.conn.rng.pick(hold_times_ms);
-        self.state = State::Holding { create_revision, until: now.plus(Nanos::from_millis(hold_ms)) };
+        self.state =
+            State::Holding { create_revision, until: now.plus(Nanos::from_millis(hold_ms)) };
         Ok(())
     }
 
-    fn on_call_ended(&mut self, now: Nanos, shared: &mut SharedState, call: &Call, code: u8, text: &str) -> Result<()> {
+    fn on_call_ended(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+        call: &Call,
+        code: u8,
+        text: &str,
+    ) -> Result<()> {
         let has_lease = shared.oracle.model.leases.contains_key(&self.lease);
         self.state = match (self.state, code) {
             (State::Acquiring, 0) => return self.on_granted(now, shared, &call.response),
-            // With a new lease, the next key is new too. A contender that has missed this deletion then waits forever.
+            // With a new lease, the next key is new too. A contender that has missed this deletion
+            // then waits forever.
             (State::Releasing, 0) if self.conn.rng.chance(0.6) => State::NeedsLease,
             (State::NeedsLease | State::Releasing, 0) => State::Idle,
             (State::Revoking, 0) => State::NeedsLease,
             (State::Releasing, UNAVAILABLE | RESOURCE_EXHAUSTED) => State::Revoking,
             (state, 0 | UNAVAILABLE | RESOURCE_EXHAUSTED) => state,
             (_, NOT_FOUND | UNKNOWN) if !has_lease => State::NeedsLease,
-            // An earlier call that its member has not yet ended can claim the key, and delete it when it ends.
+            // An earlier call that its member has not yet ended can claim the key, and delete it
+            // when it ends.
             (State::Acquiring, UNKNOWN) => State::Acquiring,
             (state, _) => bail!("29: a call in the state {state:?} ends with {code}: {text}"),
         };
         Ok(())
     }
 
-    fn on_event(&mut self, now: Nanos, shared: &mut SharedState, event: GrpcEvent, out: &mut Vec<u8>) -> Result<()> {
+    fn on_event(
+        &mut self,
+        now: Nanos,
+        shared: &mut SharedState,
+        event: GrpcEvent,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         match event {
             GrpcEvent::Ready => self.conn.is_ready = true,
             GrpcEvent::Message(stream, message) if stream == self.keep_alive_stream => {
                 let LeaseKeepAliveResponse { id, ttl, .. } = decode(&message)?;
                 if id == self.lease && ttl == 0 {
-                    self.call.take().into_iter().for_each(|call| self.grpc.cancel(out, call.stream));
+                    self.call
+                        .take()
+                        .into_iter()
+                        .for_each(|call| self.grpc.cancel(out, call.stream));
                     self.state = State::NeedsLease;
                 }
             }
-            GrpcEvent::Ended(stream, ..) if stream == self.keep_alive_stream => self.keep_alive_stream = 0,
+            GrpcEvent::Ended(stream, ..) if stream == self.keep_alive_stream => {
+                self.keep_alive_stream = 0
+            }
             GrpcEvent::Message(stream, message) => {
                 if let Some(call) = self.call.as_mut().filter(|call| call.stream == stream) {
                     call.response = message;
@@ -297,9 +366,15 @@ impl ProtocolClient for Contender {
         let model = &shared.oracle.model;
         let key = self.key();
         if let State::Holding { create_revision, .. } = self.state {
-            let has_key = model.get_at(&key, u64::MAX).is_some_and(|record| record.create_revision == create_revision);
+            let has_key = model
+                .get_at(&key, u64::MAX)
+                .is_some_and(|record| record.create_revision == create_revision);
             let has_lease = model.leases.contains_key(&self.lease);
-            ensure!(has_key || !has_lease, "29: {} has lost the lock, although its lease lives", key.escape_ascii());
+            ensure!(
+                has_key || !has_lease,
+                "29: {} has lost the lock, although its lease lives",
+                key.escape_ascii()
+            );
         }
 
         if shared.is_calm && self.state == State::Acquiring && self.call.is_some() {

@@ -1,4 +1,5 @@
-//! Membership calls that may transfer leadership but never change the set of members. The leader executes each call.
+//! Membership calls that may transfer leadership but never change the set of members. The leader
+//! executes each call.
 
 use quorate_base::{NodeId, Rng};
 use quorate_doors::etcd::member_id;

@@ -1,4 +1,5 @@
-//! A simulated client that follows an election with `Observe`, and asks for its leader with `Leader`.
+//! A simulated client that follows an election with `Observe`, and asks for its leader with
+//! `Leader`.
 
 use std::rc::Rc;
 
@@ -34,7 +35,8 @@ pub fn leader_at(model: &Model, revision: u64) -> Option<Rc<ModelRecord>> {
 
 /// The revisions after `revision` at which a key of the election has changed.
 fn changes_after(model: &Model, revision: u64) -> impl Iterator<Item = u64> {
-    let changes = model.events(revision + 1).iter().filter(|change| change.key.starts_with(FIRST_KEY));
+    let changes =
+        model.events(revision + 1).iter().filter(|change| change.key.starts_with(FIRST_KEY));
     changes.map(|change| change.mod_revision)
 }
 
@@ -46,7 +48,11 @@ fn check_leader(model: &Model, message: &[u8]) -> Result<u64> {
 
     let expected = leader_at(model, revision);
     if expected.as_deref() != Some(&actual) {
-        bail!("29: the leader at revision {revision} is {}, not {}", abbreviate(&expected), abbreviate(&actual));
+        bail!(
+            "29: the leader at revision {revision} is {}, not {}",
+            abbreviate(&expected),
+            abbreviate(&actual)
+        );
     }
     Ok(revision)
 }
@@ -72,14 +78,17 @@ impl Observer {
         Observer { conn, ..Observer::default() }
     }
 
-    /// The first value of a leader that the stream has skipped before `revision`. A compaction may force it to skip values.
+    /// The first value of a leader that the stream has skipped before `revision`. A compaction may
+    /// force it to skip values.
     fn first_skipped(&self, model: &Model, revision: u64) -> Option<Rc<ModelRecord>> {
         let observed_revision = self.observed_revision?;
         let observed = leader_at(model, observed_revision);
 
-        let revisions = changes_after(model, observed_revision).take_while(|change| *change < revision);
+        let revisions =
+            changes_after(model, observed_revision).take_while(|change| *change < revision);
         let skipped = revisions.filter_map(|change| Some((change, leader_at(model, change)?)));
-        let (change, leader) = skipped.into_iter().find(|(_, leader)| Some(leader) != observed.as_ref())?;
+        let (change, leader) =
+            skipped.into_iter().find(|(_, leader)| Some(leader) != observed.as_ref())?;
         (model.compacted <= observed_revision.min(change)).then_some(leader)
     }
 
@@ -93,7 +102,10 @@ impl Observer {
 
         if let Some(previous_revision) = self.observed_revision.replace(revision) {
             let is_new = leader_at(model, previous_revision) != leader_at(model, revision);
-            ensure!(is_new && revision > previous_revision, "29: an observer has received revision {revision} again");
+            ensure!(
+                is_new && revision > previous_revision,
+                "29: an observer has received revision {revision} again"
+            );
         }
         shared.stats.leaders_observed += 1;
         Ok(())
@@ -117,9 +129,14 @@ impl Observer {
             GrpcEvent::Ended(stream, code, text)
                 if self.leader_call.take_if(|call| call.stream == stream).is_some() =>
             {
-                let mut revisions = std::iter::once(min_revision).chain(changes_after(model, min_revision));
-                let may_be_empty = code == UNKNOWN && revisions.any(|revision| leader_at(model, revision).is_none());
-                ensure!(matches!(code, 0 | UNAVAILABLE) || may_be_empty, "29: `Leader` ends with {code}: {text}");
+                let mut revisions =
+                    std::iter::once(min_revision).chain(changes_after(model, min_revision));
+                let may_be_empty = code == UNKNOWN
+                    && revisions.any(|revision| leader_at(model, revision).is_none());
+                ensure!(
+                    matches!(code, 0 | UNAVAILABLE) || may_be_empty,
+                    "29: `Leader` ends with {code}: {text}"
+                );
             }
             GrpcEvent::Ended(_, code, text) => {
                 ensure!(code == UNAVAILABLE, "29: `Observe` ends with {code}: {text}");
@@ -173,7 +190,8 @@ impl ProtocolClient for Observer {
     }
 
     fn missed_event(&self, shared: &SharedState) -> Option<String> {
-        let skipped = self.first_skipped(&shared.oracle.model, u64::MAX).filter(|_| shared.is_calm)?;
+        let skipped =
+            self.first_skipped(&shared.oracle.model, u64::MAX).filter(|_| shared.is_calm)?;
         Some(format!("an observer did not receive {}", abbreviate(&skipped)))
     }
 }

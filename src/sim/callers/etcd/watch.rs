@@ -1,4 +1,5 @@
-//! A simulated etcd watch. Like etcd's own client, it resumes after the last revision that it has received completely.
+//! A simulated etcd watch. Like etcd's own client, it resumes after the last revision that it has
+//! received completely.
 
 use anyhow::{Result, bail, ensure};
 use quorate_realms::kv::model::{Model, ModelRecord};
@@ -18,7 +19,8 @@ pub struct Watch {
     resume_revision: u64,
     /// The index of the next expected change in `Model::changes`.
     next_change: usize,
-    /// The index in `Model::changes` of the first change after the last completely received revision.
+    /// The index in `Model::changes` of the first change after the last completely received
+    /// revision.
     resume_change: usize,
     filters_puts: bool,
     filters_deletions: bool,
@@ -31,9 +33,16 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Creates a watch on `key..end`. `flags` holds random bits: bit 0 enables an event filter, and bit 1 chooses between
-    /// filtering out puts and deletions. Bit 2 requests `prev_kv`, and bit 3 allows fragments.
-    pub fn new(oracle: &ModelOracle, key: Vec<u8>, end: Vec<u8>, start_revision: u64, flags: u64) -> Watch {
+    /// Creates a watch on `key..end`. `flags` holds random bits: bit 0 enables an event filter, and
+    /// bit 1 chooses between filtering out puts and deletions. Bit 2 requests `prev_kv`, and bit 3
+    /// allows fragments.
+    pub fn new(
+        oracle: &ModelOracle,
+        key: Vec<u8>,
+        end: Vec<u8>,
+        start_revision: u64,
+        flags: u64,
+    ) -> Watch {
         let next_change = oracle.first_change_at(start_revision);
         let has_bit = |bit: u64| flags >> bit & 1 != 0;
         Watch {
@@ -52,7 +61,8 @@ impl Watch {
         }
     }
 
-    /// Prepares the watch to resume after a disconnection, by going back to the end of the last completely received revision.
+    /// Prepares the watch to resume after a disconnection, by going back to the end of the last
+    /// completely received revision.
     pub fn rewind(mut self) -> Watch {
         self.next_change = self.resume_change;
         self
@@ -60,8 +70,10 @@ impl Watch {
 
     /// The `WatchRequest` that starts or resumes this watch.
     pub fn request(&self) -> WatchRequest {
-        let filter =
-            self.filters_puts.then_some(FilterType::NoPut).or(self.filters_deletions.then_some(FilterType::NoDelete));
+        let filter = self
+            .filters_puts
+            .then_some(FilterType::NoPut)
+            .or(self.filters_deletions.then_some(FilterType::NoDelete));
         let create = WatchCreateRequest {
             key: self.key.clone(),
             range_end: self.end.clone(),
@@ -85,8 +97,11 @@ impl Watch {
     }
 
     fn matches(&self, record: &ModelRecord) -> bool {
-        let is_filtered = if record.version == 0 { self.filters_deletions } else { self.filters_puts };
-        record.mod_revision >= self.start_revision && !is_filtered && ops::in_range(&record.key, &self.key, &self.end)
+        let is_filtered =
+            if record.version == 0 { self.filters_deletions } else { self.filters_puts };
+        record.mod_revision >= self.start_revision
+            && !is_filtered
+            && ops::in_range(&record.key, &self.key, &self.end)
     }
 
     /// The first matching change up to revision `max_revision` that the watch has not received.
@@ -96,23 +111,30 @@ impl Watch {
         due_changes.map(|record| &**record).find(|record| self.matches(record))
     }
 
-    /// Invariant 30: a watch receives every change once and in order, and no revision is split across responses unless the watch
-    /// allows fragments. Returns the number of events.
+    /// Invariant 30: a watch receives every change once and in order, and no revision is split
+    /// across responses unless the watch allows fragments. Returns the number of events.
     pub fn on_events(&mut self, oracle: &ModelOracle, response: WatchResponse) -> Result<u64> {
         let model = &oracle.model;
         let mut event_count = 0;
         let mut last_revision = 0;
         for event in response.events {
             let actual = to_record(event.kv.unwrap_or_default());
-            let (expected, next_change) = oracle.next_change(self.next_change, |change| self.matches(change));
+            let (expected, next_change) =
+                oracle.next_change(self.next_change, |change| self.matches(change));
             self.next_change = next_change;
             let is_deletion = event.kind == EventType::Delete as i32;
             if expected != Some(&actual) || is_deletion != (actual.version == 0) {
-                bail!("30: a watch received {} instead of {}", abbreviate(&actual), abbreviate(&expected));
+                bail!(
+                    "30: a watch received {} instead of {}",
+                    abbreviate(&actual),
+                    abbreviate(&expected)
+                );
             }
             let prev_kv = event.prev_kv.map(to_record);
-            let expected_prev = model.get_at(&actual.key, actual.mod_revision - 1).map(|record| &**record);
-            let expected_prev = expected_prev.filter(|record| self.wants_prev_kv && record.version > 0);
+            let expected_prev =
+                model.get_at(&actual.key, actual.mod_revision - 1).map(|record| &**record);
+            let expected_prev =
+                expected_prev.filter(|record| self.wants_prev_kv && record.version > 0);
             // Compaction may have removed the previous value.
             let is_compacted = prev_kv.is_none() && actual.mod_revision <= model.compacted + 1;
             if prev_kv.as_ref() != expected_prev && !is_compacted {
@@ -130,10 +152,16 @@ impl Watch {
         }
         if last_revision > 0 {
             if let Some(missed_change) = self.first_missed(model, last_revision) {
-                bail!("30: revision {last_revision} is split, {} is missing", abbreviate(missed_change));
+                bail!(
+                    "30: revision {last_revision} is split, {} is missing",
+                    abbreviate(missed_change)
+                );
             }
             if header_revision < last_revision {
-                bail!("30: a change of revision {last_revision} was sent at revision {header_revision}");
+                bail!(
+                    "30: a change of revision {last_revision} was sent at revision \
+                     {header_revision}"
+                );
             }
             self.resume_revision = last_revision + 1;
             self.resume_change = self.next_change;

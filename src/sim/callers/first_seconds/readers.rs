@@ -1,5 +1,6 @@
-//! Clients that each send one local read on a new connection. There is one kind for each door that serves reads without a leader.
-//! The ZooKeeper door is excluded, because it closes connections while there is no leader.
+//! Clients that each send one local read on a new connection. There is one kind for each door that
+//! serves reads without a leader. The ZooKeeper door is excluded, because it closes connections
+//! while there is no leader.
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Index, NodeId};
@@ -40,9 +41,13 @@ pub enum Door {
 impl Door {
     pub const ALL: [Door; 4] = [Door::Native, Door::Etcd, Door::Consul, Door::Dns];
 
-    /// Returns the machine on which this door's reader runs. It is the last one in the range of client machines of this door.
+    /// Returns the machine on which this door's reader runs. It is the last one in the range of
+    /// client machines of this door.
     pub fn machine(self) -> NodeId {
-        caller_id([FIRST_ZK_CLIENT - 1, FIRST_CONSUL_CLIENT - 1, DNS_CLIENT - 1, DNS_CLIENT][self as usize])
+        caller_id(
+            [FIRST_ZK_CLIENT - 1, FIRST_CONSUL_CLIENT - 1, DNS_CLIENT - 1, DNS_CLIENT]
+                [self as usize],
+        )
     }
 
     pub fn counter(self, stats: &mut Stats) -> &mut u64 {
@@ -55,7 +60,8 @@ impl Door {
     }
 }
 
-/// The parts of a node's state that the readers can observe. No field ever decreases as the log is applied.
+/// The parts of a node's state that the readers can observe. No field ever decreases as the log is
+/// applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {
     applied: Index,
@@ -107,14 +113,23 @@ impl Reader {
             Door::Etcd => {
                 let key = RANGE_START.into();
                 let range_end = RANGE_END.into();
-                let request =
-                    RangeRequest { key, range_end, serializable: true, count_only: true, ..RangeRequest::default() };
+                let request = RangeRequest {
+                    key,
+                    range_end,
+                    serializable: true,
+                    count_only: true,
+                    ..RangeRequest::default()
+                };
                 out = self.grpc.connect();
                 self.grpc.call(&mut out, rpc::RANGE.path, &request.encode_to_vec());
             }
-            Door::Consul => out = format!("GET /v1/kv/{CONSUL_KEY}?stale HTTP/1.1\r\nHost: consul\r\n\r\n").into(),
+            Door::Consul => {
+                out =
+                    format!("GET /v1/kv/{CONSUL_KEY}?stale HTTP/1.1\r\nHost: consul\r\n\r\n").into()
+            }
             Door::Dns => {
-                let mut message = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]; // A header with one question.
+                // A header with one question.
+                let mut message = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
                 for label in [&host_name(), "node", "consul", ""] {
                     message.push(label.len() as u8);
                     message.extend(label.bytes());
@@ -126,7 +141,8 @@ impl Reader {
         out
     }
 
-    /// Checks the response. Returns `None` until a complete response has arrived, and also for an error response.
+    /// Checks the response. Returns `None` until a complete response has arrived, and also for an
+    /// error response.
     pub fn receive(&mut self, bytes: &[u8], shared: &mut SharedState) -> Option<Result<()>> {
         self.input.extend_from_slice(bytes);
         match self.door {
@@ -141,9 +157,13 @@ impl Reader {
         let mut rest = &self.input[..];
         while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
             if header.kind == ResponseKind::Reply as u8 {
-                let revision = shared.oracle.check_read(&query(), body).map(|(revision, _)| revision);
+                let revision =
+                    shared.oracle.check_read(&query(), body).map(|(revision, _)| revision);
                 let min_revision = self.min_progress.revision;
-                return Some(revision.and_then(|revision| check_at_least("revision", revision, min_revision)));
+                return Some(
+                    revision
+                        .and_then(|revision| check_at_least("revision", revision, min_revision)),
+                );
             }
         }
         None
@@ -151,13 +171,18 @@ impl Reader {
 
     fn check_etcd(&mut self, bytes: &[u8], shared: &SharedState) -> Option<Result<()>> {
         let mut events = self.grpc.receive(bytes, &mut Vec::new()).ok()?.into_iter();
-        let message =
-            events.find_map(|event| if let GrpcEvent::Message(_, message) = event { Some(message) } else { None })?;
+        let message = events.find_map(|event| {
+            if let GrpcEvent::Message(_, message) = event { Some(message) } else { None }
+        })?;
         let RangeResponse { header, count, .. } = RangeResponse::decode(&message[..]).ok()?;
         let revision = header.unwrap_or_default().revision;
         let model = &shared.oracle.model;
-        if revision > model.revision || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64 {
-            return Some(Err(anyhow!("12: a range counts {count} keys at revision {revision}, unlike the model")));
+        if revision > model.revision
+            || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64
+        {
+            return Some(Err(anyhow!(
+                "12: a range counts {count} keys at revision {revision}, unlike the model"
+            )));
         }
         Some(check_at_least("revision", revision, self.min_progress.revision))
     }
@@ -178,8 +203,9 @@ impl Reader {
         let header: &[u8; 12] = self.input.get(2..)?.first_chunk()?;
         let code = header[3] & 0xf;
         let record_count = u16::from_be_bytes([header[6], header[7]]);
-        matches!(code, NO_ERROR | NO_SUCH_NAME)
-            .then(|| check_at_least("address count", record_count.into(), self.min_progress.has_host.into()))
+        matches!(code, NO_ERROR | NO_SUCH_NAME).then(|| {
+            check_at_least("address count", record_count.into(), self.min_progress.has_host.into())
+        })
     }
 }
 

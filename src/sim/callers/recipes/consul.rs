@@ -1,5 +1,6 @@
-//! Consul's lock recipe, as its Go client runs it. A contender creates a session, waits in a blocking query until the key has no
-//! owner, and acquires the key. The key's `LockIndex` is the token.
+//! Consul's lock recipe, as its Go client runs it. A contender creates a session, waits in a
+//! blocking query until the key has no owner, and acquires the key. The key's `LockIndex` is the
+//! token.
 
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::Nanos;
@@ -14,7 +15,8 @@ use crate::callers::{ClientConn, ProtocolClient};
 /// Half of the sessions' TTL.
 const RENEWAL_INTERVAL: Nanos = Nanos(5_000_000_000);
 
-/// What the contender does next. It repeats a step whose outcome is unknown, except for `Acquire` and `Release`.
+/// What the contender does next. It repeats a step whose outcome is unknown, except for `Acquire`
+/// and `Release`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     CreateSession,
@@ -74,9 +76,12 @@ impl ConsulContender {
         Step::CreateSession
     }
 
-    /// Whether the current attempt has timed out. In a stable cluster none does, because that would hide a query that sleeps.
+    /// Whether the current attempt has timed out. In a stable cluster none does, because that would
+    /// hide a query that sleeps.
     fn is_overdue(&self, now: Nanos, shared: &SharedState) -> bool {
-        matches!(self.step, Step::Read { .. } | Step::Acquire) && now >= self.deadline && !shared.recipes.is_stable()
+        matches!(self.step, Step::Read { .. } | Step::Acquire)
+            && now >= self.deadline
+            && !shared.recipes.is_stable()
     }
 
     /// Takes the steps that depend on time.
@@ -90,9 +95,11 @@ impl ConsulContender {
             }
             Step::Hold { until } if now >= until => {
                 shared.recipes.on_leave(client_id);
-                self.step = if self.conn.rng.chance(0.2) { Step::DestroySession } else { Step::Release };
+                self.step =
+                    if self.conn.rng.chance(0.2) { Step::DestroySession } else { Step::Release };
             }
-            // An acquisition with an unknown outcome may have succeeded, so a contender that cancels also releases the key.
+            // An acquisition with an unknown outcome may have succeeded, so a contender that
+            // cancels also releases the key.
             _ if self.is_overdue(now, shared) => {
                 shared.recipes.on_leave(client_id);
                 shared.stats.lock_cancellations += 1;
@@ -112,8 +119,13 @@ impl ConsulContender {
             }
             Step::Read { index: 0 } | Step::ReadToken => ("GET", format!("kv/{LOCK_KEY}")),
             Step::Read { index } => {
-                // In a stable cluster, the query must not end by its timeout before the oracle has noticed that it sleeps.
-                let wait_ms = if shared.recipes.is_stable() { FREE_WAIT_MAX.as_millis() + 3_000 } else { 500 };
+                // In a stable cluster, the query must not end by its timeout before the oracle has
+                // noticed that it sleeps.
+                let wait_ms = if shared.recipes.is_stable() {
+                    FREE_WAIT_MAX.as_millis() + 3_000
+                } else {
+                    500
+                };
                 self.conn.waiting_since = now.plus(Nanos::from_millis(wait_ms));
                 ("GET", format!("kv/{LOCK_KEY}?index={index}&wait={wait_ms}ms"))
             }
@@ -128,7 +140,8 @@ impl ConsulContender {
     fn step_after_unknown_outcome(&self) -> Step {
         match self.step {
             Step::Acquire => Step::Read { index: 0 },
-            // A late release would end the session's next hold, so the session must not get the lock again.
+            // A late release would end the session's next hold, so the session must not get the
+            // lock again.
             Step::Release => Step::DestroySession,
             step => step,
         }
@@ -141,13 +154,20 @@ impl ConsulContender {
     }
 
     /// Returns the step after a response to the current step.
-    fn next_step(&mut self, now: Nanos, response: &Response, shared: &mut SharedState) -> Result<Step> {
+    fn next_step(
+        &mut self,
+        now: Nanos,
+        response: &Response,
+        shared: &mut SharedState,
+    ) -> Result<Step> {
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let owner = body[0]["Session"].as_str();
         let is_owner = owner == Some(self.session.as_str());
 
         Ok(match (self.step, response.status) {
-            (Step::Acquire, 500) if response.text().contains("invalid session") => self.abandon_session(shared),
+            (Step::Acquire, 500) if response.text().contains("invalid session") => {
+                self.abandon_session(shared)
+            }
             (_, 500..) => self.step_after_unknown_outcome(),
             (Step::CreateSession, 200) => {
                 self.session = body["ID"].as_str().context("a session without an id")?.into();
@@ -171,7 +191,12 @@ impl ConsulContender {
         })
     }
 
-    fn on_response(&mut self, now: Nanos, response: &Response, shared: &mut SharedState) -> Result<()> {
+    fn on_response(
+        &mut self,
+        now: Nanos,
+        response: &Response,
+        shared: &mut SharedState,
+    ) -> Result<()> {
         let request = self.pending.take().context("a response without a request")?;
         match (request, response.status) {
             (Request::Step, _) => self.step = self.next_step(now, response, shared)?,
@@ -225,7 +250,8 @@ impl ProtocolClient for ConsulContender {
         self.conn.input.extend_from_slice(bytes);
         while let Some(response) = parse_response(&mut self.conn.input)? {
             let result = self.on_response(now, &response, shared);
-            result.map_err(|error| anyhow!("{error} (Consul contender {})", self.conn.client_id))?;
+            result
+                .map_err(|error| anyhow!("{error} (Consul contender {})", self.conn.client_id))?;
         }
         Ok(Vec::new())
     }

@@ -1,6 +1,8 @@
-//! Invariant 29 for the lock recipes: a lock has one holder at a time, its tokens rise, and it is granted when it is free.
+//! Invariant 29 for the lock recipes: a lock has one holder at a time, its tokens rise, and it is
+//! granted when it is free.
 //!
-//! The contenders report what they believe. The committed state says which sessions are live, and whether a lock is free.
+//! The contenders report what they believe. The committed state says which sessions are live, and
+//! whether a lock is free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use quorate_realms::tree::model::Model;
 /// The parent of the ZooKeeper contenders' znodes.
 pub const LOCK_PATH: &str = "/lock";
 pub const LOCK_KEY: &str = "recipe/lock";
-/// How long a contender may wait for a free lock in a stable cluster. It may first have to notice that its connection is dead.
+/// How long a contender may wait for a free lock in a stable cluster. It may first have to notice
+/// that its connection is dead.
 pub const FREE_WAIT_MAX: Nanos = Nanos(5_000_000_000);
 /// How often each contender must get its lock in a stable cluster before the run may end.
 const FINAL_GRANTS: u32 = 3;
@@ -45,7 +48,9 @@ impl Claim {
     fn is_live(&self, tree: &Model, catalog: &State) -> bool {
         match self {
             Claim::Znode { session, .. } => tree.sessions.contains_key(session),
-            Claim::Key { session } => catalog.sessions().any(|(id, _)| format_uuid(&id) == *session),
+            Claim::Key { session } => {
+                catalog.sessions().any(|(id, _)| format_uuid(&id) == *session)
+            }
         }
     }
 
@@ -54,7 +59,9 @@ impl Claim {
         match self {
             Claim::Znode { prefix, .. } => {
                 let queue = tree.paths().filter(|path| path.starts_with(LOCK_PATH.as_bytes()));
-                let first = queue.filter(|path| path.len() > LOCK_PATH.len()).min_by_key(|path| sequence_of(path));
+                let first = queue
+                    .filter(|path| path.len() > LOCK_PATH.len())
+                    .min_by_key(|path| sequence_of(path));
                 first.is_none_or(|path| path.starts_with(prefix.as_bytes()))
             }
             Claim::Key { session } => {
@@ -114,14 +121,15 @@ impl RecipeOracle {
         self.waiters.insert(client_id, Waiter { claim, free_since: None });
     }
 
-    /// Records that a contender no longer waits for its lock or holds it. It must call this before it sends a release.
+    /// Records that a contender no longer waits for its lock or holds it. It must call this before
+    /// it sends a release.
     pub fn on_leave(&mut self, client_id: usize) {
         self.waiters.remove(&client_id);
         self.holders.remove(&client_id);
     }
 
-    /// Checks that no other holder has a live session. A delayed response may grant a lock to a session that has ended since,
-    /// which is no violation.
+    /// Checks that no other holder has a live session. A delayed response may grant a lock to a
+    /// session that has ended since, which is no violation.
     pub fn on_grant(&mut self, client_id: usize, tree: &Model) -> Result<()> {
         let claim = self.waiters.remove(&client_id).expect("only a waiter gets the lock").claim;
         if !claim.is_live(tree, &self.catalog) {
@@ -129,10 +137,13 @@ impl RecipeOracle {
         }
 
         let name = claim.lock_name();
-        for (holder_id, holder) in self.holders.extract_if(.., |_, holder| holder.lock_name() == name) {
+        for (holder_id, holder) in
+            self.holders.extract_if(.., |_, holder| holder.lock_name() == name)
+        {
             ensure!(
                 !holder.is_live(tree, &self.catalog),
-                "29: contenders {holder_id} and {client_id} both hold {name}, and both sessions are live"
+                "29: contenders {holder_id} and {client_id} both hold {name}, and both sessions \
+                 are live"
             );
         }
         self.holders.insert(client_id, claim);
@@ -148,7 +159,10 @@ impl RecipeOracle {
     pub fn on_token(&mut self, client_id: usize, token: u64) -> Result<()> {
         let Some(name) = self.holders.get(&client_id).map(Claim::lock_name) else { return Ok(()) };
         if let Some(previous) = self.tokens.insert(name, token) {
-            ensure!(token > previous, "29: contender {client_id} holds {name} with token {token}, after {previous}");
+            ensure!(
+                token > previous,
+                "29: contender {client_id} holds {name} with token {token}, after {previous}"
+            );
         }
         Ok(())
     }

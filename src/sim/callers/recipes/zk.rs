@@ -1,5 +1,6 @@
-//! ZooKeeper's lock recipe, as Curator runs it. A contender creates an ephemeral sequential znode, and watches the znode before
-//! its own. A unique prefix lets it find its znode if the response to the creation is lost.
+//! ZooKeeper's lock recipe, as Curator runs it. A contender creates an ephemeral sequential znode,
+//! and watches the znode before its own. A unique prefix lets it find its znode if the response to
+//! the creation is lost.
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::Nanos;
@@ -11,12 +12,15 @@ use super::oracle::{Claim, LOCK_PATH, sequence_of};
 use super::{random_deadline, random_release, random_time};
 use crate::callers::shared::SharedState;
 use crate::callers::{ClientConn, ProtocolClient};
-use crate::zk_session::{Frame, Session, create_record, malformed, path_and_int_record, read_record, set_data_record};
+use crate::zk_session::{
+    Frame, Session, create_record, malformed, path_and_int_record, read_record, set_data_record,
+};
 
 const PERSISTENT: i32 = 0;
 const EPHEMERAL_SEQUENTIAL: i32 = 3;
 
-/// What the contender does next. It repeats a step whose response is lost, except for `Create` and `Close`.
+/// What the contender does next. It repeats a step whose response is lost, except for `Create` and
+/// `Close`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     Rest {
@@ -78,7 +82,14 @@ impl ZkContender {
         }
     }
 
-    fn send(&mut self, now: Nanos, out: &mut Vec<u8>, opcode: i32, record: &[u8], request: Request) {
+    fn send(
+        &mut self,
+        now: Nanos,
+        out: &mut Vec<u8>,
+        opcode: i32,
+        record: &[u8],
+        request: Request,
+    ) {
         if self.session.pending.is_empty() {
             self.conn.waiting_since = now;
         }
@@ -109,7 +120,8 @@ impl ZkContender {
         self.step = Step::Create;
     }
 
-    /// Takes the steps that depend on time. In a stable cluster no attempt is cancelled, because that would hide a lost event.
+    /// Takes the steps that depend on time. In a stable cluster no attempt is cancelled, because
+    /// that would hide a lost event.
     fn advance(&mut self, now: Nanos, shared: &mut SharedState) {
         let client_id = self.conn.client_id;
         let is_overdue = now >= self.attempt.deadline && !shared.recipes.is_stable();
@@ -121,7 +133,9 @@ impl ZkContender {
                 shared.recipes.on_leave(client_id);
                 self.step = if self.conn.rng.chance(0.3) { Step::Close } else { Step::Delete };
             }
-            Step::List | Step::Watch { .. } | Step::Wait { .. } if is_overdue && !self.attempt.is_cancelled => {
+            Step::List | Step::Watch { .. } | Step::Wait { .. }
+                if is_overdue && !self.attempt.is_cancelled =>
+            {
                 shared.recipes.on_leave(client_id);
                 shared.stats.lock_cancellations += 1;
                 self.attempt.is_cancelled = true;
@@ -133,13 +147,16 @@ impl ZkContender {
 
     fn send_step(&mut self, now: Nanos, out: &mut Vec<u8>) {
         let parent = LOCK_PATH.as_bytes();
-        let delete_record = |attempt: &Attempt| path_and_int_record(attempt.path.as_deref().unwrap_or_default(), -1);
+        let delete_record = |attempt: &Attempt| {
+            path_and_int_record(attempt.path.as_deref().unwrap_or_default(), -1)
+        };
         let (opcode, record) = match &self.step {
             Step::Rest { .. } | Step::Wait { .. } | Step::Hold { .. } => return,
             Step::CreateParent => (op::CREATE, create_record(parent, b"", acl::OPEN, PERSISTENT)),
-            Step::Create => {
-                (op::CREATE, create_record(self.attempt.prefix.as_bytes(), b"", acl::OPEN, EPHEMERAL_SEQUENTIAL))
-            }
+            Step::Create => (
+                op::CREATE,
+                create_record(self.attempt.prefix.as_bytes(), b"", acl::OPEN, EPHEMERAL_SEQUENTIAL),
+            ),
             Step::List => (op::GET_CHILDREN, read_record(parent, false)),
             Step::Watch { predecessor } => (op::GET_DATA, read_record(predecessor, true)),
             Step::Delete => (op::DELETE, delete_record(&self.attempt)),
@@ -155,13 +172,21 @@ impl ZkContender {
         self.send(now, out, opcode, &record, Request::Step);
     }
 
-    /// Handles the response to the current step. The contender repeats the step after an error such as a full disk.
-    fn on_response(&mut self, now: Nanos, err: i32, body: &[u8], shared: &mut SharedState) -> Result<()> {
+    /// Handles the response to the current step. The contender repeats the step after an error such
+    /// as a full disk.
+    fn on_response(
+        &mut self,
+        now: Nanos,
+        err: i32,
+        body: &[u8],
+        shared: &mut SharedState,
+    ) -> Result<()> {
         self.step = match (self.step.clone(), err) {
             (Step::CreateParent, code::OK | code::NODE_EXISTS) => Step::List,
             (Step::Create | Step::List, code::NO_NODE) => Step::CreateParent,
             (Step::Create, code::OK) => {
-                self.attempt.path = Reader::new(body).bytes().map_err(malformed)?.map(<[u8]>::to_vec);
+                self.attempt.path =
+                    Reader::new(body).bytes().map_err(malformed)?.map(<[u8]>::to_vec);
                 Step::List
             }
             (Step::List, code::OK) => self.on_children(now, body, shared)?,
@@ -181,15 +206,22 @@ impl ZkContender {
 
     /// Finds the contender's place in the queue, and returns its next step.
     fn on_children(&mut self, now: Nanos, body: &[u8], shared: &mut SharedState) -> Result<Step> {
-        let mut queue: Vec<Vec<u8>> = strings(body).map(|name| [LOCK_PATH.as_bytes(), b"/", name].concat()).collect();
+        let mut queue: Vec<Vec<u8>> =
+            strings(body).map(|name| [LOCK_PATH.as_bytes(), b"/", name].concat()).collect();
         queue.sort_by_key(|path| sequence_of(path));
 
         let is_own = |path: &Vec<u8>| path.starts_with(self.attempt.prefix.as_bytes());
         let own_count = queue.iter().filter(|path| is_own(path)).count();
-        ensure!(own_count <= 1, "22: a creation on an abandoned connection executed after the session had moved");
+        ensure!(
+            own_count <= 1,
+            "22: a creation on an abandoned connection executed after the session had moved"
+        );
         let Some(place) = queue.iter().position(is_own) else {
             let is_live = shared.oracle.tree.sessions.contains_key(&self.session.id);
-            ensure!(self.attempt.path.is_none() || !is_live, "23: a live session has lost its znode");
+            ensure!(
+                self.attempt.path.is_none() || !is_live,
+                "23: a live session has lost its znode"
+            );
             return Ok(if self.attempt.is_cancelled { self.rest(now) } else { Step::Create });
         };
         self.attempt.path = Some(queue[place].clone());
@@ -209,7 +241,8 @@ impl ZkContender {
 
     fn process_frames(&mut self, now: Nanos, shared: &mut SharedState) -> Result<()> {
         while !self.conn.should_close
-            && let Some(frame) = self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
+            && let Some(frame) =
+                self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
         {
             match frame {
                 Frame::Connected => self.conn.is_ready = true,
@@ -235,12 +268,14 @@ impl ZkContender {
 
     /// Invariant 22: an undisturbed server answers the writes before a `closeSession`.
     fn check_unanswered_write(&self, shared: &mut SharedState) {
-        let is_undisturbed = shared.recipes.stable_since.is_some_and(|since| since < self.connected_at);
+        let is_undisturbed =
+            shared.recipes.stable_since.is_some_and(|since| since < self.connected_at);
         let is_closed = !shared.oracle.tree.sessions.contains_key(&self.session.id);
         if is_undisturbed && is_closed && self.has_pending(Request::WriteBeforeClose) {
             let client_id = self.conn.client_id;
-            shared.recipes.violation =
-                Some(format!("22: contender {client_id} got no response to the write before its closeSession"));
+            shared.recipes.violation = Some(format!(
+                "22: contender {client_id} got no response to the write before its closeSession"
+            ));
         }
     }
 }
@@ -252,7 +287,8 @@ impl ProtocolClient for ZkContender {
 
     fn is_waiting(&self) -> bool {
         let is_resting = matches!(self.step, Step::Rest { .. });
-        !self.session.pending.is_empty() || !self.conn.is_ready && (!is_resting || self.session.id == 0)
+        !self.session.pending.is_empty()
+            || !self.conn.is_ready && (!is_resting || self.session.id == 0)
     }
 
     fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {

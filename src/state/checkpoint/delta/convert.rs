@@ -1,5 +1,5 @@
-//! Converts a snapshot into a delta while the snapshot is being read. Leaves go to a checkpoint as soon as they are built, so a
-//! backup that is larger than the memory can be restored.
+//! Converts a snapshot into a delta while the snapshot is being read. Leaves go to a checkpoint as
+//! soon as they are built, so a backup that is larger than the memory can be restored.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,10 @@ impl SnapshotConverter {
                 self.encode_leaves(id, table.images(), &mut part);
             }
         }
-        loader.take_leaves().into_iter().for_each(|(id, images)| self.encode_leaves(id, images, &mut part));
+        loader
+            .take_leaves()
+            .into_iter()
+            .for_each(|(id, images)| self.encode_leaves(id, images, &mut part));
         part
     }
 
@@ -59,22 +62,27 @@ impl SnapshotConverter {
             *table_bytes += bytes.len() as u64;
             let copy_fn = (*table_bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD);
             summaries.summarize_leaf(id, &image, self.summary_fn(id).or(copy_fn), &mut key);
-            let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes }.to_vec();
+            let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes }
+                .to_vec();
             Item::Leaf { key: &key, entry: &entry, bytes: &bytes }.encode(out);
         }
     }
 
-    /// Passes the remaining delta parts to `on_part`. `loaded_parts` holds the tables and histories that the snapshot's `Loader`
-    /// returned after the last call of `take_leaves`.
+    /// Passes the remaining delta parts to `on_part`. `loaded_parts` holds the tables and histories
+    /// that the snapshot's `Loader` returned after the last call of `take_leaves`.
     pub fn finish<E>(
         &self,
         mut loaded_parts: Vec<(u8, u8, LoadedPart)>,
         mut on_part: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<(), E> {
-        // A checkpoint lists every table, but a snapshot taken near the start of the log lacks some realms.
+        // A checkpoint lists every table, but a snapshot taken near the start of the log lacks some
+        // realms.
         for &([realm, table_number], _) in &self.tables {
-            if let Err(position) = loaded_parts.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1)) {
-                loaded_parts.insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
+            if let Err(position) =
+                loaded_parts.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1))
+            {
+                loaded_parts
+                    .insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
             }
         }
         let mut manifest = Manifest::default();
@@ -85,16 +93,26 @@ impl SnapshotConverter {
                 for block in history.freeze() {
                     let bytes = [block.ends.as_flattened(), &block.bytes].concat();
                     let mut part = Vec::new();
-                    let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
-                    Item::Block(HistoryBlock::new(id, &block, self.index, location), &bytes).encode(&mut part);
+                    let location =
+                        Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
+                    Item::Block(HistoryBlock::new(id, &block, self.index, location), &bytes)
+                        .encode(&mut part);
                     on_part(part)?;
                 }
             }
             let has_summaries = self.summary_fn(id).is_some();
-            manifest.parts.push(Part { id, has_summaries, count, bytes: contents.size_bytes(), digest });
+            manifest.parts.push(Part {
+                id,
+                has_summaries,
+                count,
+                bytes: contents.size_bytes(),
+                digest,
+            });
         }
         let mut last_part = Vec::new();
-        [Item::Header(&manifest.encode()), Item::End].iter().for_each(|item| item.encode(&mut last_part));
+        [Item::Header(&manifest.encode()), Item::End]
+            .iter()
+            .for_each(|item| item.encode(&mut last_part));
         on_part(last_part)
     }
 }

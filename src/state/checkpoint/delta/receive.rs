@@ -1,8 +1,10 @@
-//! Merges a peer's delta with the newest local checkpoint into a new checkpoint, as the parts arrive.
+//! Merges a peer's delta with the newest local checkpoint into a new checkpoint, as the parts
+//! arrive.
 //!
-//! The receiver reads the local index from disk chunk by chunk, merges in the peer's entries, and writes the result as one sorted
-//! run. It therefore needs little memory for a state of any size. If a local leaf crosses the boundary of a key range that the
-//! delta says to keep, the receiver reads the leaf and trims it to that range.
+//! The receiver reads the local index from disk chunk by chunk, merges in the peer's entries, and
+//! writes the result as one sorted run. It therefore needs little memory for a state of any size.
+//! If a local leaf crosses the boundary of a key range that the delta says to keep, the receiver
+//! reads the leaf and trims it to that range.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,16 +17,20 @@ use crate::checkpoint::index::{self, CHUNK_BYTES, Entry, RecordEncoder};
 use crate::checkpoint::manifest::{HistoryBlock, Manifest};
 use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger, RunWriter};
 use crate::checkpoint::stream::Appender;
-use crate::checkpoint::{CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, split_key};
+use crate::checkpoint::{
+    CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, split_key,
+};
 use crate::snapshot::HISTORY_TABLE;
 use crate::table::{LeafDecoder, LeafRef};
 
 /// The maximum number of delta items and local entries that one step handles.
 const ITEMS_PER_STEP: usize = 1024;
-/// The maximum number of index entries that may wait in `DeltaReceiver::queue` while earlier leaves are read and trimmed.
+/// The maximum number of index entries that may wait in `DeltaReceiver::queue` while earlier leaves
+/// are read and trimmed.
 const QUEUE_MAX: usize = 1024;
 
-const MISMATCH: CorruptionError = CorruptionError::Malformed("the delta does not fit this node's checkpoint");
+const MISMATCH: CorruptionError =
+    CorruptionError::Malformed("the delta does not fit this node's checkpoint");
 
 /// The result of [`DeltaReceiver::step`].
 #[derive(Debug)]
@@ -33,7 +39,8 @@ pub enum ReceiveStep {
     /// A part of the delta was consumed, so the caller may request another.
     PartConsumed,
     Extent(u64, Block),
-    /// All extents were returned. The new checkpoint consists of `manifest` and the extents with these numbers.
+    /// All extents were returned. The new checkpoint consists of `manifest` and the extents with
+    /// these numbers.
     Done {
         manifest: Vec<u8>,
         extents: Vec<u64>,
@@ -46,13 +53,13 @@ pub struct DeltaReceiver {
     /// The offset of the next item in the first part.
     offset: usize,
     local: LocalIndex,
-    /// The first key of the `Item::Keep` range that is being processed. The next item of the delta determines where the range
-    /// ends.
+    /// The first key of the `Item::Keep` range that is being processed. The next item of the delta
+    /// determines where the range ends.
     keep_range_start: Option<Vec<u8>>,
     /// The entries of the new index that are not written yet, in key order.
     queue: VecDeque<QueuedEntry>,
-    /// The number of entries that have left `queue`. A pending read identifies its entry by this number plus its position in
-    /// `queue`.
+    /// The number of entries that have left `queue`. A pending read identifies its entry by this
+    /// number plus its position in `queue`.
     queue_start: u64,
     reads: VecDeque<ReadRequest>,
     /// Whether the receiver is blocked on a read.
@@ -72,7 +79,8 @@ pub struct DeltaReceiver {
 #[derive(Default)]
 struct LocalIndex {
     runs: RunMerger,
-    /// The next two index entries, as (key, value). The second key is an upper bound on the keys of the first entry's leaf.
+    /// The next two index entries, as (key, value). The second key is an upper bound on the keys of
+    /// the first entry's leaf.
     entries: VecDeque<(Vec<u8>, Vec<u8>)>,
     blocks: Vec<HistoryBlock>,
 }
@@ -95,13 +103,22 @@ fn table_end(key: &[u8]) -> Vec<u8> {
 }
 
 impl DeltaReceiver {
-    /// Creates a receiver that builds on `checkpoint`. If `checkpoint` is empty, the delta must contain the whole state.
+    /// Creates a receiver that builds on `checkpoint`. If `checkpoint` is empty, the delta must
+    /// contain the whole state.
     pub fn new(checkpoint: &CheckpointIndex) -> DeltaReceiver {
         let Manifest { next_extent, blocks, runs, .. } = &checkpoint.manifest;
-        let empty_extents = checkpoint.usage.extents.iter().map(|(number, _)| (*number, 0)).collect();
+        let empty_extents =
+            checkpoint.usage.extents.iter().map(|(number, _)| (*number, 0)).collect();
         DeltaReceiver {
-            local: LocalIndex { runs: RunMerger::new(runs), entries: VecDeque::new(), blocks: blocks.clone() },
-            stream: Appender::new(ExtentUsage::new(checkpoint.usage.extent_bytes, empty_extents), *next_extent),
+            local: LocalIndex {
+                runs: RunMerger::new(runs),
+                entries: VecDeque::new(),
+                blocks: blocks.clone(),
+            },
+            stream: Appender::new(
+                ExtentUsage::new(checkpoint.usage.extent_bytes, empty_extents),
+                *next_extent,
+            ),
             ..DeltaReceiver::default()
         }
     }
@@ -158,8 +175,8 @@ impl DeltaReceiver {
         Ok(ReceiveStep::More)
     }
 
-    /// Handles the next item of `part`. While an `Item::Keep` range is unfinished, handles one local index entry of that range
-    /// instead.
+    /// Handles the next item of `part`. While an `Item::Keep` range is unfinished, handles one
+    /// local index entry of that range instead.
     fn process_item(&mut self, part: &[u8]) -> Result<(), CorruptionError> {
         let mut rest = &part[self.offset..];
         let item = Item::decode(&mut rest).ok_or(MALFORMED)?;
@@ -181,12 +198,15 @@ impl DeltaReceiver {
                 if records[0].0 != *split_key(key).1 {
                     return Err(MALFORMED);
                 }
-                entry.leaf_ref.location = self.stream.append(bytes, entry.leaf_ref.location.checksum);
+                entry.leaf_ref.location =
+                    self.stream.append(bytes, entry.leaf_ref.location.checksum);
                 self.queue.push_back(QueuedEntry::Ready(key.to_vec(), entry.to_vec()));
             }
             Item::Block(block, []) => {
-                let identity = |block: &HistoryBlock| (block.id, block.first_entry, block.location.checksum);
-                let is_same = |local_block: &&HistoryBlock| identity(local_block) == identity(&block);
+                let identity =
+                    |block: &HistoryBlock| (block.id, block.first_entry, block.location.checksum);
+                let is_same =
+                    |local_block: &&HistoryBlock| identity(local_block) == identity(&block);
                 let local_block = *self.local.blocks.iter().find(is_same).ok_or(MISMATCH)?;
                 self.stream.usage.add(local_block.location).ok_or(MISMATCH)?;
                 self.manifest.blocks.push(local_block);
@@ -201,13 +221,15 @@ impl DeltaReceiver {
         Ok(())
     }
 
-    /// Handles the next entry of the local index for `from..end`, a key range in which the local records are kept. Returns false
-    /// at the end of the range.
+    /// Handles the next entry of the local index for `from..end`, a key range in which the local
+    /// records are kept. Returns false at the end of the range.
     fn keep_next_entry(&mut self, from: &[u8], end: Vec<u8>) -> Result<bool, CorruptionError> {
         let LocalIndex { runs, entries, .. } = &mut self.local;
         while entries.len() < 2 {
             match runs.advance()? {
-                MergeStep::Entry => entries.push_back((runs.entry().0.to_vec(), runs.entry().1.to_vec())),
+                MergeStep::Entry => {
+                    entries.push_back((runs.entry().0.to_vec(), runs.entry().1.to_vec()))
+                }
                 MergeStep::End => break,
                 MergeStep::Wait => {
                     self.is_waiting_for_read = true;
@@ -215,7 +237,9 @@ impl DeltaReceiver {
                 }
             }
         }
-        let Some((key, value)) = entries.front().filter(|(key, _)| *key < end) else { return Ok(false) };
+        let Some((key, value)) = entries.front().filter(|(key, _)| *key < end) else {
+            return Ok(false);
+        };
         let leaf_ref = Entry::decode(value).ok_or(index::MALFORMED)?.leaf_ref;
         // An exclusive upper bound on the leaf's keys.
         let upper_bound = match entries.get(1) {
@@ -225,15 +249,21 @@ impl DeltaReceiver {
         };
         if &key[..] >= from && upper_bound <= end {
             self.stream.usage.add(leaf_ref.location).ok_or(MISMATCH)?;
-            self.queue.extend(entries.pop_front().map(|(key, value)| QueuedEntry::Ready(key, value)));
+            self.queue
+                .extend(entries.pop_front().map(|(key, value)| QueuedEntry::Ready(key, value)));
             return Ok(true);
         }
-        // Leave the entry in `entries` if its leaf extends past `end`, because the leaf may also overlap the next range to keep.
+        // Leave the entry in `entries` if its leaf extends past `end`, because the leaf may also
+        // overlap the next range to keep.
         let is_consumed = upper_bound <= end;
         if &upper_bound[..] > from {
             let sequence = self.queue_start + self.queue.len() as u64;
             self.reads.push_back(ReadRequest::new(leaf_ref.location, ReadTag::Leaves(sequence, 0)));
-            self.queue.push_back(QueuedEntry::Trim { entry: value.clone(), from: from.to_vec(), end });
+            self.queue.push_back(QueuedEntry::Trim {
+                entry: value.clone(),
+                from: from.to_vec(),
+                end,
+            });
         }
         if is_consumed {
             entries.pop_front();
@@ -241,8 +271,8 @@ impl DeltaReceiver {
         Ok(is_consumed)
     }
 
-    /// Completes the `QueuedEntry::Trim` at position `index` of the queue: builds a new leaf from those records of the local leaf
-    /// in `bytes` that lie in the range to keep.
+    /// Completes the `QueuedEntry::Trim` at position `index` of the queue: builds a new leaf from
+    /// those records of the local leaf in `bytes` that lie in the range to keep.
     fn trim_leaf(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
         let QueuedEntry::Trim { entry, from, end } = &self.queue[index] else {
             unreachable!("only trimming reads a leaf")
@@ -251,7 +281,9 @@ impl DeltaReceiver {
         let (id, from) = split_key(from);
         let end = end.strip_prefix(&id);
         let mut records = self.decoder.verify(leaf_ref, bytes)?;
-        records.retain(|(key, _)| key.compare(from).is_ge() && end.is_none_or(|end| key.compare(end).is_lt()));
+        records.retain(|(key, _)| {
+            key.compare(from).is_ge() && end.is_none_or(|end| key.compare(end).is_lt())
+        });
         let Some(image) = self.decoder.pack(&records) else {
             self.queue[index] = QueuedEntry::Empty;
             return Ok(());
@@ -265,10 +297,15 @@ impl DeltaReceiver {
             }
         }
         let checksum = image.encode(&mut bytes);
-        let leaf_ref = LeafRef { location: self.stream.append(&bytes, checksum), records: image.count() as u32 };
+        let leaf_ref = LeafRef {
+            location: self.stream.append(&bytes, checksum),
+            records: image.count() as u32,
+        };
         let key = [&id, &image.first_key().to_vec()[..]].concat();
-        self.queue[index] =
-            QueuedEntry::Ready(key, Entry { leaf_ref, modified_index, summaries: &kept_summaries.bytes }.to_vec());
+        self.queue[index] = QueuedEntry::Ready(
+            key,
+            Entry { leaf_ref, modified_index, summaries: &kept_summaries.bytes }.to_vec(),
+        );
         Ok(())
     }
 
@@ -295,16 +332,22 @@ impl DeltaReceiver {
         }
     }
 
-    /// Verifies each table's record count and digest against the sender's, and completes the manifest.
+    /// Verifies each table's record count and digest against the sender's, and completes the
+    /// manifest.
     fn finish(&mut self) -> Result<ReceiveStep, CorruptionError> {
         let mut tables = self.manifest.parts.iter().filter(|part| part.id[1] != HISTORY_TABLE);
-        let matches_sender = tables
-            .all(|part| self.table_totals.remove(&part.id).unwrap_or_default() == (part.count, part.digest as u64));
+        let matches_sender = tables.all(|part| {
+            self.table_totals.remove(&part.id).unwrap_or_default()
+                == (part.count, part.digest as u64)
+        });
         if !matches_sender || !self.table_totals.is_empty() {
             return Err(MISMATCH);
         }
         self.manifest.next_extent = self.stream.next_extent;
-        Ok(ReceiveStep::Done { manifest: self.manifest.encode(), extents: self.stream.used_extents() })
+        Ok(ReceiveStep::Done {
+            manifest: self.manifest.encode(),
+            extents: self.stream.used_extents(),
+        })
     }
 }
 
@@ -317,7 +360,9 @@ impl ReadTask for DeltaReceiver {
         self.is_waiting_for_read = false;
         match read.tag {
             ReadTag::IndexChunk(run, index) => self.local.runs.on_read(run, index, bytes),
-            ReadTag::Leaves(number, _) => self.trim_leaf((number - self.queue_start) as usize, bytes),
+            ReadTag::Leaves(number, _) => {
+                self.trim_leaf((number - self.queue_start) as usize, bytes)
+            }
             ReadTag::Block(_) => unreachable!("the receiver reads no history blocks"),
         }
     }

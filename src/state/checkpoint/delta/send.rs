@@ -14,18 +14,20 @@ use crate::table::{LeafDecoder, LeafRef};
 /// The maximum number of index entries that one step visits.
 const VISITS_PER_STEP: usize = 4096;
 
-/// Produces the parts of a delta on request. The parts depend only on the checkpoint and `base_index`, so a new sender can resume
-/// an interrupted transfer.
+/// Produces the parts of a delta on request. The parts depend only on the checkpoint and
+/// `base_index`, so a new sender can resume an interrupted transfer.
 #[derive(Default)]
 pub struct DeltaSender {
     manifest: Manifest,
     base_index: u64,
-    /// The target size of a part. A part also ends after `part_bytes / 4` visited entries, so that the receiver sees progress.
+    /// The target size of a part. A part also ends after `part_bytes / 4` visited entries, so that
+    /// the receiver sees progress.
     part_bytes: usize,
     runs: RunMerger,
     /// Whether the sender is waiting for the read of an index chunk.
     is_waiting_for_read: bool,
-    /// If the last item was an `Item::Keep`, the id of its table. Consecutive unchanged leaves of a table share one such item.
+    /// If the last item was an `Item::Keep`, the id of its table. Consecutive unchanged leaves of a
+    /// table share one such item.
     keep_table: Option<PartId>,
     /// The number of history blocks planned so far. `None` until all leaves are planned.
     planned_block_count: Option<usize>,
@@ -45,14 +47,18 @@ pub struct DeltaSender {
 #[derive(Default)]
 struct PartPlan {
     bytes: Vec<u8>,
-    /// The gaps in `bytes` that reads must fill, as (leaf to read, offset of the gap). A `LeafRef` with zero records stands for a
-    /// history block.
+    /// The gaps in `bytes` that reads must fill, as (leaf to read, offset of the gap). A `LeafRef`
+    /// with zero records stands for a history block.
     gaps: Vec<(LeafRef, usize)>,
     pending_read_count: usize,
 }
 
 impl DeltaSender {
-    pub fn new(manifest: &[u8], extent_bytes: u64, base_index: u64) -> Result<DeltaSender, CorruptionError> {
+    pub fn new(
+        manifest: &[u8],
+        extent_bytes: u64,
+        base_index: u64,
+    ) -> Result<DeltaSender, CorruptionError> {
         let manifest = Manifest::decode(manifest)?;
         let mut current_part = PartPlan::default();
         Item::Header(&Manifest { parts: manifest.parts.clone(), ..Manifest::default() }.encode())
@@ -67,7 +73,8 @@ impl DeltaSender {
         })
     }
 
-    /// Requests a part. Returns false if it is too late, because the sender has already returned or skipped that part.
+    /// Requests a part. Returns false if it is too late, because the sender has already returned or
+    /// skipped that part.
     pub fn request_part(&mut self, part_number: u64) -> bool {
         if part_number >= self.part_number {
             self.requested_parts.insert(part_number);
@@ -85,7 +92,8 @@ impl DeltaSender {
         !self.requested_parts.is_empty() && !self.is_waiting_for_read && !self.is_finished
     }
 
-    /// Adds a bounded number of items to the current part. The bytes of their leaves and history blocks are read later.
+    /// Adds a bounded number of items to the current part. The bytes of their leaves and history
+    /// blocks are read later.
     pub fn step(&mut self) -> Result<(), CorruptionError> {
         for _ in 0..VISITS_PER_STEP {
             match self.planned_block_count {
@@ -95,7 +103,8 @@ impl DeltaSender {
             if self.is_waiting_for_read {
                 break;
             }
-            let is_full = self.current_part.bytes.len().max(4 * self.visited_entry_count) >= self.part_bytes;
+            let is_full =
+                self.current_part.bytes.len().max(4 * self.visited_entry_count) >= self.part_bytes;
             if is_full || self.is_finished {
                 self.finish_part();
                 break;
@@ -110,13 +119,15 @@ impl DeltaSender {
             MergeStep::End => self.planned_block_count = Some(0),
             MergeStep::Entry => {
                 let (key, entry) = self.runs.entry();
-                let Entry { leaf_ref, modified_index, .. } = Entry::decode(entry).ok_or(MALFORMED)?;
+                let Entry { leaf_ref, modified_index, .. } =
+                    Entry::decode(entry).ok_or(MALFORMED)?;
                 let id = key.first_chunk().copied();
                 self.visited_entry_count += 1;
                 if modified_index > self.base_index {
                     self.keep_table = None;
                     self.zeros.resize(leaf_ref.location.len as usize, 0);
-                    self.current_part.push(&Item::Leaf { key, entry, bytes: &self.zeros }, leaf_ref);
+                    self.current_part
+                        .push(&Item::Leaf { key, entry, bytes: &self.zeros }, leaf_ref);
                 } else if std::mem::replace(&mut self.keep_table, id) != id {
                     Item::Keep(key).encode(&mut self.current_part.bytes);
                 }
@@ -130,8 +141,10 @@ impl DeltaSender {
         match self.manifest.blocks.get(index) {
             Some(&block) if block.modified_index > self.base_index => {
                 self.zeros.resize(block.location.len as usize, 0);
-                self.current_part
-                    .push(&Item::Block(block, &self.zeros), LeafRef { location: block.location, records: 0 });
+                self.current_part.push(
+                    &Item::Block(block, &self.zeros),
+                    LeafRef { location: block.location, records: 0 },
+                );
             }
             Some(&block) => Item::Block(block, &[]).encode(&mut self.current_part.bytes),
             None => {
@@ -141,7 +154,8 @@ impl DeltaSender {
         }
     }
 
-    /// Ends the current part. Queues its reads if the part was requested, and otherwise discards it.
+    /// Ends the current part. Queues its reads if the part was requested, and otherwise discards
+    /// it.
     fn finish_part(&mut self) {
         let mut plan = std::mem::take(&mut self.current_part);
         let part_number = self.part_number;
@@ -152,11 +166,18 @@ impl DeltaSender {
         }
         plan.gaps.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
         let mut first_gap = 0;
-        for run in plan.gaps.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
+        for run in
+            plan.gaps.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location))
+        {
             let offset = run[0].0.location.offset;
             let end = run[run.len() - 1].0.location.end();
             let tag = ReadTag::Leaves(part_number, first_gap);
-            self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, copy_offset: None, tag });
+            self.reads.push_back(ReadRequest {
+                offset,
+                len: (end - offset) as usize,
+                copy_offset: None,
+                tag,
+            });
             first_gap += run.len();
             plan.pending_read_count += 1;
         }
@@ -165,8 +186,11 @@ impl DeltaSender {
 
     /// The next part that is complete, with its number.
     pub fn next_part(&mut self) -> Option<(u64, Vec<u8>)> {
-        let (part_number, plan) =
-            self.planned_parts.first_entry().filter(|first| first.get().pending_read_count == 0)?.remove_entry();
+        let (part_number, plan) = self
+            .planned_parts
+            .first_entry()
+            .filter(|first| first.get().pending_read_count == 0)?
+            .remove_entry();
         Some((part_number, plan.bytes))
     }
 }
@@ -186,14 +210,22 @@ impl ReadTask for DeltaSender {
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         let (part_number, first_gap) = match read.tag {
             ReadTag::IndexChunk(run, index) => {
-                return self.runs.on_read(run, index, bytes).map(|()| self.is_waiting_for_read = false);
+                return self
+                    .runs
+                    .on_read(run, index, bytes)
+                    .map(|()| self.is_waiting_for_read = false);
             }
             ReadTag::Leaves(part_number, first_gap) => (part_number, first_gap),
             ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
         };
-        let plan = self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
+        let plan = self
+            .planned_parts
+            .get_mut(&part_number)
+            .expect("a part stays until its reads have completed");
         let end = read.offset + read.len as u64;
-        for &(leaf_ref, gap_offset) in plan.gaps[first_gap..].iter().take_while(|gap| gap.0.location.offset < end) {
+        for &(leaf_ref, gap_offset) in
+            plan.gaps[first_gap..].iter().take_while(|gap| gap.0.location.offset < end)
+        {
             let bytes = leaf_ref.location.slice(read.offset, bytes);
             match leaf_ref.records {
                 0 => leaf_ref.location.verify_checksum(hash64(bytes))?,

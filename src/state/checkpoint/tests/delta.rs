@@ -2,7 +2,8 @@ use quorate_base::Rng;
 
 use super::*;
 
-/// Transfers the sender's checkpoint and restarts the receiver from it. Returns the number of bytes sent.
+/// Transfers the sender's checkpoint and restarts the receiver from it. Returns the number of bytes
+/// sent.
 fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize, CorruptionError> {
     let new_sender = || DeltaSender::new(&sender.manifest, EXTENT_BYTES, base_index).unwrap();
     let mut delta_sender = new_sender();
@@ -41,7 +42,8 @@ fn transfer(sender: &Node, receiver: &mut Node, base_index: u64) -> Result<usize
     }
 }
 
-/// Three nodes apply the same changes, and make checkpoints at different times. Each of them falls behind in turn.
+/// Three nodes apply the same changes, and make checkpoints at different times. Each of them falls
+/// behind in turn.
 #[test]
 fn delta_makes_receiver_equal_to_sender() {
     for seed in 0..30 {
@@ -50,7 +52,9 @@ fn delta_makes_receiver_equal_to_sender() {
         let key_space = *rng.pick(&[30u64, 600, 6_000]);
         // Different insertion orders give each node different leaf boundaries.
         for (node, step) in nodes.iter_mut().zip([1, 7, 11]) {
-            (0..key_space).for_each(|n| node.put(0, (n * step % key_space).to_be_bytes()[5..].to_vec(), vec![0; 40]));
+            (0..key_space).for_each(|n| {
+                node.put(0, (n * step % key_space).to_be_bytes()[5..].to_vec(), vec![0; 40])
+            });
         }
         for round in 0..16 {
             let lagging_index = rng.below(3) as usize;
@@ -59,7 +63,9 @@ fn delta_makes_receiver_equal_to_sender() {
             for _ in 0..rng.between(1, 4) {
                 let change_seed = rng.next_u64();
                 let count = *rng.pick(&[1, 10, key_space / 10, key_space]);
-                for (_, node) in nodes.iter_mut().enumerate().filter(|(index, _)| *index != lagging_index) {
+                for (_, node) in
+                    nodes.iter_mut().enumerate().filter(|(index, _)| *index != lagging_index)
+                {
                     node.rng = Rng::new(change_seed);
                     node.mutate_randomly(count, key_space, remove_rate);
                     if rng.chance(0.7) {
@@ -70,14 +76,19 @@ fn delta_makes_receiver_equal_to_sender() {
             nodes[sender].save();
             let [sender, receiver] = nodes.get_disjoint_mut([sender, lagging_index]).unwrap();
             let base_index = receiver.checkpoint_log_index;
-            transfer(sender, receiver, base_index).unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
+            transfer(sender, receiver, base_index)
+                .unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
             receiver.models = sender.models.clone();
             receiver.index = sender.index;
             let mut sender_state = sender.saved_state();
             let mut receiver_state = receiver.saved_state();
-            assert!(receiver_state.tables.iter().map(records).eq(sender.models.clone()), "seed {seed} round {round}");
+            assert!(
+                receiver_state.tables.iter().map(records).eq(sender.models.clone()),
+                "seed {seed} round {round}"
+            );
             assert_eq!(receiver_state.history.digest(), sender_state.history.digest());
-            let summary_digest = |state: &mut State| state.tables[0].take_summaries().unwrap().digest();
+            let summary_digest =
+                |state: &mut State| state.tables[0].take_summaries().unwrap().digest();
             assert_eq!(summary_digest(&mut receiver_state), summary_digest(&mut sender_state));
         }
     }
@@ -92,6 +103,12 @@ fn delta_size_tracks_changes_and_mismatch_is_detected() {
     (0..100).for_each(|n| sender.put(0, key(n * 97), vec![2; 1_000]));
     sender.save();
     let sent_bytes = transfer(&sender, &mut receiver, 10_000).unwrap();
-    assert!(sent_bytes < 110_000 && records(&receiver.state.tables[0]) == sender.models[0], "{sent_bytes} bytes");
-    assert!(matches!(transfer(&sender, &mut diverged_node, 10_000), Err(CorruptionError::Malformed(_))));
+    assert!(
+        sent_bytes < 110_000 && records(&receiver.state.tables[0]) == sender.models[0],
+        "{sent_bytes} bytes"
+    );
+    assert!(matches!(
+        transfer(&sender, &mut diverged_node, 10_000),
+        Err(CorruptionError::Malformed(_))
+    ));
 }

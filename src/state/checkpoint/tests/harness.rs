@@ -17,8 +17,8 @@ pub const EXTENT_BYTES: u64 = 4096;
 
 pub type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Two tables and a history. In the first table, each value that begins with a zero byte has that byte as its summary (see
-/// `SummaryFn`).
+/// Two tables and a history. In the first table, each value that begins with a zero byte has that
+/// byte as its summary (see `SummaryFn`).
 #[derive(Default)]
 pub struct State {
     pub tables: [Table; 2],
@@ -52,7 +52,8 @@ pub struct Disk {
 
 impl Disk {
     pub fn bytes(&self, offset: u64, len: usize) -> Vec<u8> {
-        let extents: Vec<&[u8]> = (offset / EXTENT_BYTES..(offset + len as u64).div_ceil(EXTENT_BYTES))
+        let extents: Vec<&[u8]> = (offset / EXTENT_BYTES
+            ..(offset + len as u64).div_ceil(EXTENT_BYTES))
             .map(|n| &self.extents[&n][..])
             .collect();
         extents.concat()[(offset % EXTENT_BYTES) as usize..][..len].to_vec()
@@ -61,7 +62,10 @@ impl Disk {
     /// Performs all pending reads of `task`, in reverse order.
     pub fn serve_reads(&self, task: &mut impl ReadTask) -> Result<(), CorruptionError> {
         let reads: Vec<ReadRequest> = std::iter::from_fn(|| task.next_read()).collect();
-        reads.iter().rev().try_for_each(|read| task.on_read(read, &self.bytes(read.offset, read.len)))
+        reads
+            .iter()
+            .rev()
+            .try_for_each(|read| task.on_read(read, &self.bytes(read.offset, read.len)))
     }
 }
 
@@ -122,7 +126,8 @@ impl Node {
             let table = self.rng.below(2) as usize;
             let n = self.rng.below(key_space);
             let key = [vec![b'k'; (n % 3 * 20) as usize], n.to_be_bytes()[5..].to_vec()].concat();
-            let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100]) << (7 * u32::from(self.rng.chance(0.001)));
+            let length = *self.rng.pick(&[0, 5, 40, 40, 40, 200, 200, 1100])
+                << (7 * u32::from(self.rng.chance(0.001)));
             let value = vec![self.rng.below(8) as u8; length];
             if self.rng.chance(0.02) {
                 let view = self.state.tables[table].view();
@@ -130,7 +135,10 @@ impl Node {
                 self.state.tables[table].roll_back(&view);
             } else if self.rng.chance(remove_rate) {
                 self.index += 1;
-                assert_eq!(self.state.tables[table].remove(&key), self.models[table].remove(&key).is_some());
+                assert_eq!(
+                    self.state.tables[table].remove(&key),
+                    self.models[table].remove(&key).is_some()
+                );
             } else {
                 self.state.history.push(None, ChangeKind::Created, &[&value]);
                 self.put(table, key, value);
@@ -139,13 +147,14 @@ impl Node {
         self.state.history.truncate_front(self.state.history.end().saturating_sub(3_000));
     }
 
-    /// Writes a checkpoint, calling `on_step` before each step. Abandons the checkpoint if `on_step` returns false. Returns
-    /// whether the checkpoint was completed.
+    /// Writes a checkpoint, calling `on_step` before each step. Abandons the checkpoint if
+    /// `on_step` returns false. Returns whether the checkpoint was completed.
     pub fn save_with(&mut self, mut on_step: impl FnMut(&mut Node) -> bool) -> bool {
         self.finish_merge();
         let index = self.index;
         let start = self.saved_tables.begin_checkpoint(&mut self.state);
-        let mut writer = CheckpointWriter::begin(&mut self.checkpoint, start, index, self.disk_limit);
+        let mut writer =
+            CheckpointWriter::begin(&mut self.checkpoint, start, index, self.disk_limit);
         while on_step(self) {
             if self.saved_tables.can_collect(&self.state) {
                 let Ok(changed) = self.saved_tables.collect(&mut self.state) else { break };
@@ -212,7 +221,8 @@ impl Node {
         leaves
     }
 
-    /// Runs eviction passes. Each pass evicts the clean leaves that were not used since the previous pass.
+    /// Runs eviction passes. Each pass evicts the clean leaves that were not used since the
+    /// previous pass.
     pub fn evict(&mut self, passes: usize) {
         for _ in 0..passes {
             let cold = self.find_cold();
@@ -231,16 +241,17 @@ impl Node {
     /// Answers a peer's request for a leaf.
     pub fn serve_repair(&mut self, leaf: &IndexedLeaf) -> Option<Vec<u8>> {
         let request = RepairRequest::decode(&leaf.repair_request()).unwrap();
-        [request.find_in_checkpoint(&self.checkpoint), request.find_in_state(&mut self.state)].into_iter().find_map(
-            |found| {
+        [request.find_in_checkpoint(&self.checkpoint), request.find_in_state(&mut self.state)]
+            .into_iter()
+            .find_map(|found| {
                 let mut responder = RepairResponder::new(&request, found);
                 self.disk.serve_reads(&mut responder).unwrap();
                 responder.response(&request)
-            },
-        )
+            })
     }
 
-    /// Marks the leaves of damaged extents for rewriting. Returns the leaves that could not be read.
+    /// Marks the leaves of damaged extents for rewriting. Returns the leaves that could not be
+    /// read.
     pub fn repair(&mut self) -> Vec<IndexedLeaf> {
         let mut suspects = Vec::new();
         self.finish_merge();
@@ -259,8 +270,16 @@ impl Node {
         self.attach();
     }
 
-    pub fn open(&self, leaf_mode: LeafMode) -> Result<(State, CheckpointIndex, SavedTables), CorruptionError> {
-        let mut opener = CheckpointOpener::new(&self.manifest, EXTENT_BYTES, self.extents.iter().copied(), leaf_mode)?;
+    pub fn open(
+        &self,
+        leaf_mode: LeafMode,
+    ) -> Result<(State, CheckpointIndex, SavedTables), CorruptionError> {
+        let mut opener = CheckpointOpener::new(
+            &self.manifest,
+            EXTENT_BYTES,
+            self.extents.iter().copied(),
+            leaf_mode,
+        )?;
         while !opener.is_ready() {
             if opener.has_work() {
                 opener.step()?;

@@ -11,7 +11,11 @@ fn evict_history(node: &mut Node) {
 
 fn push_entries(history: &mut History, count: u64) {
     for number in history.end()..history.end() + count {
-        history.push(number.checked_sub(7), ChangeKind::Updated, &[&number.to_be_bytes(), &[number as u8; 50_000]]);
+        history.push(
+            number.checked_sub(7),
+            ChangeKind::Updated,
+            &[&number.to_be_bytes(), &[number as u8; 50_000]],
+        );
     }
 }
 
@@ -25,9 +29,13 @@ fn an_evicted_history_equals_a_resident_one() {
             history.truncate_front(10 * round);
         }
         evict_history(&mut node); // The new entries are not saved yet.
-        while round % 2 == 0 && node.state.history.spill(|| Some(Arc::new(std::sync::Mutex::new(Vec::new())))).unwrap()
-        {
-        }
+        while round % 2 == 0
+            && node
+                .state
+                .history
+                .spill(|| Some(Arc::new(std::sync::Mutex::new(Vec::new()))))
+                .unwrap()
+        {}
         assert_eq!(node.state.history.has_spilled(), round % 2 == 0);
         let old_view = node.state.history.view();
         // This makes the checkpoint move all blocks.
@@ -39,10 +47,16 @@ fn an_evicted_history_equals_a_resident_one() {
         for history in [&node.state.history, &old_view, &node.saved_state().history] {
             assert!(history.iter_from(0).eq(model.iter_from(0)));
             assert!(
-                history.freeze().map(|block| block.bytes.clone()).eq(model.freeze().map(|block| block.bytes.clone()))
+                history
+                    .freeze()
+                    .map(|block| block.bytes.clone())
+                    .eq(model.freeze().map(|block| block.bytes.clone()))
             );
             for number in model.first()..model.end() {
-                assert_eq!(history.partition_point(|body| body[..8] < number.to_be_bytes()[..]), number);
+                assert_eq!(
+                    history.partition_point(|body| body[..8] < number.to_be_bytes()[..]),
+                    number
+                );
                 assert_eq!(history.bytes_from(number), model.bytes_from(number));
                 assert_eq!(
                     history.walk_back(number, model.first(), &mut 0),

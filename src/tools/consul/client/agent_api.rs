@@ -1,4 +1,5 @@
-//! The endpoints that the agent handles itself: registrations, tokens, `reload`, `join` and `leave`.
+//! The endpoints that the agent handles itself: registrations, tokens, `reload`, `join` and
+//! `leave`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -10,8 +11,8 @@ use super::connection::BufferedResponse;
 use super::http::{ClientRequest, NO_SERVERS, failure_response};
 use super::{Agent, config, lock, sync};
 
-const SCRIPTS_DISABLED_ERROR: &str =
-    "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+const SCRIPTS_DISABLED_ERROR: &str = "Scripts are disabled on this agent from remote calls; to \
+    enable, configure 'enable_script_checks' to true";
 /// The error that a server returns until the agent's heartbeat has registered the node.
 const MISSING_NODE_ERROR: &str = "Missing node registration";
 
@@ -19,15 +20,24 @@ fn empty_ok() -> BufferedResponse {
     BufferedResponse { status: 200, headers: Vec::new(), body: Vec::new() }
 }
 
-/// Handles a request for one of the agent's own endpoints. Returns `None` if the request should be forwarded to a server.
-pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<BufferedResponse>, ApiError> {
-    let Some(endpoint) = request.path.strip_prefix("/v1/agent/").filter(|_| request.method == "PUT") else {
+/// Handles a request for one of the agent's own endpoints. Returns `None` if the request should be
+/// forwarded to a server.
+pub fn respond(
+    agent: &Agent,
+    request: &ClientRequest<'_>,
+) -> Result<Option<BufferedResponse>, ApiError> {
+    let Some(endpoint) =
+        request.path.strip_prefix("/v1/agent/").filter(|_| request.method == "PUT")
+    else {
         return Ok(None);
     };
     if agent.is_name_taken.load(Relaxed)
         && ["service/", "check/", "maintenance"].iter().any(|prefix| endpoint.starts_with(prefix))
     {
-        return Err(ApiError::new(500, "another host has this agent's name; give the agent another node_name"));
+        return Err(ApiError::new(
+            500,
+            "another host has this agent's name; give the agent another node_name",
+        ));
     }
     if let Some(change) = Change::parse(&request.path, request.query, request.body)? {
         return register(agent, request, change).map(Some);
@@ -41,9 +51,13 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
         "leave" => agent.leave().map_err(internal_error)?,
         "reload" => agent.reload().map_err(internal_error)?,
         "join" => {
-            let (host, port) = config::parse_server(argument, agent.config.tls.is_some()).map_err(internal_error)?;
+            let (host, port) = config::parse_server(argument, agent.config.tls.is_some())
+                .map_err(internal_error)?;
             let server = agent.servers.add(&host, port);
-            agent.probe(&server).with_context(|| format!("Failed to join {argument}")).map_err(internal_error)?;
+            agent
+                .probe(&server)
+                .with_context(|| format!("Failed to join {argument}"))
+                .map_err(internal_error)?;
         }
         "token" if !agent.config.has_acl => return Err(ApiError::new(401, "ACL support disabled")),
         "token" => match parse_token_update(argument.as_bytes(), request.body)? {
@@ -51,30 +65,41 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
             ("agent", secret) => agent.agent_token.set(&secret),
             _ => {}
         },
-        // The agent itself runs a probed check, and servers trust the results that it reports. It must therefore not forward a
-        // client's status update for such a check.
-        "check" => match argument.split_once('/').filter(|(_, id)| lock(&agent.registry).is_probed(id)) {
-            Some((_, id)) => return Err(ApiError::new(500, format!("CheckID {id:?} does not have associated TTL"))),
-            None => return Ok(None),
-        },
+        // The agent itself runs a probed check, and servers trust the results that it reports. It
+        // must therefore not forward a client's status update for such a check.
+        "check" => {
+            match argument.split_once('/').filter(|(_, id)| lock(&agent.registry).is_probed(id)) {
+                Some((_, id)) => {
+                    return Err(ApiError::new(
+                        500,
+                        format!("CheckID {id:?} does not have associated TTL"),
+                    ));
+                }
+                None => return Ok(None),
+            }
+        }
         _ => return Ok(None),
     }
     agent.sync_tasks.schedule_reconcile();
     Ok(Some(empty_ok()))
 }
 
-/// Exits the process if the agent has left. Call this function after the response to `leave` has been sent.
+/// Exits the process if the agent has left. Call this function after the response to `leave` has
+/// been sent.
 pub fn exit_if_left(agent: &Agent, leave_requested: bool) {
     if leave_requested && agent.is_leaving.load(Relaxed) {
         std::process::exit(0);
     }
 }
 
-/// Checks with a server that the caller has `agent:write` on this node. If no server is reachable, the request is allowed only if
-/// ACLs are disabled.
+/// Checks with a server that the caller has `agent:write` on this node. If no server is reachable,
+/// the request is allowed only if ACLs are disabled.
 fn authorize(agent: &Agent, request: &ClientRequest<'_>) -> Result<(), ApiError> {
-    let body = json!([{"Resource": "agent", "Segment": agent.config.name, "Access": "write"}]).to_string();
-    let Some(response) = agent.servers.call("POST /v1/internal/acl/authorize", &request.token, body.as_bytes()) else {
+    let body =
+        json!([{"Resource": "agent", "Segment": agent.config.name, "Access": "write"}]).to_string();
+    let Some(response) =
+        agent.servers.call("POST /v1/internal/acl/authorize", &request.token, body.as_bytes())
+    else {
         return if agent.config.has_acl { Err(ApiError::new(500, NO_SERVERS)) } else { Ok(()) };
     };
     let decisions: Value = serde_json::from_slice(&response.body).unwrap_or_default();
@@ -82,35 +107,49 @@ fn authorize(agent: &Agent, request: &ClientRequest<'_>) -> Result<(), ApiError>
         200 if decisions[0]["Allow"] == true => Ok(()),
         200 => Err(ApiError::new(
             403,
-            format!("Permission denied: the token lacks permission 'agent:write' on {:?}", agent.config.name),
+            format!(
+                "Permission denied: the token lacks permission 'agent:write' on {:?}",
+                agent.config.name
+            ),
         )),
         500 if !agent.config.has_acl => Ok(()),
         status => Err(ApiError::new(status, String::from_utf8_lossy(&response.body).into_owned())),
     }
 }
 
-/// Forwards a registration change to a server, which authorizes and applies it, and then records it in the local registry.
-fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Result<BufferedResponse, ApiError> {
+/// Forwards a registration change to a server, which authorizes and applies it, and then records it
+/// in the local registry.
+fn register(
+    agent: &Agent,
+    request: &ClientRequest<'_>,
+    change: Change,
+) -> Result<BufferedResponse, ApiError> {
     if change.has_script() && !agent.config.allows_scripts {
         return Err(ApiError::new(500, SCRIPTS_DISABLED_ERROR));
     }
-    // Reject the `node` parameter, because it would make the server authorize the change for another node.
+    // Reject the `node` parameter, because it would make the server authorize the change for
+    // another node.
     if request.param("node").is_some() {
-        let message = "an agent has only the services and checks of its own node; omit the parameter node";
+        let message =
+            "an agent has only the services and checks of its own node; omit the parameter node";
         return Err(ApiError::new(400, message));
     }
     let change_lock = lock(&agent.change_lock);
     let has_target = lock(&agent.registry).has_target(&change);
-    let forward = || request.forward(agent).map_or_else(|failure| failure_response(&failure), |(response, _)| response);
+    let forward = || {
+        request
+            .forward(agent)
+            .map_or_else(|failure| failure_response(&failure), |(response, _)| response)
+    };
     let mut response = forward();
-    // A 404 for a registered service or check means that the catalog has lost it. The server needs that entry to authorize the
-    // change, so restore the entry and retry.
+    // A 404 for a registered service or check means that the catalog has lost it. The server needs
+    // that entry to authorize the change, so restore the entry and retry.
     if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {
         response = forward();
     }
     let is_sent = response.status == 200;
-    // If the servers cannot take the change now, accept it locally and sync the catalog later. A deferral is allowed only without
-    // ACLs, because there is then nothing to authorize.
+    // If the servers cannot take the change now, accept it locally and sync the catalog later. A
+    // deferral is allowed only without ACLs, because there is then nothing to authorize.
     let is_deferred = !agent.config.has_acl
         && has_target
         && [NO_SERVERS, NO_LEADER, MISSING_NODE_ERROR].iter().any(|text| response.is_error(text));

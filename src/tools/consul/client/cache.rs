@@ -10,8 +10,9 @@ const BYTES_MAX: usize = 16 << 20;
 /// The approximate memory overhead of an entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 200;
 
-/// An approximate LRU cache. The tuple holds a new and an old generation of entries, and the size of the new generation in bytes.
-/// When the new generation is full, it replaces the old one. Entries that are stored again frequently therefore survive.
+/// An approximate LRU cache. The tuple holds a new and an old generation of entries, and the size
+/// of the new generation in bytes. When the new generation is full, it replaces the old one.
+/// Entries that are stored again frequently therefore survive.
 pub struct Cache<T>(Mutex<([Generation<T>; 2], usize)>);
 
 type Generation<T> = HashMap<String, Entry<T>>;
@@ -29,7 +30,8 @@ impl<T> Default for Cache<T> {
 }
 
 impl<T: Clone> Cache<T> {
-    /// Stores a value that takes `size_bytes` of memory. An entry larger than a quarter of `BYTES_MAX` is not cached.
+    /// Stores a value that takes `size_bytes` of memory. An entry larger than a quarter of
+    /// `BYTES_MAX` is not cached.
     pub fn put(&self, key: String, value: T, size_bytes: usize) {
         let size_bytes = size_bytes + key.len() + ENTRY_BYTES;
         let ([new_generation, old_generation], new_bytes) = &mut *lock(&self.0);

@@ -32,7 +32,11 @@ pub struct BufferedResponse {
 
 impl BufferedResponse {
     pub fn text(status: u16, text: &str) -> BufferedResponse {
-        BufferedResponse { status, headers: b"Content-Type: text/plain; charset=utf-8\r\n".to_vec(), body: text.into() }
+        BufferedResponse {
+            status,
+            headers: b"Content-Type: text/plain; charset=utf-8\r\n".to_vec(),
+            body: text.into(),
+        }
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -46,7 +50,8 @@ impl BufferedResponse {
     }
 }
 
-/// Whether the remote end has closed the connection. If `expect_idle` is set, a connection with unread data counts as closed too.
+/// Whether the remote end has closed the connection. If `expect_idle` is set, a connection with
+/// unread data counts as closed too.
 pub fn is_closed(stream: &TcpStream, expect_idle: bool) -> bool {
     match rustix::net::recv(stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
         Ok((length, _)) => length == 0 || expect_idle,
@@ -60,12 +65,18 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to a server. `tls` holds the client configuration and the name that the server's certificate must contain.
-    pub fn dial(host: &str, port: u16, tls: Option<&(Arc<ClientConfig>, String)>) -> io::Result<Connection> {
+    /// Connects to a server. `tls` holds the client configuration and the name that the server's
+    /// certificate must contain.
+    pub fn dial(
+        host: &str,
+        port: u16,
+        tls: Option<&(Arc<ClientConfig>, String)>,
+    ) -> io::Result<Connection> {
         let stream = quorate_runtime::connect_any((host, port), DIAL_TIMEOUT)?;
         stream.set_read_timeout(Some(POLL_INTERVAL))?;
         stream.set_write_timeout(Some(8 * POLL_INTERVAL))?;
-        let socket = Socket::new(stream, tls.map_or(host, |(_, name)| name), tls.map(|(config, _)| config))?;
+        let socket =
+            Socket::new(stream, tls.map_or(host, |(_, name)| name), tls.map(|(config, _)| config))?;
         Ok(Connection { socket, input: Vec::new() })
     }
 
@@ -73,16 +84,16 @@ impl Connection {
         self.socket.stream()
     }
 
-    /// Sends a request. Returns the response and whether its body has more chunks. If `is_streaming` is set, no chunks are
-    /// buffered.
+    /// Sends a request. Returns the response and whether its body has more chunks. If
+    /// `is_streaming` is set, no chunks are buffered.
     pub fn exchange(
         &mut self,
         request: &[u8],
         is_streaming: bool,
         should_abort: AbortCheck<'_>,
     ) -> io::Result<(BufferedResponse, bool)> {
-        // A TLS session buffers only a limited amount of data before its handshake is done. If the session accepts no bytes, read
-        // from the socket to advance the handshake.
+        // A TLS session buffers only a limited amount of data before its handshake is done. If the
+        // session accepts no bytes, read from the socket to advance the handshake.
         let mut rest = request;
         while !rest.is_empty() {
             match self.socket.write(rest)? {
@@ -94,9 +105,11 @@ impl Connection {
         let (mut response, length) = loop {
             let mut rest = &self.input[..];
             if let Some(head) = take_head::<HEADERS_MAX>(&mut rest).map_err(io::Error::other)? {
-                let mut response = BufferedResponse { status: head.status, headers: Vec::new(), body: Vec::new() };
+                let mut response =
+                    BufferedResponse { status: head.status, headers: Vec::new(), body: Vec::new() };
                 head.headers().put_end_to_end(&mut response.headers, &[]);
-                let length = (!head.is_chunked()).then(|| head.numeric_header("content-length").unwrap_or(0) as usize);
+                let length = (!head.is_chunked())
+                    .then(|| head.numeric_header("content-length").unwrap_or(0) as usize);
                 self.input.drain(..self.input.len() - rest.len());
                 break (response, length);
             }
@@ -136,7 +149,8 @@ impl Connection {
         }
     }
 
-    /// Reads more bytes into `input`. If `poll_once` is set, returns after `POLL_INTERVAL` even if nothing has arrived.
+    /// Reads more bytes into `input`. If `poll_once` is set, returns after `POLL_INTERVAL` even if
+    /// nothing has arrived.
     fn fill(&mut self, should_abort: AbortCheck<'_>, poll_once: bool) -> io::Result<()> {
         let mut buffer = [0; 16 << 10];
         loop {
@@ -146,11 +160,16 @@ impl Connection {
                     return Err(io::Error::other("the response is too large"));
                 }
                 Ok(length) => return self.input.write_all(&buffer[..length]),
-                Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                Err(error)
+                    if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
+                {
                     return Err(error);
                 }
                 Err(_) if should_abort() => {
-                    return Err(io::Error::new(ErrorKind::TimedOut, "the server did not respond in time"));
+                    return Err(io::Error::new(
+                        ErrorKind::TimedOut,
+                        "the server did not respond in time",
+                    ));
                 }
                 Err(_) if poll_once => return Ok(()),
                 Err(_) => {}

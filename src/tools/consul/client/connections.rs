@@ -1,6 +1,6 @@
-//! Limits the number of a port's connections, and the memory of their buffers. At a limit, the agent evicts an existing
-//! connection instead of rejecting the new one. As a result, idle connections and unfinished requests cannot keep other clients
-//! out.
+//! Limits the number of a port's connections, and the memory of their buffers. At a limit, the
+//! agent evicts an existing connection instead of rejecting the new one. As a result, idle
+//! connections and unfinished requests cannot keep other clients out.
 
 use std::collections::HashMap;
 use std::io;
@@ -40,7 +40,8 @@ impl Table {
         self.entries.remove(&fd).inspect(|entry| self.buffered_bytes -= entry.buffered_bytes)
     }
 
-    /// Shuts down the connection for which `key` returns the largest value. The shutdown ends the connection's thread.
+    /// Shuts down the connection for which `key` returns the largest value. The shutdown ends the
+    /// connection's thread.
     fn evict<K: Ord>(&mut self, key: impl Fn(&Entry) -> K) {
         let victim = self.entries.iter().max_by_key(|(_, entry)| key(entry)).map(|(fd, _)| *fd);
         if let Some(entry) = victim.and_then(|fd| self.remove(fd)) {
@@ -61,7 +62,8 @@ impl Connections {
             table.evict(|entry| std::cmp::Reverse(entry.last_request_at));
         }
         let stream = Arc::new(stream);
-        let entry = Entry { stream: stream.clone(), last_request_at: Instant::now(), buffered_bytes: 0 };
+        let entry =
+            Entry { stream: stream.clone(), last_request_at: Instant::now(), buffered_bytes: 0 };
         table.entries.insert(stream.as_raw_fd(), entry);
         Connection { stream, connections: self.clone() }
     }
@@ -73,16 +75,20 @@ impl Connection {
     }
 
     pub fn on_request(&self) {
-        if let Some(entry) = lock(&self.connections.table).entries.get_mut(&self.stream.as_raw_fd()) {
+        if let Some(entry) = lock(&self.connections.table).entries.get_mut(&self.stream.as_raw_fd())
+        {
             entry.last_request_at = Instant::now();
         }
     }
 
-    /// Records the size of this connection's buffer. While all buffers together exceed the limit, evicts the connection with the
-    /// largest buffer. Fails if this connection was evicted earlier.
+    /// Records the size of this connection's buffer. While all buffers together exceed the limit,
+    /// evicts the connection with the largest buffer. Fails if this connection was evicted earlier.
     pub fn set_buffered_bytes(&self, buffered_bytes: usize) -> io::Result<()> {
         let mut table = lock(&self.connections.table);
-        let entry = table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
+        let entry = table
+            .entries
+            .get_mut(&self.stream.as_raw_fd())
+            .ok_or(io::ErrorKind::ConnectionAborted)?;
         let previous_bytes = std::mem::replace(&mut entry.buffered_bytes, buffered_bytes);
         table.buffered_bytes = table.buffered_bytes - previous_bytes + buffered_bytes;
         while table.buffered_bytes > self.connections.buffered_bytes_max {
@@ -108,7 +114,8 @@ mod tests {
     fn limits_evict_the_idlest_and_the_largest_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let connections = Connections::new(2, 100);
-        let connect = || connections.add(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+        let connect =
+            || connections.add(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
         let active_conn = connect();
         let idle_conn = connect();
         active_conn.on_request();

@@ -1,4 +1,5 @@
-//! The agent's DNS port. It forwards queries to a server, and serves the cached response if no server responds.
+//! The agent's DNS port. It forwards queries to a server, and serves the cached response if no
+//! server responds.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
@@ -93,19 +94,33 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
     let name_end = HEADER_LEN + question.name.as_slice().len();
     let key = format!(
         "{:?}",
-        (question.name.as_slice().to_ascii_lowercase(), question.rtype, question.class, question.udp_size_max)
+        (
+            question.name.as_slice().to_ascii_lowercase(),
+            question.rtype,
+            question.class,
+            question.udp_size_max
+        )
     );
-    let servers = agent.servers.by_priority().into_iter().filter(|_| !agent.servers.all_unreachable.load(Relaxed));
-    let servers = servers.filter(|server| !server.is_other_datacenter.load(Relaxed)).filter_map(|server| {
-        let port = Some(server.dns_port.load(Relaxed)).filter(|port| *port > 0)?;
-        (&*server.host, port).to_socket_addrs().ok()?.next()
-    });
+    let servers = agent
+        .servers
+        .by_priority()
+        .into_iter()
+        .filter(|_| !agent.servers.all_unreachable.load(Relaxed));
+    let servers =
+        servers.filter(|server| !server.is_other_datacenter.load(Relaxed)).filter_map(|server| {
+            let port = Some(server.dns_port.load(Relaxed)).filter(|port| *port > 0)?;
+            (&*server.host, port).to_socket_addrs().ok()?.next()
+        });
     let is_external = question.lookup == Lookup::External;
     let recursors = agent.config.recursors.iter().copied().filter(|_| is_external);
-    let mut responses = recursors.chain(servers).filter_map(|address| query_server(address, query, is_datagram).ok());
-    if let Some(response) = responses.find(|response| response.len() >= name_end && response[..2] == query[..2]) {
-        // Cache only successes and "no such name" responses. Any client can provoke other errors, and those must not replace the
-        // cached answer.
+    let mut responses = recursors
+        .chain(servers)
+        .filter_map(|address| query_server(address, query, is_datagram).ok());
+    if let Some(response) =
+        responses.find(|response| response.len() >= name_end && response[..2] == query[..2])
+    {
+        // Cache only successes and "no such name" responses. Any client can provoke other errors,
+        // and those must not replace the cached answer.
         if !is_external && matches!(response[3] & 0xf, NO_ERROR | NAME_ERROR) {
             agent.dns_cache.put(key, response.clone(), response.len());
         }

@@ -9,7 +9,8 @@ use quorate_doors::consul::local::{self, AGENT_HEADER, BODY_MAX, CROSS_SITE_ERRO
 use quorate_doors::probe::CHECK_HEADER;
 use quorate_wire::chunks::{LAST_CHUNK, put_chunk};
 use quorate_wire::http1::{
-    self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode, put_header, put_status,
+    self, EMPTY_HEADERS, ParseResult, RequestReader, insert_close_header, percent_decode,
+    put_header, put_status,
 };
 
 use super::connection::{BufferedResponse, is_closed};
@@ -22,9 +23,11 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Consul's exact error text, which clients recognise.
 pub const NO_SERVERS: &str = "No known Consul servers";
 /// The headers that the agent sets itself. They are not copied from the client's request.
-const AGENT_HEADERS: [&str; 5] = ["host", "x-consul-token", "authorization", AGENT_HEADER, FORWARDED_HEADER];
+const AGENT_HEADERS: [&str; 5] =
+    ["host", "x-consul-token", "authorization", AGENT_HEADER, FORWARDED_HEADER];
 /// Path prefixes of writes that are safe to retry if their response is lost.
-const IDEMPOTENT_PATHS: [&str; 3] = ["/v1/session/renew/", "/v1/agent/check/", "/v1/agent/service/"];
+const IDEMPOTENT_PATHS: [&str; 3] =
+    ["/v1/session/renew/", "/v1/agent/check/", "/v1/agent/service/"];
 
 pub struct ClientRequest<'a> {
     pub method: &'a str,
@@ -47,16 +50,25 @@ impl ClientRequest<'_> {
         agent.servers.send(&self.upstream, &|| is_closed(self.client, false))
     }
 
-    /// Returns the key for `Agent::http_cache`, or `None` if this request must not get a stale response. A stale response is
-    /// always acceptable for a `GET` under `/v1/agent/`, because Consul's agents serve those paths from local state.
+    /// Returns the key for `Agent::http_cache`, or `None` if this request must not get a stale
+    /// response. A stale response is always acceptable for a `GET` under `/v1/agent/`, because
+    /// Consul's agents serve those paths from local state.
     fn cache_key(&self) -> Option<String> {
-        let allows_stale =
-            ["stale", "cached"].iter().any(|name| self.param(name).is_some()) && self.param("max_stale").is_none();
+        let allows_stale = ["stale", "cached"].iter().any(|name| self.param(name).is_some())
+            && self.param("max_stale").is_none();
         let is_cacheable = self.method == "GET"
             && (allows_stale || self.path.starts_with("/v1/agent/"))
             && !self.path.starts_with("/v1/acl/");
-        let params = self.query.split('&').filter(|part| !part.starts_with("index=") && !part.starts_with("wait="));
-        is_cacheable.then(|| format!("{:?}", (&self.token, self.accepts_gzip, &self.path, params.collect::<Vec<_>>())))
+        let params = self
+            .query
+            .split('&')
+            .filter(|part| !part.starts_with("index=") && !part.starts_with("wait="));
+        is_cacheable.then(|| {
+            format!(
+                "{:?}",
+                (&self.token, self.accepts_gzip, &self.path, params.collect::<Vec<_>>())
+            )
+        })
     }
 }
 
@@ -108,15 +120,25 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
     }
 }
 
-/// Writes a response to the client. A streamed body uses chunked encoding, except with HTTP/1.0, which lacks that encoding.
-fn send(mut client: &TcpStream, (response, stream): Response, should_close: bool, is_http10: bool) -> io::Result<()> {
+/// Writes a response to the client. A streamed body uses chunked encoding, except with HTTP/1.0,
+/// which lacks that encoding.
+fn send(
+    mut client: &TcpStream,
+    (response, stream): Response,
+    should_close: bool,
+    is_http10: bool,
+) -> io::Result<()> {
     let mut out = Vec::new();
     if stream.is_none() {
         response.encode(&mut out);
     } else {
         put_status(&mut out, response.status);
         out.extend_from_slice(&response.headers);
-        out.extend_from_slice(if is_http10 { b"\r\n" } else { b"Transfer-Encoding: chunked\r\n\r\n" });
+        out.extend_from_slice(if is_http10 {
+            b"\r\n"
+        } else {
+            b"Transfer-Encoding: chunked\r\n\r\n"
+        });
     }
     if should_close {
         insert_close_header(&mut out, 0);
@@ -139,32 +161,48 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     let target = local::origin_form(http_request.target);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let decode = |raw: &str, plus_as_space| {
-        String::from_utf8_lossy(&percent_decode(raw.as_bytes(), plus_as_space).unwrap_or(raw.into())).into_owned()
+        String::from_utf8_lossy(
+            &percent_decode(raw.as_bytes(), plus_as_space).unwrap_or(raw.into()),
+        )
+        .into_owned()
     };
     let query_token = decode(param(query, "token").unwrap_or_default(), true);
     let header_token = local::token_from_headers(http_request.headers).into();
     let client_token = [query_token, header_token].into_iter().find(|token| !token.is_empty());
-    // Prevent cross-site request forgery. A foreign web page cannot know a token, but its request would get the agent's default
-    // token.
-    if (client_token.is_none() || !agent.config.has_acl) && local::is_cross_site(http_request.headers) {
+    // Prevent cross-site request forgery. A foreign web page cannot know a token, but its request
+    // would get the agent's default token.
+    if (client_token.is_none() || !agent.config.has_acl)
+        && local::is_cross_site(http_request.headers)
+    {
         return (BufferedResponse::text(403, CROSS_SITE_ERROR), None);
     }
-    // Restrict requests from health checks, because a client could register a check to reach this port indirectly.
+    // Restrict requests from health checks, because a client could register a check to reach this
+    // port indirectly.
     let is_check = !http_request.headers.get(CHECK_HEADER).is_empty();
     if is_check && !matches!(http_request.method, "GET" | "HEAD") {
-        return (BufferedResponse::text(403, "Permission denied: a health check may only read from an agent"), None);
+        return (
+            BufferedResponse::text(
+                403,
+                "Permission denied: a health check may only read from an agent",
+            ),
+            None,
+        );
     }
-    let token = client_token.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
+    let token =
+        client_token.or_else(|| (!is_check).then(|| agent.default_token.get())).unwrap_or_default();
     let path = decode(path, false);
     let mut headers = Vec::new();
     http_request.headers.put_end_to_end(&mut headers, &AGENT_HEADERS);
     let method = http_request.method;
     let body = &http_request.body;
-    let mut upstream = agent.servers.build_request(&format!("{method} {target}"), &headers, &token, body);
-    upstream.is_idempotent = method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
+    let mut upstream =
+        agent.servers.build_request(&format!("{method} {target}"), &headers, &token, body);
+    upstream.is_idempotent =
+        method == "GET" || IDEMPOTENT_PATHS.iter().any(|prefix| path.starts_with(prefix));
     upstream.is_streaming = matches!(&*path, "/v1/agent/monitor" | "/v1/agent/metrics/stream");
     let accepts_gzip = http1::accepts_gzip(http_request.headers);
-    let request = ClientRequest { method, path, query, body, token, accepts_gzip, upstream, client };
+    let request =
+        ClientRequest { method, path, query, body, token, accepts_gzip, upstream, client };
     match agent_api::respond(agent, &request) {
         Ok(None) => forward(agent, &request),
         Ok(Some(response)) => (response, None),
@@ -173,27 +211,36 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
 }
 
 fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
-    // Snapshot uploads are not forwarded. The agent would have to buffer the whole upload, and the server closes the connection
-    // afterwards.
+    // Snapshot uploads are not forwarded. The agent would have to buffer the whole upload, and the
+    // server closes the connection afterwards.
     if (request.method, &*request.path) == ("PUT", "/v1/snapshot") {
-        return (BufferedResponse::text(400, "restore a snapshot at a server, not through an agent"), None);
+        return (
+            BufferedResponse::text(400, "restore a snapshot at a server, not through an agent"),
+            None,
+        );
     }
     let failure = match request.forward(agent) {
         Ok((response, None)) => {
-            // Cache a "permission denied" response too. It replaces the old entry, so that a revoked token cannot get that entry
-            // later.
+            // Cache a "permission denied" response too. It replaces the old entry, so that a
+            // revoked token cannot get that entry later.
             if let Some(key) = request.cache_key().filter(|_| response.status != 500) {
-                agent.http_cache.put(key, response.clone(), response.headers.len() + response.body.len());
+                agent.http_cache.put(
+                    key,
+                    response.clone(),
+                    response.headers.len() + response.body.len(),
+                );
             }
             return (response, None);
         }
         Ok(stream) => return stream,
         Err(failure) => failure,
     };
-    let Some((mut response, age)) = request.cache_key().and_then(|key| agent.http_cache.get(&key)) else {
+    let Some((mut response, age)) = request.cache_key().and_then(|key| agent.http_cache.get(&key))
+    else {
         return (failure_response(&failure), None);
     };
-    // Delay the cached response to a blocking query. Otherwise the client would repeat the query in a tight loop.
+    // Delay the cached response to a blocking query. Otherwise the client would repeat the query in
+    // a tight loop.
     if request.param("index").is_some_and(|index| index != "0") {
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -204,18 +251,22 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
         ("X-Consul-Knownleader", "false".into()),
         ("X-Consul-Lastcontact", (age * 1000).to_string()),
     ];
-    let is_overridden = |line: &[u8]| overrides.iter().any(|(name, _)| line.starts_with(name.as_bytes()));
+    let is_overridden =
+        |line: &[u8]| overrides.iter().any(|(name, _)| line.starts_with(name.as_bytes()));
     let lines = response.headers.split_inclusive(|byte| *byte == b'\n');
     response.headers = lines.filter(|line| !is_overridden(line)).flatten().copied().collect();
-    overrides.iter().for_each(|(name, value)| put_header(&mut response.headers, name, value.as_bytes()));
+    overrides
+        .iter()
+        .for_each(|(name, value)| put_header(&mut response.headers, name, value.as_bytes()));
     (response, None)
 }
 
 pub fn failure_response(failure: &Failure) -> BufferedResponse {
     match failure {
         Failure::Unreachable => BufferedResponse::text(500, NO_SERVERS),
-        Failure::Unknown(error) => {
-            BufferedResponse::text(500, &format!("rpc error making call: {error}; the request may have been executed"))
-        }
+        Failure::Unknown(error) => BufferedResponse::text(
+            500,
+            &format!("rpc error making call: {error}; the request may have been executed"),
+        ),
     }
 }

@@ -25,13 +25,15 @@ pub struct Server {
     pub port: u16,
     /// The server's DNS port, or 0 if unknown.
     pub dns_port: AtomicU16,
-    /// Whether the server's last probe response did not name this agent's datacenter. Requests skip such a server.
+    /// Whether the server's last probe response did not name this agent's datacenter. Requests skip
+    /// such a server.
     pub is_other_datacenter: AtomicBool,
-    /// How often the server has been marked as failed. Requests in flight abort when this count changes.
+    /// How often the server has been marked as failed. Requests in flight abort when this count
+    /// changes.
     failure_count: AtomicU64,
     idle_conns: Mutex<Vec<Connection>>,
-    /// Holds the dedicated connection for probes and heartbeats, which therefore work even if clients exhaust the server's
-    /// connection limit.
+    /// Holds the dedicated connection for probes and heartbeats, which therefore work even if
+    /// clients exhaust the server's connection limit.
     control_conn: Mutex<Vec<Connection>>,
 }
 
@@ -64,10 +66,15 @@ pub struct ServerPool {
 
 impl ServerPool {
     pub fn new(agent_config: &AgentConfig) -> ServerPool {
-        // Verify each server's certificate against `server.DATACENTER.consul`, the name that Consul uses for its servers.
-        let tls = agent_config.tls.clone().map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
+        // Verify each server's certificate against `server.DATACENTER.consul`, the name that Consul
+        // uses for its servers.
+        let tls = agent_config
+            .tls
+            .clone()
+            .map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
         let node_name = agent_config.name.clone();
-        let pool = ServerPool { servers: Mutex::default(), all_unreachable: false.into(), node_name, tls };
+        let pool =
+            ServerPool { servers: Mutex::default(), all_unreachable: false.into(), node_name, tls };
         agent_config.servers.iter().for_each(|(host, port)| drop(pool.add(host, *port)));
         // Shuffle the list to spread the cluster's agents across its servers.
         lock(&pool.servers).sort_by_cached_key(|_| quorate_runtime::random());
@@ -76,7 +83,8 @@ impl ServerPool {
 
     pub fn add(&self, host: &str, port: u16) -> Arc<Server> {
         let mut servers = lock(&self.servers);
-        let known_server = servers.iter().find(|server| (&*server.host, server.port) == (host, port)).cloned();
+        let known_server =
+            servers.iter().find(|server| (&*server.host, server.port) == (host, port)).cloned();
         known_server.unwrap_or_else(|| {
             servers.push(Arc::new(Server { host: host.into(), port, ..Server::default() }));
             servers[servers.len() - 1].clone()
@@ -99,22 +107,33 @@ impl ServerPool {
         server.failure_count.fetch_add(1, Relaxed);
     }
 
-    /// Encodes a request. `request_line` holds the method and the target, and `headers` holds complete header lines.
-    pub fn build_request(&self, request_line: &str, headers: &[u8], token: &str, body: &[u8]) -> Request {
+    /// Encodes a request. `request_line` holds the method and the target, and `headers` holds
+    /// complete header lines.
+    pub fn build_request(
+        &self,
+        request_line: &str,
+        headers: &[u8],
+        token: &str,
+        body: &[u8],
+    ) -> Request {
         let mut bytes = format!("{request_line} HTTP/1.1\r\nHost: consul\r\n").into_bytes();
         put_header(&mut bytes, AGENT_HEADER, self.node_name.as_bytes());
         if !token.is_empty() {
-            // Replace control characters to prevent header injection. A token from a decoded parameter could contain a line
-            // break.
-            put_header(&mut bytes, "X-Consul-Token", token.replace(char::is_control, "?").as_bytes());
+            // Replace control characters to prevent header injection. A token from a decoded
+            // parameter could contain a line break.
+            put_header(
+                &mut bytes,
+                "X-Consul-Token",
+                token.replace(char::is_control, "?").as_bytes(),
+            );
         }
         bytes.extend_from_slice(headers);
         put_body(&mut bytes, body);
         Request { bytes, is_idempotent: true, is_streaming: false }
     }
 
-    /// Sends a request to one server, over an idle connection from `pool` or a new one. An error comes with a flag that tells
-    /// whether the server may have received the request.
+    /// Sends a request to one server, over an idle connection from `pool` or a new one. An error
+    /// comes with a flag that tells whether the server may have received the request.
     fn send_to(
         &self,
         server: &Server,
@@ -123,12 +142,14 @@ impl ServerPool {
         should_abort: AbortCheck<'_>,
     ) -> Result<Response, (io::Error, bool)> {
         let failure_count = server.failure_count.load(Relaxed);
-        let idle_conn = std::iter::from_fn(|| lock(pool).pop()).find(|conn| !is_closed(conn.stream(), true));
+        let idle_conn =
+            std::iter::from_fn(|| lock(pool).pop()).find(|conn| !is_closed(conn.stream(), true));
         let dial = || Connection::dial(&server.host, server.port, self.tls.as_ref());
         let mut conn = idle_conn.map_or_else(dial, Ok).map_err(|error| (error, false))?;
         let should_abort = || should_abort() || server.failure_count.load(Relaxed) != failure_count;
-        let (response, has_more) =
-            conn.exchange(&request.bytes, request.is_streaming, &should_abort).map_err(|error| (error, true))?;
+        let (response, has_more) = conn
+            .exchange(&request.bytes, request.is_streaming, &should_abort)
+            .map_err(|error| (error, true))?;
         if has_more {
             return Ok((response, Some(conn)));
         }
@@ -147,15 +168,21 @@ impl ServerPool {
         timeout: Duration,
     ) -> io::Result<BufferedResponse> {
         let deadline = Instant::now() + timeout;
-        let result = self.send_to(server, &server.control_conn, request, &|| Instant::now() > deadline);
+        let result =
+            self.send_to(server, &server.control_conn, request, &|| Instant::now() > deadline);
         result.map(|(response, _)| response).map_err(|(error, _)| error)
     }
 
     /// Sends a request to the current server, and fails over to other servers if a retry is safe.
-    pub fn send(&self, request: &Request, should_abort: AbortCheck<'_>) -> Result<Response, Failure> {
+    pub fn send(
+        &self,
+        request: &Request,
+        should_abort: AbortCheck<'_>,
+    ) -> Result<Response, Failure> {
         let mut attempts: Vec<(Arc<Server>, Instant)> = Vec::new();
         for _ in (0..ATTEMPTS_MAX).take_while(|_| !self.all_unreachable.load(Relaxed)) {
-            // Forget old attempts, because every server may fail and recover during one blocking query.
+            // Forget old attempts, because every server may fail and recover during one blocking
+            // query.
             attempts.retain(|(_, tried_at)| tried_at.elapsed() < RETRY_AFTER);
             let is_candidate = |server: &Arc<Server>| {
                 !server.is_other_datacenter.load(Relaxed)
@@ -164,12 +191,15 @@ impl ServerPool {
             let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
             let failure_count = server.failure_count.load(Relaxed);
             match self.send_to(&server, &server.idle_conns, request, should_abort) {
-                // This server has no leader, and the heartbeat has marked it as failed in the meantime. Try another server, which
-                // may have a leader.
+                // This server has no leader, and the heartbeat has marked it as failed in the
+                // meantime. Try another server, which may have a leader.
                 Ok((response, _))
-                    if response.is_error(NO_LEADER) && server.failure_count.load(Relaxed) != failure_count => {}
+                    if response.is_error(NO_LEADER)
+                        && server.failure_count.load(Relaxed) != failure_count => {}
                 Ok(response) => return Ok(response),
-                Err((error, true)) if !request.is_idempotent || should_abort() => return Err(Failure::Unknown(error)),
+                Err((error, true)) if !request.is_idempotent || should_abort() => {
+                    return Err(Failure::Unknown(error));
+                }
                 Err((_, true)) => {}
                 Err((_, false)) => self.deprioritize(&server),
             }
@@ -178,10 +208,13 @@ impl ServerPool {
         Err(Failure::Unreachable)
     }
 
-    /// Sends one of the agent's own requests through `send`, with a timeout of 10 s. Returns `None` if no server responds.
+    /// Sends one of the agent's own requests through `send`, with a timeout of 10 s. Returns `None`
+    /// if no server responds.
     pub fn call(&self, request_line: &str, token: &str, body: &[u8]) -> Option<BufferedResponse> {
         let deadline = Instant::now() + Duration::from_secs(10);
-        let result = self.send(&self.build_request(request_line, &[], token, body), &|| Instant::now() > deadline);
+        let result = self.send(&self.build_request(request_line, &[], token, body), &|| {
+            Instant::now() > deadline
+        });
         result.ok().map(|(response, _)| response)
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the host's checks, and syncs the host's registrations to the catalog (Consul's anti-entropy).
+//! Runs the host's checks, and syncs the host's registrations to the catalog (Consul's
+//! anti-entropy).
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -11,7 +12,8 @@ use serde_json::Value;
 use super::{Agent, lock};
 
 /// The interval between reconciliations with the catalog. It is shorter than the smallest allowed
-/// `DeregisterCriticalServiceAfter`, so the agent sees that a service is critical before the servers remove that service.
+/// `DeregisterCriticalServiceAfter`, so the agent sees that a service is critical before the
+/// servers remove that service.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,8 +45,10 @@ impl SyncTasks {
 
     fn take(&self, deadline: Instant) -> SyncTask {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let wait_result = self.1.wait_timeout_while(lock(&self.0), remaining, |next| *next == SyncTask::None);
-        let task = std::mem::take(&mut *wait_result.expect("no thread panics while holding the lock").0);
+        let wait_result =
+            self.1.wait_timeout_while(lock(&self.0), remaining, |next| *next == SyncTask::None);
+        let task =
+            std::mem::take(&mut *wait_result.expect("no thread panics while holding the lock").0);
         if Instant::now() >= deadline { SyncTask::Reconcile } else { task }
     }
 }
@@ -52,7 +56,8 @@ impl SyncTasks {
 pub fn run_probes(agent: &Arc<Agent>) {
     let callback_agent = agent.clone();
     let on_done = move |probe_id, status, output: String| {
-        if lock(&callback_agent.registry).on_probe_result(runtime::now(), probe_id, status, &output) {
+        if lock(&callback_agent.registry).on_probe_result(runtime::now(), probe_id, status, &output)
+        {
             callback_agent.sync_tasks.add(SyncTask::Report);
         }
     };
@@ -68,23 +73,31 @@ pub fn run_anti_entropy(agent: &Agent) {
     loop {
         let task = agent.sync_tasks.take(next_sync_at);
         let change_lock = lock(&agent.change_lock);
-        match if task == SyncTask::Reconcile { reconcile(agent, &change_lock) } else { report(agent) } {
+        match if task == SyncTask::Reconcile {
+            reconcile(agent, &change_lock)
+        } else {
+            report(agent)
+        } {
             None => next_sync_at = Instant::now() + RETRY_DELAY,
-            Some(()) if task == SyncTask::Reconcile => next_sync_at = Instant::now() + SYNC_INTERVAL,
+            Some(()) if task == SyncTask::Reconcile => {
+                next_sync_at = Instant::now() + SYNC_INTERVAL
+            }
             Some(()) => {}
         }
     }
 }
 
-/// Compares the registry with the catalog and repairs the differences. Returns `None` if a server request failed and a retry is
-/// needed.
+/// Compares the registry with the catalog and repairs the differences. Returns `None` if a server
+/// request failed and a retry is needed.
 pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()> {
     if agent.is_leaving.load(Relaxed) || agent.is_name_taken.load(Relaxed) {
         return Some(());
     }
     let fetch_json = |line| {
-        let response =
-            agent.servers.call(line, &agent.internal_token(), b"").filter(|response| response.status == 200)?;
+        let response = agent
+            .servers
+            .call(line, &agent.internal_token(), b"")
+            .filter(|response| response.status == 200)?;
         serde_json::from_slice::<Value>(&without_deep_values(&response.body)).ok()
     };
     let services = fetch_json("GET /v1/agent/services")?;
@@ -117,13 +130,14 @@ fn send(agent: &Agent, calls: Vec<Call>) -> Option<()> {
             Some(token) if token.is_empty() => agent.default_token.get(),
             token => token.unwrap_or_else(|| agent.internal_token()),
         };
-        let response = agent.servers.call(&format!("PUT {path}"), &token, body.to_string().as_bytes());
+        let response =
+            agent.servers.call(&format!("PUT {path}"), &token, body.to_string().as_bytes());
         if let Some(response) = response.as_ref().filter(|response| response.status != 200) {
             let text = String::from_utf8_lossy(&response.body);
             tracing::warn!("PUT {path} has failed with {}: {text}", response.status);
         }
-        // After a server error, request a retry but continue, so that one rejected registration does not hold up the others. Stop
-        // only if no server responds.
+        // After a server error, request a retry but continue, so that one rejected registration
+        // does not hold up the others. Stop only if no server responds.
         if response.as_ref().is_none_or(|response| response.status >= 500) {
             lock(&agent.registry).mark_unsynced();
             result = None;
@@ -147,13 +161,19 @@ mod tests {
 
     /// Runs an HTTP check of `url`, and returns its status and output.
     fn run_check(url: &str, allows_loopback: bool) -> (&'static str, String) {
-        let check = json!({ "Name": "c", "HTTP": url, "Interval": "1s", "Timeout": "30s" }).to_string();
+        let check =
+            json!({ "Name": "c", "HTTP": url, "Interval": "1s", "Timeout": "30s" }).to_string();
         let mut registry = Registry::default();
-        registry.apply(Change::parse("/v1/agent/check/register", "", check.as_bytes()).unwrap().unwrap(), "", true);
+        registry.apply(
+            Change::parse("/v1/agent/check/register", "", check.as_bytes()).unwrap().unwrap(),
+            "",
+            true,
+        );
         let (sender, result) = mpsc::channel();
         let on_done = move |_, status, output| _ = sender.send((status, output));
-        let mut probes =
-            [0, 2_000_000_000].into_iter().flat_map(|now| registry.due_probes(Nanos(now), on_done.clone()));
+        let mut probes = [0, 2_000_000_000]
+            .into_iter()
+            .flat_map(|now| registry.due_probes(Nanos(now), on_done.clone()));
         let mut probe = probes.next().unwrap();
         probe.policy.allows_all = allows_loopback;
         runtime::probe(probe);
@@ -165,9 +185,15 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://localhost:{}/old", listener.local_addr().unwrap().port());
         let (status, output) = run_check(&url, false);
-        assert!(status == "critical" && output.contains("may not connect to this address"), "{output}");
+        assert!(
+            status == "critical" && output.contains("may not connect to this address"),
+            "{output}"
+        );
 
-        let responses = ["302 Found\r\nLocation: /new\r\n\r\n", "200 OK\r\nContent-Length: 99\r\n\r\ncut short"];
+        let responses = [
+            "302 Found\r\nLocation: /new\r\n\r\n",
+            "200 OK\r\nContent-Length: 99\r\n\r\ncut short",
+        ];
         let target = std::thread::spawn(move || {
             responses.map(|response| {
                 let (mut client, _) = listener.accept().unwrap();
@@ -177,7 +203,10 @@ mod tests {
                 head
             })
         });
-        assert_eq!(run_check(&url, true), ("passing", format!("HTTP GET {url}: 200 OK Output: cut short")));
+        assert_eq!(
+            run_check(&url, true),
+            ("passing", format!("HTTP GET {url}: 200 OK Output: cut short"))
+        );
         for (head, path) in target.join().unwrap().iter().zip(["/old", "/new"]) {
             assert_eq!(head[0], format!("GET {path} HTTP/1.1"));
             assert!(head.contains(&"x-quorate-check: 1".into()), "{head:?}");

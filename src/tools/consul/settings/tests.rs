@@ -35,16 +35,27 @@ fn an_agents_file_becomes_a_configuration() {
             colour = "red"
         "#;
     let plan = build_plan(&["-http-port=7", "-log-level", "ERR"], file).unwrap();
-    assert_eq!(plan.endpoint, Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())), "a flag overrides a file");
+    assert_eq!(
+        plan.endpoint,
+        Some(Endpoint::Tcp("127.0.0.1:7".parse().unwrap())),
+        "a flag overrides a file"
+    );
     assert_eq!(plan.config.listen.len(), 1, "{:?}", plan.config.listen);
-    assert_eq!((plan.config.log, &plan.config.data_dir), (tracing::Level::ERROR, &PathBuf::from("/d")));
+    assert_eq!(
+        (plan.config.log, &plan.config.data_dir),
+        (tracing::Level::ERROR, &PathBuf::from("/d"))
+    );
     let consul = &plan.config.doors.consul;
     assert_eq!((consul.name.as_deref(), &*consul.secrets.management), (Some("one"), "root"));
     let registrations: Vec<_> =
         plan.definitions.iter().map(|definition| (definition.path, &*definition.token)).collect();
-    assert_eq!(registrations, [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]);
+    assert_eq!(
+        registrations,
+        [("/v1/agent/service/register", "own"), ("/v1/agent/check/register", "root")]
+    );
     assert_eq!(plan.definitions[0].body["check"]["interval"], "1s");
-    let warnings = ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"];
+    let warnings =
+        ["ui_config has no effect: there is no web interface", "ignoring unknown settings: colour"];
     assert_eq!(plan.warnings, warnings);
 }
 
@@ -52,10 +63,14 @@ fn an_agents_file_becomes_a_configuration() {
 fn servers_derive_node_and_cluster_ids_from_the_member_list() {
     let members = "-members=2=10.0.0.2:8300,1=10.0.0.1:8300";
     let flags = ["-server", "-data-dir=d", "-peer-secret=s", members, "-bind"];
-    let config_for = |address: &str| build_plan(&[&flags[..], &[address][..]].concat(), "").unwrap().config;
+    let config_for =
+        |address: &str| build_plan(&[&flags[..], &[address][..]].concat(), "").unwrap().config;
     let first_config = config_for("10.0.0.1");
     let second_config = config_for("10.0.0.2");
-    assert_eq!((first_config.node.0, second_config.node.0, first_config.cluster), (1, 2, second_config.cluster));
+    assert_eq!(
+        (first_config.node.0, second_config.node.0, first_config.cluster),
+        (1, 2, second_config.cluster)
+    );
     assert!(first_config.cluster.is_some());
 }
 
@@ -78,9 +93,14 @@ fn https_is_served_with_the_certificates_that_consul_had() {
         https_options(&format!("{files}, verify_incoming_https = true")),
         expected_options("c", Some("a"), false)
     );
-    let with_defaults = |extra: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {extra} }}");
-    assert_eq!(https_options(&with_defaults("grpc { use_auto_cert = true }")), expected_options("c", Some("a"), false));
-    let https_block = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
+    let with_defaults =
+        |extra: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {extra} }}");
+    assert_eq!(
+        https_options(&with_defaults("grpc { use_auto_cert = true }")),
+        expected_options("c", Some("a"), false)
+    );
+    let https_block =
+        "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
     assert_eq!(https_options(&with_defaults(https_block)), expected_options("own", None, true));
     let two_blocks = format!("tls {{ defaults {{ {files} }} }}\ntls {{ {https_block} }}");
     assert_eq!(https_options(&two_blocks), expected_options("own", None, true));
@@ -96,7 +116,11 @@ fn invalid_settings_are_rejected_with_a_hint() {
         (&["-server", "-data-dir=d", "-members=1=10.0.0.1:1,2=10.0.0.2:1"], "", "-bind"),
         (&["-dev", "-client={{ GetPrivateIP }}"], "", "templates are not supported"),
         (&["-dev", "-https-port=8501"], "key_file = \"k\"", "tls.defaults.cert_file is missing"),
-        (&["-dev", "-https-port=1"], "cert_file = \"c\", key_file = \"k\", verify_incoming = true", "ca_file is"),
+        (
+            &["-dev", "-https-port=1"],
+            "cert_file = \"c\", key_file = \"k\", verify_incoming = true",
+            "ca_file is",
+        ),
         (&["-dev"], "tls { defaults { ca_path = \"/ca\" } }", "into one"),
         (
             &["-dev", "-bind=10.0.0.1", "-members=1=10.0.0.1:1,2=10.0.0.2:1"],
@@ -111,7 +135,10 @@ fn invalid_settings_are_rejected_with_a_hint() {
         assert!(error.contains(remedy), "{flags:?} {file}: {error}");
     }
     let dev_plan = build_plan(&["-dev", "-ui"], "").unwrap();
-    assert!(dev_plan.is_ephemeral && dev_plan.endpoint == Some(Endpoint::Tcp("127.0.0.1:8500".parse().unwrap())));
+    assert!(
+        dev_plan.is_ephemeral
+            && dev_plan.endpoint == Some(Endpoint::Tcp("127.0.0.1:8500".parse().unwrap()))
+    );
 }
 
 #[test]
@@ -121,6 +148,9 @@ fn a_restriction_that_cannot_be_enforced_is_rejected() {
         r#"http_config { allow_write_http_from = ["10.0.0.0/8"] }"#,
         "acl { enable_key_list_policy = true }",
     ] {
-        assert!(build_plan(&[], file).is_err_and(|error| message(error).contains("is not supported")), "{file}");
+        assert!(
+            build_plan(&[], file).is_err_and(|error| message(error).contains("is not supported")),
+            "{file}"
+        );
     }
 }

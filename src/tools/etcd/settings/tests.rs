@@ -6,8 +6,10 @@ use super::*;
 use crate::tools::error;
 use crate::tools::etcd::{apply_settings, raw_settings};
 
-const PEER_TLS: [&str; 2] =
-    ["--initial-advertise-peer-urls=https://localhost:2380", "--listen-peer-urls=https://127.0.0.1:2380"];
+const PEER_TLS: [&str; 2] = [
+    "--initial-advertise-peer-urls=https://localhost:2380",
+    "--listen-peer-urls=https://127.0.0.1:2380",
+];
 
 #[track_caller]
 fn assert_rejected(flags: &[&str], expected: &str) {
@@ -21,7 +23,9 @@ fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
 
 fn build_plan_with(flags: &[&str], extra_args: config::Args) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let plan = || apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(extra_args);
+    let plan = || {
+        apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(extra_args)
+    };
     plan().map_err(error::message)
 }
 
@@ -32,7 +36,10 @@ fn the_default_is_one_node_on_loopback() {
     assert_eq!((config.node, config.data_dir.to_str()), (NodeId(1), Some("default.etcd")));
     assert_eq!(config.members, [(NodeId(1), "localhost:2380".to_owned())]);
     let listen = [(etcd::CLIENT_PLAIN_LISTENER, 2379), (Listener::PEERS, 2380)];
-    assert_eq!(config.listen, listen.map(|(door, port)| (door, SocketAddr::from(([127, 0, 0, 1], port)))));
+    assert_eq!(
+        config.listen,
+        listen.map(|(door, port)| (door, SocketAddr::from(([127, 0, 0, 1], port))))
+    );
     assert!(config.admin.is_none() && config.host_tls.is_none() && !config.kv_auto_compact);
     assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("http://localhost:2379"));
     assert!(plan.warnings.is_empty() && plan.peer_urls.is_empty() && !plan.is_joining);
@@ -40,8 +47,10 @@ fn the_default_is_one_node_on_loopback() {
 
 #[test]
 fn all_founders_derive_the_same_cluster() {
-    let member_lists =
-        ["b=http://b.example:2380,a=http://10.0.0.1:2380", "a=http://10.0.0.1:2380,b=http://b.example:2380"];
+    let member_lists = [
+        "b=http://b.example:2380,a=http://10.0.0.1:2380",
+        "a=http://10.0.0.1:2380,b=http://b.example:2380",
+    ];
     let plan_for = |name: &str, url: &str, cluster: &str| {
         let name = format!("--name={name}");
         let cluster = format!("--initial-cluster={cluster}");
@@ -72,15 +81,20 @@ fn each_url_determines_whether_its_port_uses_tls() {
     let client_listeners = [etcd::CLIENT_LISTENER, etcd::CLIENT_PLAIN_LISTENER];
     let other_listeners = [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER, Listener::PEERS];
     assert_eq!(doors, [&client_listeners[..], &other_listeners].concat());
-    assert_eq!(config.doors.etcd.client_urls.as_deref(), Some("https://127.0.0.1:1,https://a.example:1"));
+    assert_eq!(
+        config.doors.etcd.client_urls.as_deref(),
+        Some("https://127.0.0.1:1,https://a.example:1")
+    );
     let clients = config.host_tls.unwrap().clients.unwrap();
     assert_eq!((clients.cert.to_str(), clients.ca), (Some("c"), None));
 }
 
 #[test]
 fn quorate_settings_come_from_a_separate_file() {
-    let extra_args =
-        config::Args::from_toml("admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\nelection-timeout-ms = 700").unwrap();
+    let extra_args = config::Args::from_toml(
+        "admin = '127.0.0.1:9'\nnative = '127.0.0.1:8'\nelection-timeout-ms = 700",
+    )
+    .unwrap();
     let config = build_plan_with(&["--election-timeout=2000"], extra_args).unwrap().config;
     assert_eq!(config.admin.unwrap().port(), 9);
     assert_eq!(config.listen[0], (native::LISTENER, "127.0.0.1:8".parse().unwrap()));
@@ -105,43 +119,69 @@ fn invalid_or_unsafe_settings_are_rejected_by_name() {
     ] {
         assert_rejected(flags, expected);
     }
-    assert!(build_plan(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(), "these values change nothing");
+    assert!(
+        build_plan(&["--unsafe-no-fsync=false", "--host-whitelist=*"]).is_ok(),
+        "these values change nothing"
+    );
     let files = ["--peer-cert-file=c", "--peer-key-file=k"];
     assert_rejected(&[PEER_TLS, files].concat(), "--peer-trusted-ca-file is missing");
     // Flags that restrict access are never ignored.
     for flag in ["--peer-cert-allowed-cn=a", "--peer-client-cert-auth"] {
         assert_rejected(&[PEER_TLS, ["--peer-auto-tls", flag]].concat(), "--peer-trusted-ca-file");
     }
-    let conflicting_flags = ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
+    let conflicting_flags =
+        ["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"];
     assert_rejected(&[&PEER_TLS[..], &files, &conflicting_flags].concat(), "exclude each other");
 }
 
 #[test]
 fn certificates_are_restricted_by_name_or_generated() {
-    let files = ["--peer-cert-file=c", "--peer-key-file=k", "--peer-trusted-ca-file=a", "--peer-crl-file=l"];
-    let plan =
-        build_plan(&[&PEER_TLS[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat()).unwrap();
+    let files = [
+        "--peer-cert-file=c",
+        "--peer-key-file=k",
+        "--peer-trusted-ca-file=a",
+        "--peer-crl-file=l",
+    ];
+    let plan = build_plan(
+        &[&PEER_TLS[..], &files, &["--peer-cert-allowed-cn=x,y", "--peer-auto-tls"]].concat(),
+    )
+    .unwrap();
     let peers = plan.config.host_tls.unwrap().peers.unwrap();
     assert_eq!(peers.allowed_names, AllowedNames::CommonNames(vec!["x".into(), "y".into()]));
-    assert!(peers.crl.is_some() && plan.certs_to_generate.is_empty(), "explicit files take precedence");
+    assert!(
+        peers.crl.is_some() && plan.certs_to_generate.is_empty(),
+        "explicit files take precedence"
+    );
 
-    let plan =
-        build_plan(&[&PEER_TLS[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]].concat())
-            .unwrap();
-    let [(options, hosts, 3)] = &plan.certs_to_generate[..] else { panic!("{:?}", plan.certs_to_generate) };
+    let plan = build_plan(
+        &[&PEER_TLS[..], &["--peer-auto-tls", "--data-dir=d", "--self-signed-cert-validity=3"]]
+            .concat(),
+    )
+    .unwrap();
+    let [(options, hosts, 3)] = &plan.certs_to_generate[..] else {
+        panic!("{:?}", plan.certs_to_generate)
+    };
     assert_eq!((options.cert.to_str(), &options.ca), (Some("d/fixtures/peer/cert.pem"), &None));
     assert_eq!(hosts[..], ["127.0.0.1", "localhost"]);
 }
 
 #[test]
 fn key_limits_match_etcd() {
-    let policy_for = |flags: &[&str]| build_plan(flags).map(|plan| plan.config.doors.etcd.storage_policy.unwrap());
+    let policy_for = |flags: &[&str]| {
+        build_plan(flags).map(|plan| plan.config.doors.etcd.storage_policy.unwrap())
+    };
     let defaults = StoragePolicy { quota: 2 << 30, retention: Retention::All, member: 0 };
     assert_eq!(policy_for(&[]), Ok(defaults));
     assert_eq!(policy_for(&["--quota-backend-bytes=0"]), Ok(defaults));
-    assert_eq!(policy_for(&["--quota-backend-bytes=-1"]), Ok(StoragePolicy { quota: 0, ..defaults }));
+    assert_eq!(
+        policy_for(&["--quota-backend-bytes=-1"]),
+        Ok(StoragePolicy { quota: 0, ..defaults })
+    );
     let retention_for = |retention: &str, mode: &str| {
-        let flags = [format!("--auto-compaction-retention={retention}"), format!("--auto-compaction-mode={mode}")];
+        let flags = [
+            format!("--auto-compaction-retention={retention}"),
+            format!("--auto-compaction-mode={mode}"),
+        ];
         policy_for(&flags.each_ref().map(String::as_str)).map(|policy| policy.retention)
     };
     assert_eq!(retention_for("1", "periodic"), Ok(Retention::Period(3_600_000_000_000)));

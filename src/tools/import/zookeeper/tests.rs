@@ -1,5 +1,6 @@
-//! Imports the files of a killed ZooKeeper 3.9.5 server, and compares the result with what a client saw just before the kill.
-//! `tests/interop/import_data.py` wrote the data. The trailing zeros of the log files have been removed.
+//! Imports the files of a killed ZooKeeper 3.9.5 server, and compares the result with what a client
+//! saw just before the kill. `tests/interop/import_data.py` wrote the data. The trailing zeros of
+//! the log files have been removed.
 
 use std::path::{Path, PathBuf};
 
@@ -18,8 +19,8 @@ fn fixture_dir() -> PathBuf {
 
 fn import_dir(dir: &Path) -> Result<(ImportState, Vec<String>), String> {
     let mut warnings = Vec::new();
-    let state =
-        read(dir, dir, Overrides::default(), |line| warnings.push(line)).map_err(crate::tools::error::message)?;
+    let state = read(dir, dir, Overrides::default(), |line| warnings.push(line))
+        .map_err(crate::tools::error::message)?;
     Ok((state, warnings))
 }
 
@@ -100,11 +101,18 @@ fn an_older_snapshot_plus_its_log_gives_the_same_tree() {
     let (newest_state, _) = import_dir(&fixture_dir()).unwrap();
     for snapshot_count in [2, 1] {
         let dir = copy_fixtures();
-        for (_, path) in files_by_zxid(&dir.path().join("version-2"), "snapshot.").unwrap().split_off(snapshot_count) {
+        for (_, path) in files_by_zxid(&dir.path().join("version-2"), "snapshot.")
+            .unwrap()
+            .split_off(snapshot_count)
+        {
             std::fs::remove_file(path).unwrap();
         }
         let (state, warnings) = import_dir(dir.path()).unwrap();
-        assert_eq!((warnings, state.digest_matches()), (vec![], Some(true)), "{snapshot_count} snapshots");
+        assert_eq!(
+            (warnings, state.digest_matches()),
+            (vec![], Some(true)),
+            "{snapshot_count} snapshots"
+        );
         assert!(state.applied_txns > 0);
         assert_eq!(
             (&state.nodes, &state.sessions, state.zxid),
@@ -153,7 +161,11 @@ fn damaged_input_is_rejected_with_file_and_offset() {
         let error = import_corrupted(file, corrupt).unwrap_err();
         assert!(words.iter().chain([&file]).all(|word| error.contains(word)), "{error}");
     };
-    assert_rejected("snapshot.f", &|bytes| bytes[0] = b'X', &["offset 0", "not a ZooKeeper snapshot"]);
+    assert_rejected(
+        "snapshot.f",
+        &|bytes| bytes[0] = b'X',
+        &["offset 0", "not a ZooKeeper snapshot"],
+    );
     assert_rejected("snapshot.f", &|bytes| bytes[7] = 9, &["offset 4", "format 9"]);
     // Damage to any byte is detected, because it breaks the checksum, a length or the format.
     let original_bytes = std::fs::read(fixture_dir().join("version-2/snapshot.f")).unwrap();
@@ -161,13 +173,17 @@ fn damaged_input_is_rejected_with_file_and_offset() {
         assert_rejected("snapshot.f", &|bytes| bytes[offset] ^= 0x10, &["offset"]);
     }
     let (zxid, warnings) = import_corrupted("snapshot.f", &|bytes| bytes.truncate(900)).unwrap();
-    assert!(zxid == 0x21 && warnings[0].contains("was not finished"), "the previous snapshot was not used");
+    assert!(
+        zxid == 0x21 && warnings[0].contains("was not finished"),
+        "the previous snapshot was not used"
+    );
 
     let entry_start = 16 + 12;
     assert_rejected("log.11", &|bytes| bytes[entry_start + 30] ^= 1, &["offset 16", "checksum"]);
     assert_rejected("log.11", &|bytes| bytes[3] = b'X', &["offset 0", "not a ZooKeeper log"]);
     assert_rejected("log.11", &|bytes| bytes[..16].fill(0), &["offset 0", "not a ZooKeeper log"]);
-    let (zxid, warnings) = import_corrupted("log.11", &|bytes| bytes.truncate(bytes.len() - 40)).unwrap();
+    let (zxid, warnings) =
+        import_corrupted("log.11", &|bytes| bytes.truncate(bytes.len() - 40)).unwrap();
     assert!(zxid == 0x20 && warnings[0].contains("not finished"), "{warnings:?}");
 
     // An unfinished log entry is an error if later log files follow.
@@ -182,8 +198,20 @@ fn damaged_input_is_rejected_with_file_and_offset() {
     // A missing log file is an error too.
     std::fs::remove_file(version_dir.join("log.1")).unwrap();
     assert!(import_dir(dir.path()).map(drop).unwrap_err().contains("--allow-gaps"));
-    assert!(read(&version_dir, &version_dir, Overrides { allow_gaps: true, ..Overrides::default() }, drop).is_ok());
-    std::fs::write(version_dir.join("snapshot.3"), std::fs::read(version_dir.join("snapshot.0")).unwrap()).unwrap();
+    assert!(
+        read(
+            &version_dir,
+            &version_dir,
+            Overrides { allow_gaps: true, ..Overrides::default() },
+            drop
+        )
+        .is_ok()
+    );
+    std::fs::write(
+        version_dir.join("snapshot.3"),
+        std::fs::read(version_dir.join("snapshot.0")).unwrap(),
+    )
+    .unwrap();
     let error = import_dir(dir.path()).map(drop).unwrap_err();
     assert!(error.contains("the transactions in between are missing"), "{error}");
     let empty_dir = tempfile::tempdir().unwrap();

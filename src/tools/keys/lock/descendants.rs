@@ -1,7 +1,7 @@
 //! Finds and stops all descendants of this process.
 //!
-//! A process can leave its group and its session, but it always has a parent. As a subreaper, this process becomes the parent of
-//! its orphaned descendants, so none of them can leave the tree.
+//! A process can leave its group and its session, but it always has a parent. As a subreaper, this
+//! process becomes the parent of its orphaned descendants, so none of them can leave the tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,18 +16,20 @@ const KILL_PAUSE_MIN: Duration = Duration::from_micros(100);
 const KILL_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 pub struct Descendants {
-    /// The children that this process already had, because a shell has replaced itself with it. They are left alone.
+    /// The children that this process already had, because a shell has replaced itself with it.
+    /// They are left alone.
     inherited: Vec<Pid>,
 }
 
 impl Descendants {
     /// Makes this process a subreaper.
     pub fn adopt() -> Result<Descendants> {
-        let own_entry =
-            std::fs::read_link("/proc/self").context("cannot track the command's processes; mount /proc")?;
+        let own_entry = std::fs::read_link("/proc/self")
+            .context("cannot track the command's processes; mount /proc")?;
         ensure!(
             own_entry == Path::new(&std::process::id().to_string()),
-            "cannot track the command's processes, because /proc belongs to another PID namespace; mount it again"
+            "cannot track the command's processes, because /proc belongs to another PID namespace; \
+             mount it again"
         );
         set_child_subreaper(Some(getpid())).context("cannot track the command's processes")?;
 
@@ -62,18 +64,20 @@ impl Descendants {
         }
     }
 
-    /// Kills all descendants, and returns when none is left. Calls `warn` once for each process that this user may not kill.
+    /// Kills all descendants, and returns when none is left. Calls `warn` once for each process
+    /// that this user may not kill.
     pub fn kill(&self, mut warn: impl FnMut(i32)) {
         let mut protected_pids = BTreeSet::new();
         let mut pause = KILL_PAUSE_MIN;
         loop {
-            // The full list takes so long that a process which keeps forking and exiting would have moved on.
+            // The full list takes so long that a process which keeps forking and exiting would have
+            // moved on.
             for pid in direct_children().into_iter().filter(|pid| !self.inherited.contains(pid)) {
                 let _ = kill_process(pid, Signal::KILL);
             }
 
-            // A child stays in the list until it is reaped. So the list is not empty, even if it misses a process that was just
-            // forked.
+            // A child stays in the list until it is reaped. So the list is not empty, even if it
+            // misses a process that was just forked.
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
             let pids = self.list();
             if pids.is_empty() {
@@ -81,7 +85,9 @@ impl Descendants {
             }
 
             for pid in pids {
-                if kill_process(pid, Signal::KILL) == Err(Errno::PERM) && protected_pids.insert(pid.as_raw_pid()) {
+                if kill_process(pid, Signal::KILL) == Err(Errno::PERM)
+                    && protected_pids.insert(pid.as_raw_pid())
+                {
                     warn(pid.as_raw_pid());
                 }
             }
@@ -91,7 +97,8 @@ impl Descendants {
     }
 }
 
-/// The children of the main thread, which also adopts the orphans. The list is empty if the kernel does not offer it.
+/// The children of the main thread, which also adopts the orphans. The list is empty if the kernel
+/// does not offer it.
 fn direct_children() -> Vec<Pid> {
     let text = std::fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
     text.split_whitespace().filter_map(|word| Pid::from_raw(word.parse().ok()?)).collect()

@@ -46,7 +46,8 @@ impl Schedule {
         // The clock is read first, so a pause in between makes the time earlier, and never later.
         let now = monotonic_time();
         let remaining_time = lease.valid_until().saturating_duration_since(Instant::now());
-        // The lease lasts 25 % of its TTL beyond `valid_until`, which leaves 10 % for SIGKILL to take effect.
+        // The lease lasts 25 % of its TTL beyond `valid_until`, which leaves 10 % for SIGKILL to
+        // take effect.
         Schedule { stop_at: now + remaining_time, grace: lease.ttl() * 15 / 100 }
     }
 }
@@ -76,11 +77,16 @@ impl Link {
         let _ = self.0.get_mut().write_all(&line);
     }
 
-    /// Returns the next message, or `None` if there is none yet. Fails once the other process has exited.
+    /// Returns the next message, or `None` if there is none yet. Fails once the other process has
+    /// exited.
     pub fn receive<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         let mut descriptors = [PollFd::new(self.0.get_ref(), PollFlags::IN)];
         let is_readable = poll(&mut descriptors, Some(&Timespec::default())) == Ok(1);
-        if is_readable || !self.0.buffer().is_empty() { self.await_message().map(Some) } else { Ok(None) }
+        if is_readable || !self.0.buffer().is_empty() {
+            self.await_message().map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     pub fn await_message<T: DeserializeOwned>(&mut self) -> io::Result<T> {

@@ -1,4 +1,5 @@
-//! Receives signals without handlers. That way the command inherits the same dispositions as it would without `quorate lock`.
+//! Receives signals without handlers. That way the command inherits the same dispositions as it
+//! would without `quorate lock`.
 
 use std::mem::zeroed;
 use std::process::ExitCode;
@@ -21,12 +22,15 @@ pub struct Received {
 }
 
 impl Signals {
-    /// Call this before any thread starts, because threads inherit the mask. Signals that are ignored, as under `nohup`, stay so.
+    /// Call this before any thread starts, because threads inherit the mask. Signals that are
+    /// ignored, as under `nohup`, stay so.
     pub fn block() -> Signals {
-        let set = set_of(FORWARDED.into_iter().filter(|signal| !is_ignored(*signal)).chain([SIGCHLD]));
+        let set =
+            set_of(FORWARDED.into_iter().filter(|signal| !is_ignored(*signal)).chain([SIGCHLD]));
         // SAFETY: the default action needs no handler, and `set` is initialised.
         unsafe {
-            libc::signal(SIGCHLD, libc::SIG_DFL); // If it were ignored, the kernel would discard exit statuses.
+            // If it were ignored, the kernel would discard exit statuses.
+            libc::signal(SIGCHLD, libc::SIG_DFL);
             libc::pthread_sigmask(libc::SIG_BLOCK, &set, null_mut());
         }
         Signals(set)
@@ -44,7 +48,8 @@ impl Signals {
         };
 
         let signal = Signal::from_named_raw(number).filter(|signal| *signal != Signal::CHILD)?;
-        let is_from_keyboard = info.si_code == libc::SI_KERNEL && matches!(number, SIGINT | SIGQUIT);
+        let is_from_keyboard =
+            info.si_code == libc::SI_KERNEL && matches!(number, SIGINT | SIGQUIT);
         Some(Received { signal, is_from_keyboard })
     }
 }
@@ -55,8 +60,8 @@ pub fn unblock_all() {
     unsafe { libc::sigprocmask(libc::SIG_SETMASK, &set_of([]), null_mut()) };
 }
 
-/// Returns the exit status with which a shell reports a signal. For SIGINT, the process dies of the signal instead, because only
-/// then does a shell abort the script that the user has interrupted.
+/// Returns the exit status with which a shell reports a signal. For SIGINT, the process dies of the
+/// signal instead, because only then does a shell abort the script that the user has interrupted.
 pub fn exit_as(signal: c_int) -> ExitCode {
     if signal == SIGINT {
         unblock_all();
@@ -78,7 +83,8 @@ fn set_of(signals: impl IntoIterator<Item = c_int>) -> sigset_t {
 }
 
 fn is_ignored(signal: c_int) -> bool {
-    // SAFETY: zeros are a valid `sigaction`, and without a new action the call only writes the old one.
+    // SAFETY: zeros are a valid `sigaction`, and without a new action the call only writes the old
+    // one.
     unsafe {
         let mut action: libc::sigaction = zeroed();
         libc::sigaction(signal, null(), &mut action);

@@ -1,8 +1,9 @@
-//! The process between `quorate lock` and the command. It stops the command when `quorate lock` dies or the lease runs out.
+//! The process between `quorate lock` and the command. It stops the command when `quorate lock`
+//! dies or the lease runs out.
 //!
-//! It is this program again, but with another name, command line and process group. A signal that is aimed at `quorate lock` or
-//! at the command by any of these therefore misses it. The command stays in the group of `quorate lock`, so it can use the
-//! terminal.
+//! It is this program again, but with another name, command line and process group. A signal that
+//! is aimed at `quorate lock` or at the command by any of these therefore misses it. The command
+//! stays in the group of `quorate lock`, so it can use the terminal.
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
@@ -17,7 +18,8 @@ use anyhow::{Context, Result, bail};
 use quorate_client::AsyncLock;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, kill_process, set_parent_process_death_signal, setpgid, wait,
+    Pid, Signal, WaitOptions, WaitStatus, kill_process, set_parent_process_death_signal, setpgid,
+    wait,
 };
 
 use super::POLL_INTERVAL;
@@ -67,8 +69,11 @@ pub fn run() -> Result<ExitCode> {
 
 fn inherited_link() -> Result<Link> {
     let descriptor: Option<RawFd> = std::env::args().nth(1).and_then(|text| text.parse().ok());
-    let is_open = |descriptor: &RawFd| std::fs::read_link(format!("/proc/self/fd/{descriptor}")).is_ok();
-    let Some(descriptor @ 3..) = descriptor.filter(is_open) else { bail!("only `quorate lock` may start {NAME}") };
+    let is_open =
+        |descriptor: &RawFd| std::fs::read_link(format!("/proc/self/fd/{descriptor}")).is_ok();
+    let Some(descriptor @ 3..) = descriptor.filter(is_open) else {
+        bail!("only `quorate lock` may start {NAME}")
+    };
 
     // SAFETY: `start` has opened this descriptor for this process, and nothing else here uses it.
     let socket = unsafe { UnixStream::from_raw_fd(descriptor) };
@@ -93,7 +98,11 @@ impl Supervisor {
             Err(error) => {
                 self.link.send(&Report::Warning(format!("{}: {error}", command[0])));
                 let is_missing = error.kind() == ErrorKind::NotFound;
-                return Report::Exited(if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE });
+                return Report::Exited(if is_missing {
+                    EXIT_NOT_FOUND
+                } else {
+                    EXIT_NOT_EXECUTABLE
+                });
             }
         };
         let _ = setpgid(None, None); // Fails only for the leader of a session.
@@ -101,7 +110,9 @@ impl Supervisor {
         let status = self.await_exit(pid);
         if has_children() {
             if status.is_some() {
-                self.link.send(&Report::Warning("the command has left processes behind; stopping them".into()));
+                self.link.send(&Report::Warning(
+                    "the command has left processes behind; stopping them".into(),
+                ));
             }
             self.stop_all();
         }
@@ -169,7 +180,8 @@ fn spawn(command: &[String]) -> io::Result<Pid> {
     };
 
     let mut command = Command::new(program);
-    // SAFETY: the closure only makes system calls and does not allocate, so it may run between fork and exec.
+    // SAFETY: the closure only makes system calls and does not allocate, so it may run between fork
+    // and exec.
     unsafe { command.args(args).pre_exec(prepare) };
     Ok(Pid::from_child(&command.spawn()?))
 }

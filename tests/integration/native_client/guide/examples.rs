@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::{
-    AsyncClient, Client, Compare, CompareOp, Config, Error, HistoryQuery, KeptLease, Node, Put, Range, Session, Status,
-    Step, Target, Txn,
+    AsyncClient, Client, Compare, CompareOp, Config, Error, HistoryQuery, KeptLease, Node, Put,
+    Range, Session, Status, Step, Target, Txn,
 };
 
 const TTL: Duration = Duration::from_secs(10);
@@ -16,9 +16,15 @@ pub fn connect(servers: &[&str]) -> Result<Client, Error> {
 }
 
 /// Writes a key if `condition` holds. Returns whether it did.
-fn put_if(client: &mut Client, condition: Compare, key: &[u8], value: &[u8]) -> Result<bool, Error> {
+fn put_if(
+    client: &mut Client,
+    condition: Compare,
+    key: &[u8],
+    value: &[u8],
+) -> Result<bool, Error> {
     let put = Put { key: key.to_vec(), value: value.to_vec(), ..Put::default() };
-    let node = Node { compares: vec![condition], then: vec![Step::Put(put)], otherwise: Vec::new() };
+    let node =
+        Node { compares: vec![condition], then: vec![Step::Put(put)], otherwise: Vec::new() };
     let (has_succeeded, _) = client.txn(Txn { nodes: vec![node] })?;
     Ok(has_succeeded)
 }
@@ -29,7 +35,8 @@ pub fn increment(client: &mut Client, key: &[u8]) -> Result<u64, Error> {
         let count = old.value.try_into().map_or(0, u64::from_be_bytes) + 1;
 
         let target = Target::Mod(old.modified);
-        let is_unchanged = Compare { key: key.to_vec(), end: Vec::new(), op: CompareOp::Equal, target };
+        let is_unchanged =
+            Compare { key: key.to_vec(), end: Vec::new(), op: CompareOp::Equal, target };
         if put_if(client, is_unchanged, key, &count.to_be_bytes())? {
             return Ok(count);
         }
@@ -39,22 +46,35 @@ pub fn increment(client: &mut Client, key: &[u8]) -> Result<u64, Error> {
 pub type Services = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Calls `on_change` with all keys below `services/`, until it returns false.
-pub fn follow_services(client: &mut Client, mut on_change: impl FnMut(&Services) -> bool) -> Result<(), Error> {
+pub fn follow_services(
+    client: &mut Client,
+    mut on_change: impl FnMut(&Services) -> bool,
+) -> Result<(), Error> {
     loop {
         match follow_until_error(client, &mut on_change) {
-            Err(Error::Rejected(Status::Compacted)) => {} // Changes are missing, so read all keys again.
+            // Changes are missing, so read all keys again.
+            Err(Error::Rejected(Status::Compacted)) => {}
             result => return result,
         }
     }
 }
 
-fn follow_until_error(client: &mut Client, on_change: &mut impl FnMut(&Services) -> bool) -> Result<(), Error> {
-    let range = Range { key: b"services/".to_vec(), end: b"services0".to_vec(), ..Range::default() };
+fn follow_until_error(
+    client: &mut Client,
+    on_change: &mut impl FnMut(&Services) -> bool,
+) -> Result<(), Error> {
+    let range =
+        Range { key: b"services/".to_vec(), end: b"services0".to_vec(), ..Range::default() };
     let found = client.range(range.clone())?;
     let mut services: Services = found.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
 
     let revision = found.revision + 1;
-    let watch = client.watch(HistoryQuery { key: range.key, end: range.end, revision, ..HistoryQuery::default() })?;
+    let watch = client.watch(HistoryQuery {
+        key: range.key,
+        end: range.end,
+        revision,
+        ..HistoryQuery::default()
+    })?;
     while on_change(&services) {
         let Some(batch) = client.next_changes(watch, Duration::MAX)? else { continue };
         for change in batch.changes {
@@ -89,7 +109,11 @@ pub fn write_report(client: &mut Client) -> Result<bool, Error> {
 }
 
 /// Runs `work` as the leader. Stops it if the leadership is lost.
-pub async fn lead(client: &AsyncClient, address: &str, work: impl AsyncFnOnce(u64)) -> Result<(), Error> {
+pub async fn lead(
+    client: &AsyncClient,
+    address: &str,
+    work: impl AsyncFnOnce(u64),
+) -> Result<(), Error> {
     let election = client.election(b"elections/scheduler")?;
     let leadership = election.campaign(address.as_bytes(), TTL).await?;
 

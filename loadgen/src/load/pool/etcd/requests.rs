@@ -1,8 +1,9 @@
-//! etcd-specific requests: leases with client-chosen ids, watches that report keys and revisions, and streamed or paginated
-//! lists.
+//! etcd-specific requests: leases with client-chosen ids, watches that report keys and revisions,
+//! and streamed or paginated lists.
 
 use quorate_wire::etcd::{
-    self as etcd, EventType, KeyValue, LeaseGrantRequest, LeaseId, TxnRequest, WatchCreateRequest, WatchRequest,
+    self as etcd, EventType, KeyValue, LeaseGrantRequest, LeaseId, TxnRequest, WatchCreateRequest,
+    WatchRequest,
 };
 
 use super::{EtcdClient, ResponseKind, WatchMode, put_range};
@@ -18,10 +19,12 @@ pub enum EtcdRequest<'a> {
         lease: u64,
         ttl_s: u64,
     },
-    /// Renews a lease. `Event::Done` reports the lease id, with the code `NOT_FOUND` if the lease has expired.
+    /// Renews a lease. `Event::Done` reports the lease id, with the code `NOT_FOUND` if the lease
+    /// has expired.
     Renew(u64),
     Revoke(u64),
-    /// Writes `count` keys below `prefix`, numbered from `first_key_number`, and attaches them to `lease`.
+    /// Writes `count` keys below `prefix`, numbered from `first_key_number`, and attaches them to
+    /// `lease`.
     AttachKeys {
         prefix: &'a str,
         first_key_number: u64,
@@ -33,15 +36,16 @@ pub enum EtcdRequest<'a> {
         key: &'a str,
         lease: u64,
     },
-    /// Reports each change below `prefix` as `Event::KeyChanged`, starting at `revision`. Revision 0 selects future changes only.
+    /// Reports each change below `prefix` as `Event::KeyChanged`, starting at `revision`. Revision
+    /// 0 selects future changes only.
     WatchFrom {
         prefix: &'a str,
         revision: u64,
     },
     /// Streams all records below the given prefix. `Event::Done` reports their number.
     ListStream(&'a str),
-    /// Lists at most `limit` records from `start`. The first page reads the latest revision, and each later page reads the
-    /// revision that the previous page reported.
+    /// Lists at most `limit` records from `start`. The first page reads the latest revision, and
+    /// each later page reads the revision that the previous page reported.
     ListPage {
         prefix: &'a str,
         start: &'a str,
@@ -51,8 +55,9 @@ pub enum EtcdRequest<'a> {
 }
 
 impl EtcdClient {
-    /// Encodes a unary request into `message` and returns its method and response kind. A request that belongs on the watch or
-    /// keep-alive stream is written to `out` instead, and the result is `None`.
+    /// Encodes a unary request into `message` and returns its method and response kind. A request
+    /// that belongs on the watch or keep-alive stream is written to `out` instead, and the result
+    /// is `None`.
     pub(super) fn encode_etcd_request(
         &mut self,
         request: EtcdRequest<'_>,
@@ -86,7 +91,13 @@ impl EtcdClient {
             }
             EtcdRequest::Create { key, lease } => {
                 let on_success = self.encode_put_op(key, lease);
-                txn::encode_cas(message, key.as_bytes(), ExpectedRevision::Modified(0), &on_success, &[]);
+                txn::encode_cas(
+                    message,
+                    key.as_bytes(),
+                    ExpectedRevision::Modified(0),
+                    &on_success,
+                    &[],
+                );
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             EtcdRequest::WatchFrom { prefix: key, revision } => {
@@ -94,7 +105,11 @@ impl EtcdClient {
                 let mut create_request = Vec::new();
                 put_field(&mut create_request, WatchCreateRequest::KEY, &start);
                 put_field(&mut create_request, WatchCreateRequest::RANGE_END, &end);
-                put_number_always(&mut create_request, WatchCreateRequest::START_REVISION, revision);
+                put_number_always(
+                    &mut create_request,
+                    WatchCreateRequest::START_REVISION,
+                    revision,
+                );
                 put_field(message, WatchRequest::CREATE, &create_request);
                 self.watch_stream.pending_requests.push_back((tag, WatchMode::Detailed));
                 self.send_on_stream(HeaderField::Watch, message, out);
@@ -117,8 +132,17 @@ impl EtcdClient {
 /// Converts an event of a watch response to `Event::KeyChanged`.
 pub(super) fn parse_event(event: &[u8]) -> Event {
     let record = bytes_field(event, etcd::Event::KV);
-    let digits = bytes_field(record, KeyValue::KEY).rsplit(|byte| !byte.is_ascii_digit()).next().unwrap_or_default();
-    let key_number = digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
+    let digits = bytes_field(record, KeyValue::KEY)
+        .rsplit(|byte| !byte.is_ascii_digit())
+        .next()
+        .unwrap_or_default();
+    let key_number = digits
+        .iter()
+        .fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
     let is_deleted = number_in(event, etcd::Event::TYPE) == EventType::Delete as u64;
-    Event::KeyChanged { key_number, revision: number_in(record, KeyValue::MOD_REVISION), is_deleted }
+    Event::KeyChanged {
+        key_number,
+        revision: number_in(record, KeyValue::MOD_REVISION),
+        is_deleted,
+    }
 }

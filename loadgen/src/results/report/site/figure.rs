@@ -1,4 +1,5 @@
-//! A chart of the site. The SVG includes the title and the source of the data, so the chart can be embedded anywhere.
+//! A chart of the site. The SVG includes the title and the source of the data, so the chart can be
+//! embedded anywhere.
 
 use std::fmt::Write;
 
@@ -8,24 +9,25 @@ use crate::results::report::axis::{Axis, MARGIN, Scale, escape};
 use crate::results::report::plot::{Chart, Drawing, Line, LineStyle};
 use crate::results::report::tables;
 
-/// The width of a chart in CSS pixels. It roughly matches a phone screen, so that phones do not scale the text down. Wider
-/// screens show several charts side by side.
+/// The width of a chart in CSS pixels. It roughly matches a phone screen, so that phones do not
+/// scale the text down. Wider screens show several charts side by side.
 const WIDTH: f64 = 380.0;
 const HEIGHT: f64 = 260.0;
-/// The maximum line lengths of the title and the notes. Lines of these lengths fit even in DejaVu Sans, the wide default font on
-/// Linux.
+/// The maximum line lengths of the title and the notes. Lines of these lengths fit even in DejaVu
+/// Sans, the wide default font on Linux.
 const TITLE_LINE_CHARS: usize = 40;
 const NOTE_LINE_CHARS: usize = 56;
 
 /// The CSS for both inline and standalone charts.
-pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;--rule:#dde2e2}\
-@media(prefers-color-scheme:dark){.chart{--card:#1c2324;--ink:#e4eaea;--soft:#9dabad;--rule:#364142}}\
-.chart .card{fill:var(--card)}.chart .grid{stroke:var(--rule)}.chart text{font:12px Arial,Helvetica,sans-serif;fill:var(--ink)}\
-.chart .title{font-size:14px;font-weight:700}.chart .note{font-size:11px;fill:var(--soft)}";
+pub const STYLE: &str = ".chart{--card:#f6f7f7;--ink:#1b2324;--soft:#5a6769;--rule:#dde2e2}@media(prefers-color-scheme:dark){.chart{--card:#1c2324;--ink:#e4eaea;--soft:#9dabad;--rule:#364142}}.chart \
+    .card{fill:var(--card)}.chart .grid{stroke:var(--rule)}.chart text{font:12px \
+    Arial,Helvetica,sans-serif;fill:var(--ink)}.chart .title{font-size:14px;font-weight:700}.chart \
+    .note{font-size:11px;fill:var(--soft)}";
 
 /// These colours are readable on both light and dark backgrounds.
 const QUORATE_COLOURS: [&str; 4] = ["#2f81f7", "#2da44e", "#7d8590", "#17a2b8"];
-const PEER_COLOURS: [(&str, &str); 3] = [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
+const PEER_COLOURS: [(&str, &str); 3] =
+    [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
 const OTHER_COLOURS: [&str; 5] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f", "#6a9f1f"];
 
 /// The one-letter warning flags and their meanings. They come from `tables::cell_flags`.
@@ -47,7 +49,8 @@ pub enum Topic {
 }
 
 impl Topic {
-    pub const ALL: [Topic; 5] = [Topic::Load, Topic::Latency, Topic::Connections, Topic::State, Topic::Failover];
+    pub const ALL: [Topic; 5] =
+        [Topic::Load, Topic::Latency, Topic::Connections, Topic::State, Topic::Failover];
 
     /// The file name of the topic's page, without the extension.
     pub fn slug(self) -> &'static str {
@@ -64,7 +67,8 @@ impl Topic {
 pub struct Figure {
     pub topic: Topic,
     pub title: String,
-    /// Whether the overview page prefers this chart to others of its topic. That depends on the workload, never on the results.
+    /// Whether the overview page prefers this chart to others of its topic. That depends on the
+    /// workload, never on the results.
     pub is_representative: bool,
     pub drawing: Drawing,
     /// The paragraphs of text below the drawing.
@@ -89,7 +93,10 @@ impl Figure {
 
     /// Renders the chart as a standalone SVG file.
     pub fn standalone_svg(&self) -> String {
-        self.render(" xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"", &format!("<style>{STYLE}</style>\n"))
+        self.render(
+            " xmlns=\"http://www.w3.org/2000/svg\" width=\"400\"",
+            &format!("<style>{STYLE}</style>\n"),
+        )
     }
 
     fn render(&self, attributes: &str, style: &str) -> String {
@@ -105,37 +112,54 @@ impl Figure {
         let height = top + 12.0;
         let title = escape(&self.title);
         format!(
-            "<svg{attributes} class=\"chart\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{title}\">\n\
-             {style}<rect class=\"card\" width=\"{WIDTH}\" height=\"{height}\" rx=\"8\"/>\n{body}</svg>\n"
+            "<svg{attributes} class=\"chart\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" \
+             aria-label=\"{title}\">\n\
+             {style}<rect class=\"card\" width=\"{WIDTH}\" height=\"{height}\" rx=\"8\"/>\n\
+             {body}</svg>\n"
         )
     }
 }
 
 /// Draws word-wrapped text, because SVG does not wrap lines itself. Advances `top` past the text.
-fn draw_paragraph(text: &str, class: &str, (line_chars, line_height): (usize, f64), top: &mut f64, svg: &mut String) {
+fn draw_paragraph(
+    text: &str,
+    class: &str,
+    (line_chars, line_height): (usize, f64),
+    top: &mut f64,
+    svg: &mut String,
+) {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < line_chars => *line += &format!(" {word}"),
+            Some(line) if line.chars().count() + word.chars().count() < line_chars => {
+                *line += &format!(" {word}")
+            }
             _ => lines.push(word.into()),
         }
     }
     for line in lines {
         *top += line_height;
-        let _ = writeln!(svg, "<text class=\"{class}\" x=\"{MARGIN}\" y=\"{top}\">{}</text>", escape(&line));
+        let _ = writeln!(
+            svg,
+            "<text class=\"{class}\" x=\"{MARGIN}\" y=\"{top}\">{}</text>",
+            escape(&line)
+        );
     }
 }
 
-/// Describes the folder, commit and machine that a chart's data comes from. Missing details appear as "not recorded".
+/// Describes the folder, commit and machine that a chart's data comes from. Missing details appear
+/// as "not recorded".
 pub fn provenance(folder: &str, commit: Option<&str>, env: &Value) -> String {
     let commit = commit.unwrap_or("not recorded");
-    let machine = if env["cpu"].is_object() { tables::describe_hardware(env) } else { "not recorded".into() };
+    let machine =
+        if env["cpu"].is_object() { tables::describe_hardware(env) } else { "not recorded".into() };
     format!("Data: {folder}, commit {commit}. Machine: {machine}.")
 }
 
 /// Returns `name`, followed by the warning flags in brackets if there are any.
 pub fn with_flags(name: &str, flags: &str) -> String {
-    let known_flags: String = FLAGS.iter().map(|(flag, _)| *flag).filter(|flag| flags.contains(*flag)).collect();
+    let known_flags: String =
+        FLAGS.iter().map(|(flag, _)| *flag).filter(|flag| flags.contains(*flag)).collect();
     if known_flags.is_empty() { name.into() } else { format!("{name} [{known_flags}]") }
 }
 
@@ -145,15 +169,16 @@ pub fn flag_legend(flags: &str) -> String {
     used_flags.map(|(flag, meaning)| format!("[{flag}]: {meaning}. ")).collect()
 }
 
-/// Returns the colour and style of a system's line. ZooKeeper, etcd and Consul each have the same colour in all charts. Only
-/// quorate's lines are solid.
+/// Returns the colour and style of a system's line. ZooKeeper, etcd and Consul each have the same
+/// colour in all charts. Only quorate's lines are solid.
 pub fn style(systems: &[String], system: &str) -> (&'static str, LineStyle) {
     if let Some((_, colour)) = PEER_COLOURS.iter().find(|(peer, _)| *peer == system) {
         return (*colour, LineStyle::Dashed);
     }
     let is_quorate = |name: &str| name.starts_with("quorate");
-    let is_same_group =
-        |name: &&String| is_quorate(name) == is_quorate(system) && PEER_COLOURS.iter().all(|(peer, _)| peer != name);
+    let is_same_group = |name: &&String| {
+        is_quorate(name) == is_quorate(system) && PEER_COLOURS.iter().all(|(peer, _)| peer != name)
+    };
     let index = systems.iter().filter(is_same_group).position(|name| name == system).unwrap_or(0);
     if is_quorate(system) {
         (QUORATE_COLOURS[index % QUORATE_COLOURS.len()], LineStyle::Solid)
@@ -179,7 +204,8 @@ pub struct DotRow {
     pub values: Vec<f64>,
 }
 
-/// Draws one dot for each value of each row. All rows share a logarithmic x axis with the label `axis_label`.
+/// Draws one dot for each value of each row. All rows share a logarithmic x axis with the label
+/// `axis_label`.
 pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
     const ROW_HEIGHT: f64 = 58.0;
     const BAND_HEIGHT: f64 = 30.0;
@@ -189,14 +215,23 @@ pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
     let bottom = rows.len() as f64 * ROW_HEIGHT;
     for (index, row) in rows.iter().enumerate() {
         let top = (index + 1) as f64 * ROW_HEIGHT - BAND_HEIGHT;
-        let _ = writeln!(body, "<text x=\"{MARGIN}\" y=\"{}\">{}</text>", top - 7.0, escape(&row.label));
+        let _ = writeln!(
+            body,
+            "<text x=\"{MARGIN}\" y=\"{}\">{}</text>",
+            top - 7.0,
+            escape(&row.label)
+        );
         x_axis.draw_band((top, top + BAND_HEIGHT), &mut body);
         for (run, value) in row.values.iter().enumerate() {
-            // Draw each run's dot slightly below that of the previous run, so that equal values do not overlap.
+            // Draw each run's dot slightly below that of the previous run, so that equal values do
+            // not overlap.
             let y = top + 4.0 + (run as f64 + 0.5) / row.values.len() as f64 * (BAND_HEIGHT - 8.0);
             let cx = x_axis.position(*value);
             let colour = row.colour;
-            let _ = writeln!(body, "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>");
+            let _ = writeln!(
+                body,
+                "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>"
+            );
         }
     }
     x_axis.draw_horizontal(axis_label, &[], (bottom, bottom), &mut body);

@@ -8,8 +8,9 @@ use crate::results::report::axis::escape;
 
 const STYLE: &str = include_str!("style.css");
 
-const INTRO: &str = "Each chart names the commit and the machine of its data, and links to its raw files. Compare systems \
-    only within one chart, because different charts may come from different builds and machines.";
+const INTRO: &str = "Each chart names the commit and the machine of its data, and links to its raw \
+    files. Compare systems only within one chart, because different charts may come from different \
+    builds and machines.";
 
 /// Returns a topic's menu label, heading and description.
 fn topic_texts(topic: Topic) -> (&'static str, &'static str, &'static str) {
@@ -17,31 +18,35 @@ fn topic_texts(topic: Topic) -> (&'static str, &'static str, &'static str) {
         Topic::Load => (
             "Load",
             "Latency over throughput",
-            "Each dot is an open loop at one rate. Lower and further to the right is better. Both axes are logarithmic.",
+            "Each dot is an open loop at one rate. Lower and further to the right is better. Both \
+             axes are logarithmic.",
         ),
         Topic::Latency => (
             "Latency",
             "Latency spectra",
-            "A curve shows the time within which a given percentage of the requests ended. The slowest requests are on the \
-             right. Lower is better. Both axes are logarithmic. Only an open loop gives all systems the same load. \
-             The tables show the medians of the rounds.",
+            "A curve shows the time within which a given percentage of the requests ended. The \
+             slowest requests are on the right. Lower is better. Both axes are logarithmic. Only \
+             an open loop gives all systems the same load. The tables show the medians of the \
+             rounds.",
         ),
         Topic::Connections => (
             "Connections",
             "Throughput over connections",
-            "Each connection sends a new request when it receives a response. Higher is better. Both axes are logarithmic.",
+            "Each connection sends a new request when it receives a response. Higher is better. \
+             Both axes are logarithmic.",
         ),
         Topic::State => (
             "State",
             "Throughput over the size of the state",
-            "The charts show what a larger state costs in writes a second, and in the longest time without an acknowledged \
-             write. The size is on a logarithmic axis.",
+            "The charts show what a larger state costs in writes a second, and in the longest time \
+             without an acknowledged write. The size is on a logarithmic axis.",
         ),
         Topic::Failover => (
             "Failover",
             "The gap after a leader's death",
-            "The leader is killed or stopped while clients write. The gap is the longest time in which no client gets an \
-             acknowledgement. Further left is better. The axis is logarithmic.",
+            "The leader is killed or stopped while clients write. The gap is the longest time in \
+             which no client gets an acknowledgement. Further left is better. The axis is \
+             logarithmic.",
         ),
     }
 }
@@ -56,27 +61,54 @@ pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
     let featured_figures: Vec<_> =
         Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
     let mut menu = vec![("index", "Overview")];
-    menu.extend(featured_figures.iter().map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)));
-    let mut pages =
-        vec![render_page("index", "Measurements", INTRO, &menu, &render_overview(sections, &featured_figures))];
+    menu.extend(
+        featured_figures
+            .iter()
+            .map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)),
+    );
+    let mut pages = vec![render_page(
+        "index",
+        "Measurements",
+        INTRO,
+        &menu,
+        &render_overview(sections, &featured_figures),
+    )];
     for topic in featured_figures.iter().map(|(_, figure)| figure.topic) {
         let (_, heading, description) = topic_texts(topic);
-        pages.push(render_page(topic.slug(), heading, description, &menu, &render_folders(sections, topic)));
+        pages.push(render_page(
+            topic.slug(),
+            heading,
+            description,
+            &menu,
+            &render_folders(sections, topic),
+        ));
     }
     pages
 }
 
-fn render_page(slug: &str, heading: &str, description: &str, menu: &[(&str, &str)], main: &str) -> (String, String) {
+fn render_page(
+    slug: &str,
+    heading: &str,
+    description: &str,
+    menu: &[(&str, &str)],
+    main: &str,
+) -> (String, String) {
     let link = |(target, label): &(&str, &str)| {
-        format!("<a href=\"{target}.html\"{}>{label}</a>", if *target == slug { " aria-current=\"page\"" } else { "" })
+        format!(
+            "<a href=\"{target}.html\"{}>{label}</a>",
+            if *target == slug { " aria-current=\"page\"" } else { "" }
+        )
     };
     let menu = menu.iter().map(link).collect::<String>();
     let chart_style = figure::STYLE;
     let html = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{heading}</title>\n\
-         <style>\n{STYLE}{chart_style}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
-         {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw files.</footer>\n</body>\n</html>\n"
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+         <title>{heading}</title>\n\
+         <style>\n{STYLE}{chart_style}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main \
+         id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
+         {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw \
+         files.</footer>\n</body>\n</html>\n"
     );
     (format!("{slug}.html"), html)
 }
@@ -84,7 +116,8 @@ fn render_page(slug: &str, heading: &str, description: &str, menu: &[(&str, &str
 fn render_overview(sections: &[Section], featured_figures: &[(&Section, &Figure)]) -> String {
     let mut html = "<div class=\"charts\">\n".to_string();
     for (section, figure) in featured_figures {
-        let count: usize = sections.iter().map(|section| section.figures(figure.topic).count()).sum();
+        let count: usize =
+            sections.iter().map(|section| section.figures(figure.topic).count()).sum();
         let slug = figure.topic.slug();
         let label = topic_texts(figure.topic).0;
         let _ = writeln!(
@@ -114,20 +147,24 @@ fn chart_count_label(chart_count: usize) -> String {
     format!("{chart_count} chart{}", if chart_count == 1 { "" } else { "s" })
 }
 
-/// Renders the charts of a topic, grouped by folder, newest first. If there are many charts, only the newest folder is expanded.
+/// Renders the charts of a topic, grouped by folder, newest first. If there are many charts, only
+/// the newest folder is expanded.
 fn render_folders(sections: &[Section], topic: Topic) -> String {
     const EXPANDED_MAX: usize = 24;
-    let is_short = sections.iter().flat_map(|section| section.figures(topic)).count() <= EXPANDED_MAX;
+    let is_short =
+        sections.iter().flat_map(|section| section.figures(topic)).count() <= EXPANDED_MAX;
     let mut html = String::new();
     for section in sections.iter().rev() {
-        let charts: Vec<String> = section.figures(topic).map(|figure| render_chart(section, figure)).collect();
+        let charts: Vec<String> =
+            section.figures(topic).map(|figure| render_chart(section, figure)).collect();
         if charts.is_empty() {
             continue;
         }
         let open_attribute = if is_short || html.is_empty() { " open" } else { "" };
         let _ = writeln!(
             html,
-            "<details class=\"folder\"{open_attribute}>\n<summary><b>{}</b> <span>{}, {}</span></summary>\n<p>{}</p>\n\
+            "<details class=\"folder\"{open_attribute}>\n<summary><b>{}</b> <span>{}, \
+             {}</span></summary>\n<p>{}</p>\n\
              <div class=\"charts\">\n{}</div>\n</details>",
             escape(&section.title),
             escape(&section.name),
@@ -142,19 +179,22 @@ fn render_folders(sections: &[Section], topic: Topic) -> String {
 /// Renders a chart, followed by a table of its values with links to the raw files.
 fn render_chart(section: &Section, figure: &Figure) -> String {
     let link = |label: &str, file: &str| {
-        let address = raw_path(section, file).replace('%', "%25").replace('#', "%23").replace('?', "%3F");
+        let address =
+            raw_path(section, file).replace('%', "%25").replace('#', "%23").replace('?', "%3F");
         format!("<a href=\"{}\">{}</a> ", escape(&address), escape(label))
     };
     let header: String = figure.columns.iter().map(|column| format!("<th>{column}</th>")).collect();
     let mut table = format!("<tr>{header}<th>raw</th></tr>\n");
     for row in &figure.rows {
-        let cells: String = row.cells.iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect();
+        let cells: String =
+            row.cells.iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect();
         let files: String = row.files.iter().map(|(label, file)| link(label, file)).collect();
         let _ = writeln!(table, "<tr>{cells}<td class=\"files\">{files}</td></tr>");
     }
     let metadata_links: String = section.metadata_files().map(|file| link(file, file)).collect();
     format!(
-        "<figure>\n{}<details>\n<summary>Figures and raw files</summary>\n<div class=\"scroll\"><table>\n{table}</table></div>\n\
+        "<figure>\n{}<details>\n<summary>Figures and raw files</summary>\n<div \
+         class=\"scroll\"><table>\n{table}</table></div>\n\
          <p class=\"files\">{metadata_links}</p>\n</details>\n</figure>\n",
         figure.svg()
     )

@@ -1,5 +1,6 @@
-//! Builds the latency, throughput and failover charts of a folder that has a `series.json`. The plans stored with the runs
-//! determine which charts are drawn, so a new benchmark needs no change here.
+//! Builds the latency, throughput and failover charts of a folder that has a `series.json`. The
+//! plans stored with the runs determine which charts are drawn, so a new benchmark needs no change
+//! here.
 
 use serde_json::Value;
 
@@ -10,32 +11,66 @@ use crate::results::report::plot::{self, Line, LineStyle};
 use crate::results::report::tables::{self, format_number};
 use crate::types::LADDER_FRACTIONS;
 
-/// The plan fields in which workloads must agree to appear in the same chart of throughput over the connection count.
-const SWEEP_KEY_FIELDS: [&str; 9] =
-    ["target", "reads", "read_mode", "value_size", "writes", "dist", "batch", "watchers", "authenticated"];
+/// The plan fields in which workloads must agree to appear in the same chart of throughput over the
+/// connection count.
+const SWEEP_KEY_FIELDS: [&str; 9] = [
+    "target",
+    "reads",
+    "read_mode",
+    "value_size",
+    "writes",
+    "dist",
+    "batch",
+    "watchers",
+    "authenticated",
+];
 
 pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
-    let chart_builder =
-        ChartBuilder { folder, provenance: figure::provenance(name, folder.versions["commit"].as_str(), &folder.env) };
-    let rows: Vec<WorkloadRuns> =
-        folder.series.workloads.iter().filter_map(|workload| WorkloadRuns::new(folder, workload)).collect();
+    let chart_builder = ChartBuilder {
+        folder,
+        provenance: figure::provenance(name, folder.versions["commit"].as_str(), &folder.env),
+    };
+    let rows: Vec<WorkloadRuns> = folder
+        .series
+        .workloads
+        .iter()
+        .filter_map(|workload| WorkloadRuns::new(folder, workload))
+        .collect();
     let mut figures = Vec::new();
     for row in &rows {
         figures.extend(
-            ["write", "read", "job"].into_iter().filter_map(|op_name| chart_builder.latency_chart(row, op_name)),
+            ["write", "read", "job"]
+                .into_iter()
+                .filter_map(|op_name| chart_builder.latency_chart(row, op_name)),
         );
         figures.extend(chart_builder.failover_chart(row));
         figures.extend(chart_builder.ladder_chart(row));
     }
-    figures.extend(sweeps(&rows, "conns").iter().filter_map(|sweep| chart_builder.throughput_chart(sweep)));
+    figures.extend(
+        sweeps(&rows, "conns").iter().filter_map(|sweep| chart_builder.throughput_chart(sweep)),
+    );
     let has_equal_clients = |sweep: &&Vec<&WorkloadRuns>| {
-        sweep.iter().all(|row| ["conns", "depth"].iter().all(|field| row.plan(field) == sweep[0].plan(field)))
+        sweep.iter().all(|row| {
+            ["conns", "depth"].iter().all(|field| row.plan(field) == sweep[0].plan(field))
+        })
     };
-    for sweep in
-        sweeps(&rows, "keys").iter().filter(has_equal_clients).filter(|sweep| sweep[0].plan_number("reads") == 0.0)
+    for sweep in sweeps(&rows, "keys")
+        .iter()
+        .filter(has_equal_clients)
+        .filter(|sweep| sweep[0].plan_number("reads") == 0.0)
     {
-        figures.extend(chart_builder.state_chart(sweep, "Throughput", "ops_per_s", "writes a second"));
-        figures.extend(chart_builder.state_chart(sweep, "Longest pause", "max_gap_ms", "ms without a write"));
+        figures.extend(chart_builder.state_chart(
+            sweep,
+            "Throughput",
+            "ops_per_s",
+            "writes a second",
+        ));
+        figures.extend(chart_builder.state_chart(
+            sweep,
+            "Longest pause",
+            "max_gap_ms",
+            "ms without a write",
+        ));
     }
     figures
 }
@@ -50,7 +85,8 @@ struct WorkloadRuns<'a> {
 
 impl<'a> WorkloadRuns<'a> {
     fn new(folder: &'a ResultsFolder, workload: &'a Workload) -> Option<WorkloadRuns<'a>> {
-        let has_run = |cell: &&Cell| cell.workload == workload.name && cell.rounds().next().is_some();
+        let has_run =
+            |cell: &&Cell| cell.workload == workload.name && cell.rounds().next().is_some();
         let cells: Vec<&Cell> = folder.cells.iter().filter(has_run).collect();
         let first_run = cells.first().copied()?.rounds().next()?;
         Some(WorkloadRuns { workload, cells, first_run })
@@ -66,42 +102,49 @@ impl<'a> WorkloadRuns<'a> {
     }
 
     fn is_open_loop(&self) -> bool {
-        self.plan_number("rate") > 0.0 || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
+        self.plan_number("rate") > 0.0
+            || self.plan("phases").as_array().is_some_and(|phases| !phases.is_empty())
     }
 }
 
-/// The throughput and the p99 in milliseconds at one step of a ladder, if most rounds have reached that step.
+/// The throughput and the p99 in milliseconds at one step of a ladder, if most rounds have reached
+/// that step.
 fn median_step(runs: &[&Run], fraction: f64) -> Option<(f64, f64)> {
     let steps = Vec::from_iter(runs.iter().filter_map(|run| {
         let rate = run.metric("closed_ops_per_s")? * fraction;
-        let has_rate = |step: &&Value| step["rate"].as_f64().is_some_and(|other| (other - rate).abs() < 0.01);
+        let has_rate =
+            |step: &&Value| step["rate"].as_f64().is_some_and(|other| (other - rate).abs() < 0.01);
         run.result["steps"].as_array()?.iter().find(has_rate)
     }));
     let median = |field: &str| {
         let values = Vec::from_iter(steps.iter().filter_map(|step| step["result"][field].as_f64()));
-        Summary::from_values(&values).filter(|_| 2 * values.len() > runs.len()).map(|summary| summary.median)
+        Summary::from_values(&values)
+            .filter(|_| 2 * values.len() > runs.len())
+            .map(|summary| summary.median)
     };
     Some((median("ops_per_s")?, median("p99_us")? / 1e3))
 }
 
-/// Groups the closed-loop workloads into sweeps: sets of workloads that have the same kind of load but differ in the plan field
-/// `axis`. Each sweep is sorted by that field.
+/// Groups the closed-loop workloads into sweeps: sets of workloads that have the same kind of load
+/// but differ in the plan field `axis`. Each sweep is sorted by that field.
 fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>], axis: &str) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
     let mut sweeps: Vec<Vec<&WorkloadRuns>> = Vec::new();
-    let is_plain =
-        |row: &&WorkloadRuns| row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open_loop();
+    let is_plain = |row: &&WorkloadRuns| {
+        row.plan("job").is_null() && row.plan("fault").is_null() && !row.is_open_loop()
+    };
     for row in rows.iter().filter(is_plain).filter(|row| row.plan_number(axis) > 0.0) {
-        match sweeps
-            .iter_mut()
-            .find(|sweep| SWEEP_KEY_FIELDS.iter().all(|field| sweep[0].plan(field) == row.plan(field)))
-        {
+        match sweeps.iter_mut().find(|sweep| {
+            SWEEP_KEY_FIELDS.iter().all(|field| sweep[0].plan(field) == row.plan(field))
+        }) {
             Some(sweep) if sweep.iter().any(|other| other.plan(axis) == row.plan(axis)) => {}
             Some(sweep) => sweep.push(row),
             None => sweeps.push(vec![row]),
         }
     }
     sweeps.retain(|sweep| sweep.len() > 1);
-    sweeps.iter_mut().for_each(|sweep| sweep.sort_by(|a, b| a.plan_number(axis).total_cmp(&b.plan_number(axis))));
+    sweeps.iter_mut().for_each(|sweep| {
+        sweep.sort_by(|a, b| a.plan_number(axis).total_cmp(&b.plan_number(axis)))
+    });
     sweeps
 }
 
@@ -109,9 +152,14 @@ fn result_files(cell: &Cell) -> Vec<(String, String)> {
     cell.rounds().map(|run| (run.round.clone(), run.path.clone())).collect()
 }
 
-/// Returns the latency that one in `inverse_tail_fraction` samples reaches or exceeds. For example, 100 gives the p99.
+/// Returns the latency that one in `inverse_tail_fraction` samples reaches or exceeds. For example,
+/// 100 gives the p99.
 fn percentile(spectrum: &[(f64, f64)], inverse_tail_fraction: f64) -> Option<f64> {
-    spectrum.iter().find(|point| point.0 >= inverse_tail_fraction).or(spectrum.last()).map(|point| point.1)
+    spectrum
+        .iter()
+        .find(|point| point.0 >= inverse_tail_fraction)
+        .or(spectrum.last())
+        .map(|point| point.1)
 }
 
 struct ChartBuilder<'a> {
@@ -125,15 +173,18 @@ impl ChartBuilder<'_> {
         let versions = &self.folder.versions;
         let entry = versions.get(system).or_else(|| versions.get(system.split('-').next()?));
         let version = entry.and_then(|entry| entry.as_str().or(entry["version"].as_str()));
-        figure::with_flags(&version.map_or(system.into(), |version| format!("{system} {version}")), flags)
+        figure::with_flags(
+            &version.map_or(system.into(), |version| format!("{system} {version}")),
+            flags,
+        )
     }
 
     fn style(&self, system: &str) -> (&'static str, LineStyle) {
         figure::style(&self.folder.series.systems, system)
     }
 
-    /// Plots the latency percentiles of every round of every system. For each system, the round with the median p99 is drawn in
-    /// bold.
+    /// Plots the latency percentiles of every round of every system. For each system, the round
+    /// with the median p99 is drawn in bold.
     fn latency_chart(&self, row: &WorkloadRuns, op_name: &str) -> Option<Figure> {
         if !row.plan("fault").is_null() {
             return None;
@@ -143,7 +194,8 @@ impl ChartBuilder<'_> {
         let mut rows = Vec::new();
         let mut flags = String::new();
         for cell in &row.cells {
-            let mut rounds: Vec<_> = cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
+            let mut rounds: Vec<_> =
+                cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
             rounds.retain(|(_, points)| points.len() > 1);
             if rounds.is_empty() {
                 continue;
@@ -152,20 +204,32 @@ impl ChartBuilder<'_> {
             let name = self.system_label(&cell.system, &system_flags);
             let (colour, line_style) = self.style(&cell.system);
             flags += &system_flags;
-            let files = rounds.iter().map(|(run, _)| (run.round.clone(), run.spectrum_path(op_name))).collect();
+            let files = rounds
+                .iter()
+                .map(|(run, _)| (run.round.clone(), run.spectrum_path(op_name)))
+                .collect();
             let median = |field: &str| {
-                // A job stores its percentiles at the top level of its result. Other workloads store them under "read" and
-                // "write".
-                let field = if op_name == "job" { field.into() } else { format!("{op_name}/{field}") };
+                // A job stores its percentiles at the top level of its result. Other workloads
+                // store them under "read" and "write".
+                let field =
+                    if op_name == "job" { field.into() } else { format!("{op_name}/{field}") };
                 Summary::from_values(&cell.metric_values(&field))
                     .map_or("-".into(), |summary| format_number(summary.median / 1e3))
             };
-            rows.push(Row { cells: vec![name.clone(), median("p50_us"), median("p99_us"), median("p999_us")], files });
+            rows.push(Row {
+                cells: vec![name.clone(), median("p50_us"), median("p99_us"), median("p999_us")],
+                files,
+            });
             let p99 = |points: &[(f64, f64)]| percentile(points, 100.0).unwrap_or(0.0);
             rounds.sort_by(|a, b| p99(&a.1).total_cmp(&p99(&b.1)));
             let (_, points) = rounds.remove(rounds.len() / 2);
             bold_lines.push(Line { name, colour, points, line_style });
-            let faint_line = |(_, points)| Line { name: String::new(), colour, points, line_style: LineStyle::Faint };
+            let faint_line = |(_, points)| Line {
+                name: String::new(),
+                colour,
+                points,
+                line_style: LineStyle::Faint,
+            };
             faint_lines.extend(rounds.into_iter().map(faint_line));
         }
         if bold_lines.len() < 2 {
@@ -183,10 +247,16 @@ impl ChartBuilder<'_> {
             topic: Topic::Latency,
             title: format!("Latency{suffix}: {}", row.workload.name),
             is_representative: row.is_open_loop() && op_name == "write",
-            drawing: figure::draw_curves("percentile", plot::percentile_ticks(), ("ms", Scale::Log), faint_lines)?,
+            drawing: figure::draw_curves(
+                "percentile",
+                plot::percentile_ticks(),
+                ("ms", Scale::Log),
+                faint_lines,
+            )?,
             notes: vec![
                 format!(
-                    "Load: {description}. {load_note} Bold: the round with the median p99. Thin: the other rounds."
+                    "Load: {description}. {load_note} Bold: the round with the median p99. Thin: \
+                     the other rounds."
                 ),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),
@@ -196,7 +266,8 @@ impl ChartBuilder<'_> {
         })
     }
 
-    /// Plots the steps of `--ladder`. The steps of the bisection differ between rounds, and are omitted.
+    /// Plots the steps of `--ladder`. The steps of the bisection differ between rounds, and are
+    /// omitted.
     fn ladder_chart(&self, row: &WorkloadRuns) -> Option<Figure> {
         let objective = row.first_run.result["objective"]["text"].as_str()?;
         let mut lines = Vec::new();
@@ -207,7 +278,10 @@ impl ChartBuilder<'_> {
             let (colour, line_style) = self.style(&cell.system);
             let mut runs = Vec::from_iter(cell.rounds());
             runs.sort_by(|a, b| best_rate(a).total_cmp(&best_rate(b)));
-            let points = LADDER_FRACTIONS.iter().filter_map(|fraction| median_step(&runs, *fraction)).collect();
+            let points = LADDER_FRACTIONS
+                .iter()
+                .filter_map(|fraction| median_step(&runs, *fraction))
+                .collect();
             let name = self.system_label(&cell.system, &tables::cell_flags(cell));
             lines.push(Line { name, colour, points, line_style });
             flags += &tables::cell_flags(cell);
@@ -218,10 +292,16 @@ impl ChartBuilder<'_> {
             topic: Topic::Load,
             title: format!("Latency over throughput: {}", row.workload.description),
             is_representative: true,
-            drawing: figure::draw_curves("operations a second", Vec::new(), ("p99 in ms", Scale::Log), lines)?,
+            drawing: figure::draw_curves(
+                "operations a second",
+                Vec::new(),
+                ("p99 in ms", Scale::Log),
+                lines,
+            )?,
             notes: vec![
                 format!(
-                    "Each dot is the median of the rounds. A curve ends after two misses of {objective}, or at 95 % of its highest rate."
+                    "Each dot is the median of the rounds. A curve ends after two misses of \
+                     {objective}, or at 95 % of its highest rate."
                 ),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),
@@ -231,7 +311,8 @@ impl ChartBuilder<'_> {
         })
     }
 
-    /// Returns the lines, the table rows and the warning flags of one metric. `tick` gives a workload's position and label.
+    /// Returns the lines, the table rows and the warning flags of one metric. `tick` gives a
+    /// workload's position and label.
     fn sweep_lines(
         &self,
         sweep: &[&WorkloadRuns],
@@ -246,27 +327,50 @@ impl ChartBuilder<'_> {
             let mut points = Vec::new();
             let mut system_flags = String::new();
             for row in sweep {
-                let Some(cell) = row.cells.iter().find(|cell| &cell.system == system) else { continue };
-                let Some(summary) = Summary::from_values(&cell.metric_values(metric)) else { continue };
+                let Some(cell) = row.cells.iter().find(|cell| &cell.system == system) else {
+                    continue;
+                };
+                let Some(summary) = Summary::from_values(&cell.metric_values(metric)) else {
+                    continue;
+                };
                 let (x, label) = tick(row);
                 points.push((x, summary.median));
                 let range = vec![(x, summary.min), (x, summary.max)];
-                lines.push(Line { name: String::new(), colour, points: range, line_style: LineStyle::Faint });
+                lines.push(Line {
+                    name: String::new(),
+                    colour,
+                    points: range,
+                    line_style: LineStyle::Faint,
+                });
                 system_flags += &tables::cell_flags(cell);
-                let cells =
-                    vec![figure::with_flags(system, &tables::cell_flags(cell)), label, format_number(summary.median)];
+                let cells = vec![
+                    figure::with_flags(system, &tables::cell_flags(cell)),
+                    label,
+                    format_number(summary.median),
+                ];
                 rows.push(Row { cells, files: result_files(cell) });
             }
             if !points.is_empty() {
                 let line_style = if points.len() == 1 { LineStyle::Points } else { line_style };
-                lines.push(Line { name: self.system_label(system, &system_flags), colour, points, line_style });
+                lines.push(Line {
+                    name: self.system_label(system, &system_flags),
+                    colour,
+                    points,
+                    line_style,
+                });
             }
             flags += &system_flags;
         }
         (lines, rows, flags)
     }
 
-    fn state_chart(&self, sweep: &[&WorkloadRuns], name: &str, metric: &str, unit: &'static str) -> Option<Figure> {
+    fn state_chart(
+        &self,
+        sweep: &[&WorkloadRuns],
+        name: &str,
+        metric: &str,
+        unit: &'static str,
+    ) -> Option<Figure> {
         let tick = |row: &WorkloadRuns| {
             let size_gb = row.plan_number("keys") * row.plan_number("value_size") / 1e9;
             (size_gb, format_short(size_gb))
@@ -310,13 +414,19 @@ impl ChartBuilder<'_> {
             format!("{}{suffix}", row.workload.name)
         };
         let points = sweep.iter().map(point_label).collect::<Vec<_>>().join(", ");
-        let x_label = if is_pipelined { "connections × requests in flight on each" } else { "connections" };
+        let x_label =
+            if is_pipelined { "connections × requests in flight on each" } else { "connections" };
         let ticks = sweep.iter().map(|row| (row.plan_number("conns"), tick_label(row))).collect();
         Some(Figure {
             topic: Topic::Connections,
             title: format!("Throughput: {description}"),
             is_representative: sweep.len() > 2 && !is_pipelined,
-            drawing: figure::draw_curves(x_label, ticks, ("operations a second", Scale::Log), lines)?,
+            drawing: figure::draw_curves(
+                x_label,
+                ticks,
+                ("operations a second", Scale::Log),
+                lines,
+            )?,
             notes: vec![
                 format!("Loads: {points}. Dots: medians. Vertical lines: the range of the rounds."),
                 figure::flag_legend(&flags),
@@ -342,9 +452,13 @@ impl ChartBuilder<'_> {
             let system_flags = tables::cell_flags(cell);
             let Some(gap) = Summary::from_values(&values) else { continue };
             let name = self.system_label(&cell.system, &system_flags);
-            let label = format!("{name}: median {} ms, n = {}", format_number(gap.median), values.len());
+            let label =
+                format!("{name}: median {} ms, n = {}", format_number(gap.median), values.len());
             dot_rows.push(DotRow { label, colour: self.style(&cell.system).0, values });
-            rows.push(Row { cells: vec![name, tables::format_summary(gap)], files: result_files(cell) });
+            rows.push(Row {
+                cells: vec![name, tables::format_summary(gap)],
+                files: result_files(cell),
+            });
             flags += &system_flags;
         }
         let writers = format_number(row.plan_number("conns"));
@@ -352,11 +466,13 @@ impl ChartBuilder<'_> {
         Some(Figure {
             topic: Topic::Failover,
             title: format!("Gap in writes after {signal} of the leader"),
-            is_representative: signal == "SIGKILL" && dot_rows.iter().filter(|row| row.values.len() > 1).count() > 1,
+            is_representative: signal == "SIGKILL"
+                && dot_rows.iter().filter(|row| row.values.len() > 1).count() > 1,
             drawing: figure::dot_plot("longest time without an acknowledged write, ms", &dot_rows)?,
             notes: vec![
                 format!(
-                    "Each dot is one run. The load has {writers} connections. A request times out after {timeout_ms} ms, and that wait can lengthen a gap."
+                    "Each dot is one run. The load has {writers} connections. A request times out \
+                     after {timeout_ms} ms, and that wait can lengthen a gap."
                 ),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),

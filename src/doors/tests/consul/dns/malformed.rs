@@ -36,7 +36,8 @@ fn a_message_without_a_whole_header_gets_no_answer() {
     for length in 0..HEADER_LEN {
         assert_eq!(parse(&query[..length]).unwrap_err(), InvalidQuery::Ignore);
     }
-    // A message that is itself a response is ignored too, because answering it could start an endless loop.
+    // A message that is itself a response is ignored too, because answering it could start an
+    // endless loop.
     let response = [&encode_header([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat();
     assert_eq!(parse(&response).unwrap_err(), InvalidQuery::Ignore);
 }
@@ -55,10 +56,12 @@ fn names_must_terminate_within_their_limits() {
     let encode_label = |length: u8| [&[length][..], &vec![b'a'; length.into()]].concat();
     assert_rejected(&query_for(&[0xc0, 12]), Rcode::FORMERR); // A pointer to itself.
     assert_rejected(&query_for(&[0xc0, 14, 0xc0, 12]), Rcode::FORMERR); // Two pointers in a loop.
-    assert_rejected(&query_for(&[1, b'a', 0xc0, 12]), Rcode::FORMERR); // A loop that lengthens the name.
+    // A loop that lengthens the name.
+    assert_rejected(&query_for(&[1, b'a', 0xc0, 12]), Rcode::FORMERR);
     assert!(parse(&query_for(&[encode_label(63), vec![0]].concat())).is_ok());
     assert_rejected(&query_for(&[encode_label(64), vec![0]].concat()), Rcode::FORMERR);
-    let long_query = |last| query_for(&[encode_label(63).repeat(3), encode_label(last), vec![0]].concat());
+    let long_query =
+        |last| query_for(&[encode_label(63).repeat(3), encode_label(last), vec![0]].concat());
     assert!(parse(&long_query(61)).is_ok(), "255 bytes");
     assert_rejected(&long_query(62), Rcode::FORMERR);
 }
@@ -70,7 +73,10 @@ fn a_query_has_at_most_one_valid_edns_record() {
     assert_rejected(&message([1, 0, 0, 1], &[NAME, A_IN]), Rcode::FORMERR);
     assert_rejected(&message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[9]]), Rcode::FORMERR);
     // An option that is longer than its record.
-    assert_rejected(&message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[4, 0, 8, 0, 99]]), Rcode::FORMERR);
+    assert_rejected(
+        &message([1, 0, 0, 1], &[NAME, A_IN, &OPT[..10], &[4, 0, 8, 0, 99]]),
+        Rcode::FORMERR,
+    );
     assert_rejected(&message([1, 9, 0, 0], &[NAME, A_IN]), Rcode::FORMERR);
 }
 
@@ -85,7 +91,10 @@ fn the_client_subnet_option_is_echoed_once() {
     };
     let response = echo_for(&subnet.repeat(300)).unwrap();
     assert_eq!(response[9..], [0, 11, 0, 8, 0, 7, 0, 1, 24, 0, 10, 0, 1]);
-    assert!(echo_for(&[0, 8, 0, 3, 0, 1, 24]).is_err() && echo_for(&[&[0, 8, 0, 21][..], &[1; 21]].concat()).is_err());
+    assert!(
+        echo_for(&[0, 8, 0, 3, 0, 1, 24]).is_err()
+            && echo_for(&[&[0, 8, 0, 21][..], &[1; 21]].concat()).is_err()
+    );
 }
 
 #[test]
@@ -111,14 +120,16 @@ fn responses_respect_all_size_limits() {
     for rtype in [Rtype::A, Rtype::AAAA, Rtype::SRV, Rtype::ANY, Rtype::TXT] {
         for size in [None, Some(0), Some(512), Some(513), Some(1232), Some(4096), Some(65535)] {
             let question = question("web.service.consul", rtype, size);
-            let response = build_response(&question, &instances_result(&instances, 0), &Config::default(), 7);
+            let response =
+                build_response(&question, &instances_result(&instances, 0), &Config::default(), 7);
             let limit = size.unwrap_or(0).clamp(512, 4096);
             assert!(response.len() <= limit.into(), "{rtype} {size:?}: {}", response.len());
         }
     }
     let bytes = question("web.service.consul", Rtype::SRV, None).bytes().to_vec();
     let tcp_question = Question::parse(&bytes, false, &Config::default()).unwrap();
-    let response = build_response(&tcp_question, &instances_result(&instances, 0), &Config::default(), 7);
+    let response =
+        build_response(&tcp_question, &instances_result(&instances, 0), &Config::default(), 7);
     assert!(response.len() <= 65535 && response.len() > 60_000, "{}", response.len());
 }
 
@@ -134,7 +145,8 @@ fn random_bytes_do_not_crash_the_parser() {
         }
         bytes.truncate(rng.between(0, 2 * bytes.len() as u64) as usize);
         if let Ok(question) = parse(&bytes) {
-            let response = build_response(&question, &LookupResult::NotFound, &Config::default(), 7);
+            let response =
+                build_response(&question, &LookupResult::NotFound, &Config::default(), 7);
             assert!(response.len() <= 512.max(question.udp_size_max.unwrap().into()));
         }
     }

@@ -1,11 +1,13 @@
-//! Tests the crate `etcd-client` against a server. Usage: `interop-etcd-client HOST:PORT[,HOST:PORT...]`
+//! Tests the crate `etcd-client` against a server. Usage: `interop-etcd-client
+//! HOST:PORT[,HOST:PORT...]`
 
 use std::error::Error;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, EventType, GetOptions, LockOptions, PutOptions,
-    ResignOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchFilterType, WatchOptions, WatchStream,
+    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, EventType, GetOptions, LockOptions,
+    PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchFilterType,
+    WatchOptions, WatchStream,
 };
 
 type Outcome = Result<(), Box<dyn Error>>;
@@ -15,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 macro_rules! ensure_eq {
     ($actual:expr, $expected:expr) => {
-        // Use `match` instead of `let`, because it keeps alive any temporaries that the compared values borrow from.
+        // Use `match` instead of `let`, because it keeps alive any temporaries that the compared
+        // values borrow from.
         match (&$actual, &$expected) {
             (actual, expected) if actual != expected => {
                 return Err(format!("line {}: {actual:?} came, not {expected:?}", line!()).into());
@@ -27,7 +30,8 @@ macro_rules! ensure_eq {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let hosts = std::env::args().nth(1).expect("usage: interop-etcd-client HOST:PORT[,HOST:PORT...]");
+    let hosts =
+        std::env::args().nth(1).expect("usage: interop-etcd-client HOST:PORT[,HOST:PORT...]");
     let hosts: Vec<&str> = hosts.split(',').collect();
     let options = ConnectOptions::new().with_require_leader(true).with_connect_timeout(TIMEOUT);
     let client = Client::connect(&hosts, Some(options)).await.expect("no server responds");
@@ -71,11 +75,18 @@ async fn keys(mut client: Client, root: &str) -> Outcome {
     for n in 0..5 {
         client.put(format!("{root}{n}"), format!("{}", 9 - n), None).await?;
     }
-    let sort_by_value = GetOptions::new().with_prefix().with_sort(SortTarget::Value, SortOrder::Descend).with_limit(2);
+    let sort_by_value = GetOptions::new()
+        .with_prefix()
+        .with_sort(SortTarget::Value, SortOrder::Descend)
+        .with_limit(2);
     let response = client.get(root, Some(sort_by_value)).await?;
     ensure_eq!((response.count(), response.more()), (6, true));
-    ensure_eq!(response.kvs().iter().map(|kv| kv.value_str()).collect::<Result<Vec<_>, _>>()?, ["two", "9"]);
-    let deletion = client.delete(root, Some(DeleteOptions::new().with_prefix().with_prev_key())).await?;
+    ensure_eq!(
+        response.kvs().iter().map(|kv| kv.value_str()).collect::<Result<Vec<_>, _>>()?,
+        ["two", "9"]
+    );
+    let deletion =
+        client.delete(root, Some(DeleteOptions::new().with_prefix().with_prev_key())).await?;
     ensure_eq!((deletion.deleted(), deletion.prev_kvs().len()), (6, 6));
     Ok(())
 }
@@ -91,7 +102,9 @@ async fn transactions(mut client: Client, root: &str) -> Outcome {
     ensure_eq!((response.succeeded(), response.op_responses().len()), (true, 2));
     let second_response = client.txn(create_txn).await?;
     ensure_eq!(second_response.succeeded(), false);
-    let TxnOpResponse::Get(response) = &second_response.op_responses()[0] else { return Err("no range came".into()) };
+    let TxnOpResponse::Get(response) = &second_response.op_responses()[0] else {
+        return Err("no range came".into());
+    };
     ensure_eq!(response.kvs()[0].value_str()?, "1");
     let inner_txn = Txn::new()
         .when([Compare::value(&*a, CompareOp::Equal, "1")])
@@ -103,7 +116,9 @@ async fn transactions(mut client: Client, root: &str) -> Outcome {
 }
 
 /// Returns the type, key and value of each event in the next message that has events.
-async fn events(stream: &mut WatchStream) -> Result<Vec<(EventType, String, String)>, Box<dyn Error>> {
+async fn events(
+    stream: &mut WatchStream,
+) -> Result<Vec<(EventType, String, String)>, Box<dyn Error>> {
     loop {
         let message = stream.message().await?.ok_or("the watch ended")?;
         if message.canceled() {
@@ -112,7 +127,11 @@ async fn events(stream: &mut WatchStream) -> Result<Vec<(EventType, String, Stri
         let mut events = Vec::new();
         for event in message.events() {
             let kv = event.kv().ok_or("an event has no key")?;
-            events.push((event.event_type(), kv.key_str()?.to_string(), kv.value_str()?.to_string()));
+            events.push((
+                event.event_type(),
+                kv.key_str()?.to_string(),
+                kv.value_str()?.to_string(),
+            ));
         }
         if !events.is_empty() {
             return Ok(events);
@@ -123,7 +142,8 @@ async fn events(stream: &mut WatchStream) -> Result<Vec<(EventType, String, Stri
 async fn watches(mut client: Client, root: &str) -> Outcome {
     let a = format!("{root}a");
     let b = format!("{root}b");
-    let mut stream = client.watch(root, Some(WatchOptions::new().with_prefix().with_prev_key())).await?;
+    let mut stream =
+        client.watch(root, Some(WatchOptions::new().with_prefix().with_prev_key())).await?;
     let create_response = stream.message().await?.ok_or("the watch ended")?;
     ensure_eq!(
         (create_response.created(), create_response.canceled(), create_response.events().len()),
@@ -132,7 +152,10 @@ async fn watches(mut client: Client, root: &str) -> Outcome {
     let first_revision = client.put(&*a, "1", None).await?.header().ok_or("no header")?.revision();
     client.txn(Txn::new().and_then([TxnOp::put(&*b, "2", None), TxnOp::delete(&*a, None)])).await?;
     ensure_eq!(events(&mut stream).await?, [(EventType::Put, a.clone(), "1".to_string())]);
-    let txn_events = [(EventType::Put, b.clone(), "2".to_string()), (EventType::Delete, a.clone(), String::new())];
+    let txn_events = [
+        (EventType::Put, b.clone(), "2".to_string()),
+        (EventType::Delete, a.clone(), String::new()),
+    ];
     ensure_eq!(events(&mut stream).await?, txn_events);
     stream.request_progress().await?;
     let progress = stream.message().await?.ok_or("the watch ended")?;
@@ -142,7 +165,8 @@ async fn watches(mut client: Client, root: &str) -> Outcome {
     ensure_eq!(stream.message().await?.ok_or("the watch ended")?.canceled(), true);
 
     // A second watch on the same stream starts at an earlier revision, and reports only deletions.
-    let options = WatchOptions::new().with_prefix().with_start_revision(first_revision).with_watch_id(7);
+    let options =
+        WatchOptions::new().with_prefix().with_start_revision(first_revision).with_watch_id(7);
     stream.watch(root, Some(options.with_filters([WatchFilterType::NoPut]))).await?;
     ensure_eq!(stream.message().await?.ok_or("the watch ended")?.watch_id(), 7);
     ensure_eq!(events(&mut stream).await?, [(EventType::Delete, a, String::new())]);
@@ -175,7 +199,10 @@ async fn locks(mut client: Client, root: &str) -> Outcome {
     ensure_eq!(lock.key().starts_with(root.as_bytes()), true);
     let mut other_client = client.clone();
     let name = root.to_string();
-    let waiting_task = tokio::spawn(async move { other_client.lock(name, None).await.map(|lock| lock.key().to_vec()) });
+    let waiting_task =
+        tokio::spawn(
+            async move { other_client.lock(name, None).await.map(|lock| lock.key().to_vec()) },
+        );
     tokio::time::sleep(Duration::from_millis(300)).await;
     ensure_eq!(waiting_task.is_finished(), false);
     client.unlock(lock.key()).await?;
@@ -189,7 +216,10 @@ async fn elections(mut client: Client, root: &str) -> Outcome {
     let leader = campaign.leader().ok_or("no leader")?.clone();
     ensure_eq!(client.leader(root).await?.kv().ok_or("no leader")?.value_str()?, "one");
     let mut observer = client.observe(root).await?;
-    ensure_eq!(observer.message().await?.ok_or("it ended")?.kv().ok_or("no leader")?.value_str()?, "one");
+    ensure_eq!(
+        observer.message().await?.ok_or("it ended")?.kv().ok_or("no leader")?.value_str()?,
+        "one"
+    );
     client.resign(Some(ResignOptions::new().with_leader(leader))).await?;
     ensure_eq!(client.leader(root).await.is_err(), true);
     Ok(())
