@@ -30,7 +30,7 @@ jobs:
       - uses: actions/checkout@v5
       - run: rustup update stable && rustup default stable
       - run: cargo build --locked --profile dist --bin quorate --bin loadgen
-      - run: cargo package --locked -p quorate-base -p quorate-tls -p quorate-protocol -p quorate-client
+      - run: cargo package --locked -p quorate-base -p quorate-tls -p quorate-frames -p quorate-client
       - run: tar -czf quorate-linux-amd64.tar.gz LICENSE -C target/dist quorate loadgen
       - uses: actions/upload-artifact@v4
         with:

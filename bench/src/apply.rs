@@ -9,8 +9,8 @@ use quorate_realms::kv::ops::{Op, Put, Write};
 use quorate_realms::machine::{ApplyResult, Machine};
 use quorate_realms::{ApplyContext, Effects, kv};
 use quorate_runtime as runtime;
-use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::snapshot::{EncodeStep, SnapshotEncoder};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::cpu_time;
 

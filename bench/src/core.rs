@@ -13,7 +13,6 @@ use quorate_base::ports::{DiskEvent, Listener, NetEvent, Turn};
 use quorate_base::{
     BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
-use quorate_journal::{ExpectedOwner, Params, format, open};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::{CoreStages, Tuning};
@@ -21,7 +20,8 @@ use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_realms::register;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
+use quorate_wal::{ExpectedOwner, Params, format, open};
 
 use crate::cpu_time;
 
@@ -160,12 +160,12 @@ pub fn run(args: Args) -> Result<()> {
             let member = MemberId { id, incarnation: Incarnation(id.0.into()) };
             format(&mut disk, ClusterId(1), member, membership, BootCount(0), &params)
                 .expect("format");
-            let journal = open(&mut disk, &params, ExpectedOwner::default(), 0).expect("open");
-            let origin = Origin::new(id, 0, journal.hard_state.boot);
+            let wal = open(&mut disk, &params, ExpectedOwner::default(), 0).expect("open");
+            let origin = Origin::new(id, 0, wal.hard_state.boot);
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
             let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), journal, &mut disk, &tuning, 1)
+                CoreStages::new(runtime::now(), wal, &mut disk, &tuning, 1)
                     .expect("the stages start");
             let waker = LoopWaker::new().expect("an eventfd");
             let setup = LoopSetup {

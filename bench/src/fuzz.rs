@@ -13,9 +13,9 @@ use quorate_base::{
     Block, BootCount, Build, Chain, ClusterId, Epoch, Index, Membership, Nanos, NodeId, PAGE, Rng,
     checksum,
 };
-use quorate_journal::message::{Base, HardState};
-use quorate_journal::snapshot::Trailer;
-use quorate_journal::{
+use quorate_wal::message::{Base, HardState};
+use quorate_wal::snapshot::Trailer;
+use quorate_wal::{
     BATCH_HEADER_BYTES, Batch, BatchBuilder, BatchHeader, Frame, Kind, Superblock, superblock,
 };
 
@@ -210,9 +210,9 @@ fn fuzz_frame(rng: &mut Rng) -> bool {
         generation: edge_case_u64(rng),
         ..Frame::new(kind, Index(edge_case_u64(rng)))
     };
-    let location = quorate_journal::BatchLocation { file: 1, slot: 2, page: 3 };
+    let location = quorate_wal::BatchLocation { file: 1, slot: 2, page: 3 };
     let headers = (0..=rng.below(30))
-        .map(|_| quorate_journal::FrameEntry::new(random_batch(rng).header(), location));
+        .map(|_| quorate_wal::FrameEntry::new(random_batch(rng).header(), location));
     let mut bytes = frame.encode(&headers.collect()).to_vec();
     corrupt_checksummed(rng, &mut bytes);
     Frame::decode(&bytes).is_ok_and(|frame| {

@@ -8,9 +8,9 @@ mod delay;
 mod echo;
 mod fuzz;
 mod hollow;
-mod journal;
 mod table;
 mod views;
+mod wal;
 
 use clap::{Parser, Subcommand};
 
@@ -43,9 +43,9 @@ enum Command {
     /// state machine.
     Core(core::Args),
     /// Seal batches of small records, and compare that with plain CRC32C.
-    Seal(journal::SealArgs),
+    Seal(wal::SealArgs),
     /// Measure the recovery time of an in-memory log.
-    Recover(journal::RecoverArgs),
+    Recover(wal::RecoverArgs),
     /// Delay and drop packets between network namespaces, in place of netem.
     Delay(delay::Args),
     /// Feed damaged input to a decoder.
@@ -61,8 +61,8 @@ fn main() {
         Command::Views(args) => views::run(args),
         Command::Hollow(args) => hollow::run(args),
         Command::Core(args) => core::run(args),
-        Command::Seal(args) => journal::seal(args),
-        Command::Recover(args) => journal::recover(args),
+        Command::Seal(args) => wal::seal(args),
+        Command::Recover(args) => wal::recover(args),
         Command::Delay(args) => delay::run(args),
         Command::Fuzz(args) => fuzz::run(args),
     };

@@ -8,8 +8,8 @@ use quorate_base::{Index, Nanos, Rng};
 use quorate_realms::kv::Kv;
 use quorate_realms::kv::ops::{self, Op, Put, Query, Range};
 use quorate_realms::{ApplyContext, Effects, Progress, Realm};
-use quorate_state::snapshot::{EncodeStep, LoadedPart, Loader, SnapshotEncoder};
-use quorate_state::{Command, Envelope, History, Table};
+use quorate_tables::snapshot::{EncodeStep, LoadedPart, Loader, SnapshotEncoder};
+use quorate_tables::{Command, Envelope, History, Table};
 
 #[derive(clap::Args)]
 pub struct Args {

@@ -16,7 +16,7 @@ use crossbeam::queue::ArrayQueue;
 use quorate_base::Rng;
 use quorate_realms::Realm;
 use quorate_runtime as runtime;
-use quorate_state::Table;
+use quorate_tables::Table;
 
 use crate::apply::{self, ApplyHarness};
 use crate::cpu_time;

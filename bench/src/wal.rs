@@ -11,9 +11,9 @@ use quorate_base::{
     Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos,
     NodeId, PAGE, checksum,
 };
-use quorate_journal::message::{StoreIn, StoreOut};
-use quorate_journal::{self as journal, Batch, BatchBuilder, ExpectedOwner, Params};
 use quorate_pipeline::store::Store;
+use quorate_wal::message::{WalIn, WalOut};
+use quorate_wal::{self as wal, Batch, BatchBuilder, ExpectedOwner, Params};
 
 const CLUSTER: ClusterId = ClusterId(0xbe);
 
@@ -55,8 +55,7 @@ pub fn seal(args: SealArgs) -> Result<()> {
         let mut previous_chain = Chain(1);
         let mut index = Index(1);
         seal_rates.push(measure_rate(args.secs / 10.0, batch_bytes, || {
-            let mut builder =
-                BatchBuilder::with_capacity(batch_bytes + journal::BATCH_HEADER_BYTES);
+            let mut builder = BatchBuilder::with_capacity(batch_bytes + wal::BATCH_HEADER_BYTES);
             for _ in 0..record_count {
                 builder.push(&record, 1);
             }
@@ -162,17 +161,17 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
     let mut disk = MemoryDisk::default();
     let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-    journal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), &params)?;
-    let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
+    wal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), &params)?;
+    let opened_wal = wal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
     let (mut to_store, store_input) = channel(64);
     let (store_output, mut from_store) = channel(64);
-    let mut store = Store::new(opened_journal.log, store_input, store_output);
-    let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEADER_BYTES];
+    let mut store = Store::new(opened_wal.log, store_input, store_output);
+    let body = vec![3u8; args.batch.next_multiple_of(16) - wal::BATCH_HEADER_BYTES];
     let mut previous_chain = Chain(0);
     let mut index = Index(1);
     let mut durable_index = Index(0);
     let batch_count =
-        (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
+        (args.mib << 20) / (body.len() + wal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
     while durable_index.0 < batch_count as u64 {
         while to_store.free_slots() > 1 && index.0 <= batch_count as u64 {
             let mut builder = BatchBuilder::with_capacity(args.batch);
@@ -181,7 +180,7 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
                 builder.seal(CLUSTER, Epoch(1), index, previous_chain, 0, 1, Nanos(1));
             previous_chain = batch.chain();
             index = index.next();
-            to_store.send(StoreIn::Append { epoch: Epoch(1), batch });
+            to_store.send(WalIn::Append { epoch: Epoch(1), batch });
         }
         store.turn(Nanos(1), &mut disk);
         for event in std::mem::take(&mut disk.events) {
@@ -189,8 +188,8 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
         }
         while let Some(message) = from_store.try_recv() {
             match message {
-                StoreOut::Durable { up_to, .. } => durable_index = up_to,
-                StoreOut::Failed(error) => bail!("the store failed: {error}"),
+                WalOut::Durable { up_to, .. } => durable_index = up_to,
+                WalOut::Failed(error) => bail!("the store failed: {error}"),
                 _ => {}
             }
         }
@@ -200,12 +199,12 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let mut recovery_secs = Vec::new();
     for _ in 0..3 {
         let start = Instant::now();
-        let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
+        let opened_wal = wal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
         recovery_secs.push(start.elapsed().as_secs_f64());
-        if opened_journal.report.present_slots != batch_count as u64
-            || !opened_journal.report.unknown_slots.is_empty()
+        if opened_wal.report.present_slots != batch_count as u64
+            || !opened_wal.report.unknown_slots.is_empty()
         {
-            bail!("{batch_count} batches were written, recovery found {:?}", opened_journal.report);
+            bail!("{batch_count} batches were written, recovery found {:?}", opened_wal.report);
         }
     }
     recovery_secs.sort_by(f64::total_cmp);

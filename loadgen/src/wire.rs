@@ -18,7 +18,7 @@ pub mod zk;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-pub use quorate_wire::{DecodeError, http2, protobuf};
+pub use quorate_codecs::{DecodeError, http2, protobuf};
 
 use crate::types::{DnsRecordType, Protocol, ReadMode};
 use crate::wire::security::SecurityConfig;

@@ -7,7 +7,7 @@ use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin, Permission};
 use quorate_observe::MetricsWriter;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::browse::Browser;
 use super::{

@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use ephemerals::{EphemeralScan, EphemeralScanner};
+use quorate_codecs::http1::percent_decode;
 use quorate_realms::{self as realms, kv};
-use quorate_wire::http1::percent_decode;
 use serde_json::{Value, json};
 pub use sessions::SessionRef;
 pub use top::TopN;

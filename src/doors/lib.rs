@@ -28,4 +28,4 @@ pub use quorate_zk as zk;
 
 // ZooKeeper's protocol has no error for an oversized request, so each frame that its door accepts
 // must fit into a command.
-const _: () = assert!(zk::FRAME_LIMIT as usize + zk::IDS_MAX + 32 <= quorate_state::PAYLOAD_MAX);
+const _: () = assert!(zk::FRAME_LIMIT as usize + zk::IDS_MAX + 32 <= quorate_tables::PAYLOAD_MAX);

@@ -9,7 +9,7 @@ use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Origin};
 use quorate_realms::kv::ops::{self, Op, Put, Query, Range, RangeResult};
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::{
     Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings,
@@ -194,7 +194,7 @@ impl super::Server for Server {
 mod tests {
     use quorate_base::{BootCount, Index, Nanos, NodeId};
     use quorate_realms::{ApplyContext, Effects, Machine};
-    use quorate_state::Command;
+    use quorate_tables::Command;
 
     use super::*;
     use crate::{Doors, Link, PendingRequests};

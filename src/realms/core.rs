@@ -15,9 +15,9 @@
 use std::ops::Bound;
 
 use quorate_base::{BootCount, Nanos, NodeId, Origin};
-pub use quorate_protocol::OpenSession;
-use quorate_state::timers::ById;
-use quorate_state::{Command, Table, Timers};
+pub use quorate_frames::OpenSession;
+use quorate_tables::timers::ById;
+use quorate_tables::{Command, Table, Timers};
 
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};

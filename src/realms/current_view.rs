@@ -3,7 +3,7 @@
 //! Unlike the `ReadView`s of the realms, it has no history and never reads from the disk. It is
 //! cheap to create, because the apply stage replaces it after every batch.
 
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::kv::CurrentKeys;
 use crate::tree::CurrentNodes;

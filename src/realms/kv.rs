@@ -45,8 +45,8 @@ mod write;
 /// The commands and queries of this realm. Some belong to the native protocol, and the rest are
 /// internal to the servers.
 pub mod ops {
-    pub use quorate_protocol::found::{Found, FoundRef};
-    pub use quorate_protocol::ops::*;
+    pub use quorate_frames::found::{Found, FoundRef};
+    pub use quorate_frames::ops::*;
 
     pub use super::auth::{AuthOp, AuthSnapshot, INTERNAL_USER, Permission};
     pub use super::events::WAS_LIVE;
@@ -69,10 +69,10 @@ pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
 use quorate_base::{Nanos, work};
-use quorate_protocol::fast_path;
-use quorate_state::checkpoint::SummaryFn;
-use quorate_state::table::PREFETCH_KEYS_MAX;
-use quorate_state::{Command, History, PrefetchSet, Table, Timers};
+use quorate_frames::fast_path;
+use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::table::PREFETCH_KEYS_MAX;
+use quorate_tables::{Command, History, PrefetchSet, Table, Timers};
 pub use read::{continuation_key, remaining_range};
 pub use read_view::ReadView;
 pub(crate) use store::KEYS;
@@ -379,7 +379,8 @@ impl Realm for Kv {
     fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
         // No write has more operations than `REPLIES_MAX`. A larger count can come only from a
         // faulty member.
-        const REPLIES_MAX: u32 = (quorate_state::PAYLOAD_MAX / size_of::<ops::ArchivedOp>()) as u32;
+        const REPLIES_MAX: u32 =
+            (quorate_tables::PAYLOAD_MAX / size_of::<ops::ArchivedOp>()) as u32;
         for _ in 0..command.envelope.rejected_replies.min(REPLIES_MAX) {
             reply::write_status(
                 &mut effects.reply,

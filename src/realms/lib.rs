@@ -25,9 +25,9 @@ pub use machine::{ApplyResult, HaltError, Machine};
 /// The cluster's members, for the realms that show them to clients.
 pub use quorate_base::MemberInfo as Member;
 use quorate_base::{Index, Nanos};
-pub use quorate_protocol::reply::{self, Status};
-use quorate_state::checkpoint::SummaryFn;
-use quorate_state::{Command, History, PrefetchSet, Table};
+pub use quorate_frames::reply::{self, Status};
+use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::{Command, History, PrefetchSet, Table};
 pub use work_limits::WorkLimits;
 
 /// The log position and time at which a command is applied. Both are the same on all replicas.

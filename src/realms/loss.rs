@@ -2,9 +2,9 @@
 
 use quorate_base::Index;
 pub use quorate_base::ports::CommandPosition;
-pub use quorate_state::loss::*;
-pub use quorate_state::table::OnDamage;
-use quorate_state::{Command, Envelope, RealmId};
+pub use quorate_tables::loss::*;
+pub use quorate_tables::table::OnDamage;
+use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::level::STORAGE_LEVEL;
 use crate::{catalog, core, kv, tree};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use quorate_base::checksum::hash128;
 use quorate_base::{Index, Nanos};
-use quorate_state::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
-use quorate_state::table::{PREFETCH_KEYS_MAX, prefetch_lines};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
+use quorate_tables::table::{PREFETCH_KEYS_MAX, prefetch_lines};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use super::catalog::{self, Catalog};
 use super::core::{Admission, Core, RequestState};

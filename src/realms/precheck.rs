@@ -5,7 +5,7 @@
 //! precheck. A precheck is therefore a query of the `core` realm, because clients cannot choose the
 //! bytes of such queries.
 
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::core::{self, RequestState};
 use crate::{Machine, QueryBudget, Status, reply};

@@ -5,9 +5,9 @@
 //! returns it again for a retry.
 
 use quorate_base::Nanos;
-use quorate_state::checkpoint::SummaryFn;
-use quorate_state::table::ScanRange;
-use quorate_state::{Command, Envelope, PrefetchSet, Table};
+use quorate_tables::checkpoint::SummaryFn;
+use quorate_tables::table::ScanRange;
+use quorate_tables::{Command, Envelope, PrefetchSet, Table};
 
 use crate::level::TEST_FEATURE_LEVEL;
 use crate::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
@@ -258,7 +258,7 @@ impl Realm for Registers {
 
 #[cfg(test)]
 mod tests {
-    use quorate_state::RealmId;
+    use quorate_tables::RealmId;
 
     use super::*;
 

@@ -7,7 +7,7 @@
 //! data unless a majority of the nodes has disk space for a larger state. A node replaces its own
 //! clients' writes when they have waited too long for a leader.
 
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use super::loss::Loss;
 use super::{Status, catalog, core, kv, register, tree, v2};

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_base::Nanos;
-use quorate_state::checkpoint::{
+use quorate_tables::checkpoint::{
     self, CheckpointIndex, CheckpointWriter, ColdLeaves, CorruptionError, LeafLoader, LeafReader,
     PartId, SavedTables, StateParts, SummaryFn,
 };
-use quorate_state::table::Builder;
-use quorate_state::{Command, Envelope, History, PrefetchSet, Table};
+use quorate_tables::table::Builder;
+use quorate_tables::{Command, Envelope, History, PrefetchSet, Table};
 
 use crate::reply::Reply;
 use crate::{ApplyContext, Effects, Progress, Realm};

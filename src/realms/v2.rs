@@ -18,7 +18,7 @@ use std::ops::Bound;
 
 use ops::{Action, Change, Node, kind, reply_flag};
 use quorate_base::{Nanos, work};
-use quorate_state::{Command, Table};
+use quorate_tables::{Command, Table};
 
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};

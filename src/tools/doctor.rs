@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 pub use ports::{has_socket, listening_sockets};
+use quorate_codecs::date;
 use quorate_runtime::admin::json;
 use quorate_runtime::config::Config;
 use quorate_runtime::{self as runtime, DataDir, DirError, admin};
 use quorate_tls as tls;
-use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::tools::config_file::ConfigArgs;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index, Member};
-use quorate_journal::superblock::{self, CopyError};
-use quorate_journal::{
+use quorate_checkpoint::snapshot_files;
+use quorate_runtime::{DataDir, FileDisk};
+use quorate_wal::superblock::{self, CopyError};
+use quorate_wal::{
     ExpectedOwner, OpenError, Params, RecoveryPlan, Slot, SlotState, Superblock, examine, snapshot,
 };
-use quorate_runtime::{DataDir, FileDisk};
-use quorate_storage::snapshot_files;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -51,7 +51,7 @@ fn describe_checkpoint(
         return true;
     };
     let load_result =
-        quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
+        quorate_checkpoint::load(base, &root, |file, offset, buf| disk.read(file, offset, buf));
     let verdict = load_result
         .as_ref()
         .map_or_else(|error| format!("it cannot be loaded: {error}"), |_| "intact".into());
@@ -214,8 +214,8 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_journal::test_disk::TestDisk;
     use quorate_pipeline::store::harness::{Harness, new_disk};
+    use quorate_wal::test_disk::TestDisk;
     use testkit::assert_contains;
 
     use super::*;

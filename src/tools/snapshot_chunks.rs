@@ -1,7 +1,7 @@
 //! Encodes a state as a snapshot, one chunk at a time.
 
 use quorate_base::Block;
-use quorate_state::snapshot::{EncodeStep, SnapshotEncoder};
+use quorate_tables::snapshot::{EncodeStep, SnapshotEncoder};
 
 /// An iterator over the chunks that a `SnapshotEncoder` produces.
 pub struct SnapshotChunks(pub SnapshotEncoder);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use quorate_codecs::date;
 use quorate_runtime::admin::json;
-use quorate_wire::date;
 use serde_json::Value;
 
 use crate::tools::http;

@@ -55,8 +55,9 @@ fn import(system: &str) -> TestCluster {
             "--sessions",
         ]),
         "etcd" => {
-            let mut database =
-                GzDecoder::new(File::open(source_path("src/bolt/captured/fresh.db.gz")).unwrap());
+            let mut database = GzDecoder::new(
+                File::open(source_path("src/protocols/etcd/bolt/captured/fresh.db.gz")).unwrap(),
+            );
             std::io::copy(&mut database, &mut File::create(cluster.dir.join("etcd.db")).unwrap())
                 .unwrap();
             cluster.bootstrap(&["import", system, "etcd.db"]);

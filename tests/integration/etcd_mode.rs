@@ -386,8 +386,11 @@ fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let tmp = temp_dir();
     let member_dir = tmp.join("a/member/snap");
     std::fs::create_dir_all(&member_dir).unwrap();
-    let gzip_file =
-        File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
+    let gzip_file = File::open(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/src/protocols/etcd/bolt/captured/once.db.gz"
+    ))
+    .unwrap();
     let file = member_dir.join("db");
     std::io::copy(&mut flate2::read::GzDecoder::new(gzip_file), &mut File::create(&file).unwrap())
         .unwrap();

@@ -181,8 +181,7 @@ fn a_held_feature_level_neither_rises_nor_falls() {
         // has another.
         wait_for("the superblock's format to match the level", || {
             let superblock = std::fs::read(server.data.join("super")).unwrap();
-            let is_old_format =
-                superblock.chunks(quorate_journal::COPY_BYTES).all(|copy| copy[8] <= 3);
+            let is_old_format = superblock.chunks(quorate_wal::COPY_BYTES).all(|copy| copy[8] <= 3);
             (is_old_format == (level == 3)).then_some(())
         });
         check_archived_data(&server);

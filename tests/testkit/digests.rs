@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use quorate_base::PAGE;
-use quorate_journal::snapshot::Trailer;
+use quorate_wal::snapshot::Trailer;
 
 use crate::{Node, TIMEOUT, poll_until, wait_for};
 

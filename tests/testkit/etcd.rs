@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{AuthenticateResponse, PutRequest, RangeResponse, rpc};
+use quorate_codecs::protobuf::Message;
 use quorate_tls::Socket;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{AuthenticateResponse, PutRequest, RangeResponse, rpc};
-use quorate_wire::protobuf::Message;
 
 use crate::TlsConfig;
 

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_wire::response::read_to_close;
+use quorate_codecs::response::read_to_close;
 use serde_json::Value;
 
 use crate::{TlsConfig, connect};

@@ -5,11 +5,11 @@ use std::io::{Read, Write};
 use std::sync::LazyLock;
 
 use quorate_base::Rng;
+use quorate_codecs::filter::{FieldType, Fields, Filter};
+use quorate_codecs::hcl;
+use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_realms::catalog::restore::CatalogImporter;
-use quorate_wire::filter::{FieldType, Fields, Filter};
-use quorate_wire::hcl;
-use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
 use serde_json::Value;
 
 use super::{corrupt, edge_case_u64};

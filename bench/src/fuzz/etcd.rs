@@ -2,11 +2,11 @@
 //! from real clients and servers.
 
 use quorate_base::Rng;
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchResponse,
 };
-use quorate_wire::schema::HasSchema;
-use quorate_wire::{hpack, json};
+use quorate_codecs::schema::HasSchema;
+use quorate_codecs::{hpack, json};
 
 use super::corrupt;
 

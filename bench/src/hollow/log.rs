@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
-use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchBuilder};
+use quorate_wal::{BATCH_HEADER_BYTES, Batch, BatchBuilder};
 
 pub const FILE: File = File::Segment(0);
 /// The size of the log file, a power of two. The first `FRAME_SLOTS` pages hold frames, and the

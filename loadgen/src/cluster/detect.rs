@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::wire::{self, Hello, RequestKind, ResponseKind};
+use quorate_frames::wire::{self, Hello, RequestKind, ResponseKind};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 

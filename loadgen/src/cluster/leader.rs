@@ -6,8 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use quorate_codecs::response::read_to_close;
 use quorate_tls::Socket;
-use quorate_wire::response::read_to_close;
 use serde_json::Value;
 
 use crate::hosts::Process;

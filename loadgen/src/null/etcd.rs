@@ -1,7 +1,7 @@
 //! A null etcd server with constant responses. It ignores the method's path, and tells range
 //! requests from puts by their fields.
 
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     AuthenticateResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, ResponseHeader,
     TxnResponse,
 };

@@ -1,7 +1,7 @@
 //! A null server for the native protocol, with constant responses.
 
-use quorate_protocol::ops::reply_flag;
-use quorate_protocol::wire::{
+use quorate_frames::ops::reply_flag;
+use quorate_frames::wire::{
     self, BODY_MAX, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
 };
 

@@ -1,6 +1,6 @@
 //! Descriptions of the protocols' error codes.
 
-use quorate_protocol::wire::ErrorCode;
+use quorate_frames::wire::ErrorCode;
 
 use crate::types::Protocol;
 use crate::wire::dns::INCOMPLETE_RESPONSE;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use connection::{GrpcConnection, StreamEvent};
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     EmptyResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
 };
 use txn::ExpectedRevision;

@@ -1,8 +1,8 @@
 //! Extracts the gRPC status from an HPACK block without fully decoding it. The server must not use
 //! a dynamic table.
 
-use quorate_wire::DecodeError;
-use quorate_wire::hpack::{take_int, take_raw_string};
+use quorate_codecs::DecodeError;
+use quorate_codecs::hpack::{take_int, take_raw_string};
 
 /// The status code that loadgen reports if the trailers have no `grpc-status`.
 pub const NO_STATUS: i32 = -1;

@@ -1,7 +1,7 @@
 //! Encodes the HPACK headers of gRPC requests. Only the path differs between requests, so each
 //! field is inserted into the server's dynamic table once and then referenced by index.
 
-use quorate_wire::hpack::put_string;
+use quorate_codecs::hpack::put_string;
 
 /// A request header. Each variant that is named after a gRPC method stands for the `:path` of that
 /// method.

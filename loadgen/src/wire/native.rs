@@ -7,13 +7,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::found::Found;
-use quorate_protocol::ops::{
+use quorate_frames::found::Found;
+use quorate_frames::ops::{
     Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target,
     Txn, Write, reply_flag,
 };
-use quorate_protocol::reply::{self, Reply, Status};
-use quorate_protocol::wire::{
+use quorate_frames::reply::{self, Reply, Status};
+use quorate_frames::wire::{
     self, ErrorCode, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
 };
 
@@ -404,7 +404,7 @@ fn diff_offsets(left: &[u8], right: &[u8], field_len: usize) -> Vec<usize> {
 
 #[cfg(test)]
 pub mod tests {
-    use quorate_protocol::ops::{ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTarget};
+    use quorate_frames::ops::{ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTarget};
 
     use super::*;
     use crate::types::Protocol;

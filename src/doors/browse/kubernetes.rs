@@ -1,7 +1,7 @@
 //! Recognizes Kubernetes objects as the API server stores them in etcd: `k8s\0`, followed by a
 //! `runtime.Unknown` message.
 
-use quorate_wire::protobuf::bytes_field;
+use quorate_codecs::protobuf::bytes_field;
 use serde_json::{Value, json};
 
 const MAGIC: &[u8] = b"k8s\0";

@@ -7,7 +7,7 @@ use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::{self, format_uuid};
 use quorate_realms::kv::ops::{self, Op};
 use quorate_realms::tree;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::StateView;
 use crate::WriteHeader;

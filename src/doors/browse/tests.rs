@@ -8,7 +8,7 @@ use quorate_realms::tree::acl::{self, AuthIdSet};
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::{kind, op};
 use quorate_realms::{ApplyContext, ApplyResult, Effects, Machine, core};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use super::*;
 use crate::ClusterView;

@@ -1,9 +1,9 @@
 //! Pages for a znode's details and for its children.
 
+use quorate_codecs::date;
 use quorate_realms::tree::acl::{entries, perm};
 use quorate_realms::tree::jute::AclEntry;
 use quorate_realms::tree::{NodeKind, ReadView};
-use quorate_wire::date;
 use serde_json::{Value, json};
 
 use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};

@@ -59,7 +59,7 @@ use quorate_realms::kv::ReadView;
 use quorate_realms::kv::ops::FoundRef;
 use quorate_realms::reply::Reply;
 use quorate_realms::{catalog, tree};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 pub use revoked::{RevokedViews, WeakView};
 pub use server::{
     Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic,

@@ -14,7 +14,7 @@ pub use context::Cx;
 use quorate_base::ports::{Datagrams, Listener};
 use quorate_base::{ConnId, Index, MemberChange, Nanos, Origin};
 use quorate_realms::reject;
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::link::CHUNK_BYTES;
 use crate::{ClusterView, Consistency, Link, StopReason};

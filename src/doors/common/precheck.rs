@@ -1,7 +1,7 @@
 //! Checks the permission for a write before it is logged.
 
 use quorate_realms::precheck;
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use crate::{Consistency, Cx, WriteHeader};
 

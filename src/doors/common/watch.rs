@@ -24,7 +24,7 @@ pub use interval_tree::{Handle, IntervalTree};
 use quorate_base::{ConnId, work};
 use quorate_realms::kv::ops::{self, EventGroup, Record};
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::{Consistency, Cx, SessionAccess};
 

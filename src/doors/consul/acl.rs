@@ -1,11 +1,11 @@
 //! `/v1/acl/`: policies, roles and tokens.
 
+use quorate_codecs::date;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::fields::FieldReader;
 use quorate_realms::catalog::ops::OpResult;
 use quorate_realms::catalog::records::{Grant, Id};
 use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
-use quorate_wire::date;
 use serde_json::{Map, Value, json};
 
 use crate::config::AclMode;

@@ -205,7 +205,7 @@ mod tests {
     use std::net::IpAddr;
 
     use quorate_base::Nanos;
-    use quorate_wire::http1::{self, Headers};
+    use quorate_codecs::http1::{self, Headers};
 
     use super::*;
 

@@ -4,9 +4,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_base::Nanos;
+use quorate_codecs::filter::FieldType::{Map as MapOf, StringList, Text};
+use quorate_codecs::filter::{Fields, Filter};
 use quorate_door::jwt::{ALGORITHMS, Token, public_key};
-use quorate_wire::filter::FieldType::{Map as MapOf, StringList, Text};
-use quorate_wire::filter::{Fields, Filter};
 use serde_json::{Value, json};
 
 use crate::identities::is_valid_identity;

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_wire::filter::Filter;
-use quorate_wire::gzip::{Compressor, GzipStream};
+use quorate_codecs::filter::Filter;
+use quorate_codecs::gzip::{Compressor, GzipStream};
 use ring::digest::{Context, SHA256};
 
 /// The progress of a response that lists many records and is written over several turns.

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
+use quorate_codecs::http1::{put_body, put_header};
+use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use quorate_door::probe::{AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions};
 use quorate_door::{Budget, Charge};
-use quorate_wire::http1::{put_body, put_header};
-use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
 use crate::pool::{Slot, SlotPool};

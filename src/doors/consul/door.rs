@@ -11,7 +11,7 @@ use quorate_door::{
     SessionAccess, TlsMode, Usage,
 };
 use quorate_realms::catalog::{QUERY_AND_WATCH, State};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::blocking_queries::SharedResult;
 use crate::config::Config;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use quorate_base::{ConnId, Rng};
-use quorate_wire::gzip::Compressor;
+use quorate_codecs::gzip::Compressor;
 use ring::hmac;
 
 use crate::blocking_queries::BlockingQueries;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use quorate_wire::http1;
+use quorate_codecs::http1;
 
 use crate::config::AclMode;
 

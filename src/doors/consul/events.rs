@@ -2,9 +2,9 @@
 //! the same order.
 
 use quorate_base::work;
+use quorate_codecs::pattern;
 use quorate_realms::catalog::format_uuid;
 use quorate_realms::catalog::records::{Event, Id};
-use quorate_wire::pattern;
 
 use crate::json::put_base64;
 use crate::prelude::*;

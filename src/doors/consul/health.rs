@@ -1,8 +1,8 @@
 //! `/v1/health/`: checks, and service instances with their checks.
 
+use quorate_codecs::filter::parse_bool;
 use quorate_realms::catalog::records::{Check, Node, Service};
 use quorate_realms::catalog::tables::{TableId, key};
-use quorate_wire::filter::parse_bool;
 
 use crate::catalog::{matches_node_meta, matches_tags};
 use crate::instance_health::HealthReader;

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-pub use quorate_wire::http1::put_decimal;
-pub use quorate_wire::json::put_base64;
+pub use quorate_codecs::http1::put_decimal;
+pub use quorate_codecs::json::put_base64;
 
 pub type JsonObject = Map<String, Value>;
 

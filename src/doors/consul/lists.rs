@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use quorate_codecs::filter::{Fields, Filter};
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::tables::{TableId, key};
-use quorate_state::Table;
-use quorate_wire::filter::{Fields, Filter};
+use quorate_tables::Table;
 
 use crate::cursor::{ListCursor, Rank, SortedRow};
 use crate::error::server_error;

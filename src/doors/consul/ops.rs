@@ -8,7 +8,7 @@ use quorate_realms::catalog::records::Id;
 use quorate_realms::catalog::restore::encode_stage_restore;
 use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
 use quorate_realms::reply::{self, Status};
-use quorate_state::{PAYLOAD_MAX, RealmId};
+use quorate_tables::{PAYLOAD_MAX, RealmId};
 
 use crate::error::{ApiError, server_error};
 use crate::reply::Reply;

@@ -1,11 +1,11 @@
 //! Compiles policy texts into rules, and defines the built-in policies.
 
+use quorate_codecs::hcl;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::permissions::{ANONYMOUS, reserved_id};
 use quorate_realms::catalog::records::{Grant, Id};
 use quorate_realms::catalog::rules::{AccessLevel, Resource, Rule};
-use quorate_wire::hcl;
 use serde_json::{Value, json};
 
 use crate::ops::Ops;

@@ -28,7 +28,7 @@ use quorate_realms::catalog::owners::owners;
 use quorate_realms::catalog::records::{Check, Id, Node};
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{QUERY_STATE, State};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use self::alias::AliasScan;
 use self::plan::ProbePlan;

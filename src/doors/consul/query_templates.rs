@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-use quorate_wire::pattern;
+use quorate_codecs::pattern;
 use serde_json::Value;
 
 /// The maximum number of bytes that variable expansion may add to one query.

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 
 use quorate_base::Nanos;
+use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
+use quorate_codecs::gzip::{Compressor, GzipStream};
+use quorate_codecs::http1;
 use quorate_door::ClusterView;
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::topics::{Notification, Topic};
-use quorate_wire::chunks::{LAST_CHUNK, put_chunk};
-use quorate_wire::gzip::{Compressor, GzipStream};
-use quorate_wire::http1;
 
 use crate::config::AclMode;
 use crate::context::Context;

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_codecs::http1::{self, Headers, accepts_gzip, percent_decode};
 use quorate_door::Consistency;
 use quorate_door::probe::CHECK_HEADER;
 use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_wire::http1::{self, Headers, accepts_gzip, percent_decode};
 
 use crate::datacenters::FORWARDED_HEADER;
 use crate::error::{ApiError, bad_request, server_error};

@@ -11,10 +11,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_codecs::gzip::Compressor;
+use quorate_codecs::http1::{RequestReader, insert_close_header};
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_door::{Cx, HasDoorId, RevokedViews, Usage};
-use quorate_wire::gzip::Compressor;
-use quorate_wire::http1::{RequestReader, insert_close_header};
 
 use crate::archive::restore::{Restore, UploadHead};
 use crate::blocking_queries::BlockingQueries;

@@ -124,7 +124,7 @@ impl Default for Config {
             jwt_options: None,
             jwt: None,
             idle_tokens: None,
-            streams_max: quorate_wire::server::STREAMS_MAX,
+            streams_max: quorate_codecs::server::STREAMS_MAX,
             password_cost: 10, // etcd's default: about 50 ms for a hash.
             per_address_max: 0,
             has_v2: false,

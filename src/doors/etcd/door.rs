@@ -9,7 +9,7 @@ use quorate_door::{
     ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
     TlsMode, Usage,
 };
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::realm::{
     TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of,

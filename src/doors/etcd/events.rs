@@ -1,9 +1,9 @@
 //! Routes a session's events: client input, replies of the realms, and timers.
 
 use quorate_base::{ConnId, Nanos};
+use quorate_codecs::http2::PREFACE;
+use quorate_codecs::server::Event;
 use quorate_door::{Consumed, Cx, Outcome, ReadResult, StopReason, watch};
-use quorate_wire::http2::PREFACE;
-use quorate_wire::server::Event;
 
 use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};

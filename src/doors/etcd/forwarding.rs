@@ -8,7 +8,7 @@ use quorate_door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHea
 use quorate_realms::kv::move_state::{ForwardedRequest, MOVE, QUERY};
 use quorate_realms::kv::ops::{self, INTERNAL_USER};
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::realm::{TOKEN_MOVER, kv_command, request_full_view};
 use crate::state::edge::Etcd;

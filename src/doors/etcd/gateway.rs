@@ -4,11 +4,11 @@
 //! messages are read and written.
 
 use quorate_base::host_of;
+use quorate_codecs::schema::Schema;
+use quorate_codecs::websocket::ReadResult;
+use quorate_codecs::{DecodeError, json};
 use quorate_door::{Consistency, Consumed, Cx, StopReason};
 use quorate_realms::kv::ops;
-use quorate_wire::schema::Schema;
-use quorate_wire::websocket::ReadResult;
-use quorate_wire::{DecodeError, json};
 use serde_json::json;
 
 use crate::codec::grpc::{self, code, rpc_error};

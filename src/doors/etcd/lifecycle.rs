@@ -1,11 +1,11 @@
 //! The lifecycle of a gRPC call: headers, authentication, messages, backpressure and cancellation.
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::RangeRequest;
+use quorate_codecs::protobuf::bytes_field;
 use quorate_door::{Consistency, Cx, PENDING_LISTS_MAX};
 use quorate_realms::kv::ops::AuthOp;
 use quorate_realms::reply::{Reply, Status};
-use quorate_wire::etcd::RangeRequest;
-use quorate_wire::protobuf::bytes_field;
 
 use crate::codec::grpc::{
     self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,

@@ -8,7 +8,7 @@ use quorate_door::{Consistency, Cx, Outcome, WriteHeader};
 use quorate_realms::core::{self, Announcement};
 use quorate_realms::kv::ops::{self, Alarm, Op, Query, alarm};
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::codec::grpc::{Rejection, RpcResult, code, rpc_error};
 use crate::codec::write;

@@ -1,10 +1,10 @@
 //! Writes responses and errors in the protocol of the request: gRPC, or plain HTTP/1.1 or HTTP/2.
 
 use quorate_base::Nanos;
+use quorate_codecs::protobuf::{Message, put_fields};
+use quorate_codecs::{hpack, json};
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_wire::protobuf::{Message, put_fields};
-use quorate_wire::{hpack, json};
 use serde_json::json;
 
 use crate::codec::grpc::{self, Rejection, USER_EMPTY, code};

@@ -8,7 +8,7 @@ use quorate_base::{ConnId, Nanos};
 use quorate_door::{Cx, Outcome, SessionAccess, WriteHeader};
 use quorate_realms::core::{self, OpenSession};
 use quorate_realms::reply::Status;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::Native;
 use super::rejection::Rejection;

@@ -25,8 +25,8 @@ use quorate_door::{
     ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult,
     SessionAccess, TlsMode, Usage,
 };
-pub use quorate_protocol::wire;
-use quorate_state::RealmId;
+pub use quorate_frames::wire;
+use quorate_tables::RealmId;
 pub use server::{Args, Config, Server};
 pub use session::Session;
 use sessions::SessionRegistry;

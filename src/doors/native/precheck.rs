@@ -8,7 +8,7 @@ use quorate_realms::core;
 use quorate_realms::kv::ops;
 use quorate_realms::precheck::PrecheckResult;
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::exactly_once::core_header;
 use crate::rejection::send_error;

@@ -8,7 +8,7 @@ use quorate_door::{Cx, WriteHeader};
 use quorate_realms::kv::{lease_requests, ops};
 use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_realms::reply::{self, Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::rejection::{Rejection, send_error};
 use crate::session::Session;

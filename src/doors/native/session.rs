@@ -11,7 +11,7 @@ use quorate_door::{
 };
 use quorate_realms::kv::ops::{self, GuardedPut, PlainPut, Record};
 use quorate_realms::reply::{self, Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 use rkyv::rancor::Failure;
 
 use crate::Native;

@@ -7,7 +7,7 @@ use quorate_realms::machine::LIMITS_LEVEL;
 use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::{code, kind};
 use quorate_realms::tree::read::{Query, internal_op};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;

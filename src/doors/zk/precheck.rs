@@ -11,7 +11,7 @@ use quorate_door::{Consistency, Cx};
 use quorate_realms::tree::ops::op;
 use quorate_realms::tree::precheck;
 use quorate_realms::tree::read::{Query, internal_op};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::classify::RequestClass;
 use super::queue::{QueuedRequest, RequestState};

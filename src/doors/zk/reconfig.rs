@@ -11,7 +11,7 @@ use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::code;
 use quorate_realms::tree::read::{Query, internal_op};
 use quorate_realms::tree::servers::ServerSpec;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::audit::log_success;
 use super::session::Session;

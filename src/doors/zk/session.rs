@@ -16,7 +16,7 @@ use quorate_realms::tree::acl::{AuthIdSet, AuthIds, Scheme};
 use quorate_realms::tree::jute::DecodeError;
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_realms::tree::read::{Query, internal_op};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::classify::{
     RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path,

@@ -2,7 +2,7 @@
 //! a response.
 //!
 //! A stage ends its turn when its work reaches `TURN_BUDGET`. The search for expensive requests
-//! (`src/search`) compares the counted work with CPU time.
+//! (`src/testing/search`) compares the counted work with CPU time.
 
 /// The units of work that a stage may do in one turn, which take about half a millisecond.
 pub const TURN_BUDGET: usize = 1 << 20;

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 
 use quorate_base::ports::{CommandPosition, DiskFault, File, PageReader};
 use quorate_base::{BlockMut, Index, Nanos};
-use quorate_journal::pages::Root;
-use quorate_state::checkpoint::{CorruptionError, LeafReader};
-use quorate_state::loss::Unreadable;
-use quorate_state::table::{LeafRequest, OnDamage};
+use quorate_tables::checkpoint::{CorruptionError, LeafReader};
+use quorate_tables::loss::Unreadable;
+use quorate_tables::table::{LeafRequest, OnDamage};
+use quorate_wal::pages::Root;
 
 use crate::CheckpointConfig;
 use crate::volume::VolumeStats;

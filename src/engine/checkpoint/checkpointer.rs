@@ -5,18 +5,18 @@ mod schedule;
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::message::Base;
-use quorate_journal::pages::{Extent, Root};
-use quorate_state::PrefetchSet;
-use quorate_state::checkpoint::{
+use quorate_tables::PrefetchSet;
+use quorate_tables::checkpoint::{
     ChangedLeaves, CheckpointIndex, CheckpointStart, CheckpointWriter, FoundLeaves, TableReplaced,
     WriteStep,
 };
+use quorate_wal::message::Base;
+use quorate_wal::pages::{Extent, Root};
 use schedule::Schedule;
 use tracing::Span;
 
 use crate::CheckpointConfig;
-use crate::message::{StateProgress, StateRequest, StorageOut};
+use crate::message::{CheckpointOut, StateProgress, StateRequest};
 use crate::pages::{Outcome, Plan};
 use crate::reads::ReadScheduler;
 use crate::scrubber::Scrubber;
@@ -150,7 +150,7 @@ impl Checkpointer {
             span,
         });
         self.unconfirmed_starts += 1;
-        cx.send_to_order(StorageOut::CheckpointStarted { index: base.index });
+        cx.send_to_order(CheckpointOut::CheckpointStarted { index: base.index });
     }
 
     pub fn on_confirmed(&mut self, is_sole_voter: bool) {
@@ -368,7 +368,7 @@ impl Checkpointer {
             reader.clone(),
             reader.map(|reader| self.index.saved_blocks(reader)),
         ));
-        cx.send_to_order(StorageOut::CheckpointSaved { base, root });
+        cx.send_to_order(CheckpointOut::CheckpointSaved { base, root });
     }
 
     /// Abandons the active checkpoint, if any, and schedules a retry.
@@ -383,6 +383,6 @@ impl Checkpointer {
         self.schedule.retry_later(cx.now, written_bytes);
         self.schedule.has_failed = true;
         cx.pages.cancel();
-        cx.send_to_order(StorageOut::CheckpointFailed);
+        cx.send_to_order(CheckpointOut::CheckpointFailed);
     }
 }

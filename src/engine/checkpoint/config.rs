@@ -110,7 +110,7 @@ pub struct CheckpointConfig {
 impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
         let limits = CheckpointLimits::default();
-        let extent_bytes = quorate_journal::pages::EXTENT_MAX;
+        let extent_bytes = quorate_wal::pages::EXTENT_MAX;
         CheckpointConfig { limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
     }
 }

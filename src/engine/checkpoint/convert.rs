@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
-use quorate_journal::message::Base;
-use quorate_journal::pages::{Extent, Root, locate, slots_per_file};
-use quorate_journal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
 use quorate_realms::machine::{Machine, OLDEST_LEVEL};
-use quorate_state::checkpoint::{
+use quorate_tables::checkpoint::{
     CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter,
 };
-use quorate_state::snapshot::{Loader, SnapshotError};
+use quorate_tables::snapshot::{Loader, SnapshotError};
+use quorate_wal::message::Base;
+use quorate_wal::pages::{Extent, Root, locate, slots_per_file};
+use quorate_wal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
 
 /// The size of one read from a snapshot file.
 const READ_BYTES: u64 = 1 << 20;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_base::Block;
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
-use quorate_journal::pages::Extent;
+use quorate_wal::pages::Extent;
 
 use crate::pages;
 

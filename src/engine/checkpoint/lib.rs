@@ -1,6 +1,6 @@
 //! The storage stage keeps the state on disk. It writes and loads checkpoints, reads evicted
 //! leaves, finds and repairs damage, and transfers checkpoints between members.
-//! `quorate_state::checkpoint` defines the format.
+//! `quorate_tables::checkpoint` defines the format.
 //!
 //! Start with [`message`], then read [`Storage`]. The stage owns the page files, the root files and
 //! the index of the newest checkpoint. It never touches the tables: it asks the apply stage for a

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use quorate_base::ports::{DiskFault, File};
-use quorate_journal::message::Base;
-use quorate_journal::pages::Root;
 use quorate_realms::InconsistentState;
 use quorate_realms::machine::Machine;
-use quorate_state::checkpoint::{
+use quorate_tables::checkpoint::{
     CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint,
     ReadRequest, ReadTask,
 };
-use quorate_state::snapshot::LoadedPart;
+use quorate_tables::snapshot::LoadedPart;
+use quorate_wal::message::Base;
+use quorate_wal::pages::Root;
 
 use crate::CheckpointConfig;
 use crate::blocking_reads::read_blocking;

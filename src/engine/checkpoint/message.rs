@@ -8,22 +8,22 @@
 use std::sync::Arc;
 
 use quorate_base::{Index, NodeId};
-use quorate_journal::message::{Base, CheckpointPacing};
-use quorate_journal::pages::Root;
 use quorate_realms::Machine;
-use quorate_state::PrefetchSet;
-use quorate_state::checkpoint::{
+use quorate_tables::PrefetchSet;
+use quorate_tables::checkpoint::{
     ChangedLeaves, CheckpointStart, ColdLeaves, FoundLeaves, IndexedLeaf, LeafReader, LoadedLeaves,
     RepairRequest, RepairSource, SavedTables, TableReplaced,
 };
-use quorate_state::history::SavedBlocks;
-use quorate_state::table::{DirtyStats, LeafRequest};
+use quorate_tables::history::SavedBlocks;
+use quorate_tables::table::{DirtyStats, LeafRequest};
+use quorate_wal::message::{Base, CheckpointPacing};
+use quorate_wal::pages::Root;
 
 use crate::LoadError;
 
 /// A message from the order stage to the storage stage.
 #[derive(Debug)]
-pub enum StorageIn {
+pub enum CheckpointIn {
     /// Replace the state with the checkpoint at `base`. The apply stage reports success, and this
     /// stage reports failure.
     Load {
@@ -97,7 +97,7 @@ pub enum LoadKind {
 
 /// A message from the storage stage to the order stage.
 #[derive(Debug)]
-pub enum StorageOut {
+pub enum CheckpointOut {
     /// A checkpoint has begun. It ends with either `CheckpointSaved` or `CheckpointFailed`.
     CheckpointStarted {
         index: Index,

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_journal::pages::Root;
-use quorate_state::PrefetchSet;
-use quorate_state::checkpoint::{LeafLoader, Preloader, covering_range};
-use quorate_state::table::LeafRequest;
+use quorate_tables::PrefetchSet;
+use quorate_tables::checkpoint::{LeafLoader, Preloader, covering_range};
+use quorate_tables::table::LeafRequest;
+use quorate_wal::pages::Root;
 
 use crate::checkpointer::Checkpointer;
 use crate::reads::PageReads;

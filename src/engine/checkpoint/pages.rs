@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use quorate_base::ports::File;
 use quorate_base::{Block, ClusterId, Index, Nanos, checksum};
-use quorate_journal::message::{Base, CheckpointPacing};
-use quorate_journal::pages::{Extent, Root, locate};
+use quorate_wal::message::{Base, CheckpointPacing};
+use quorate_wal::pages::{Extent, Root, locate};
 use roots::RootFiles;
 use slots::Slots;
 
 use crate::disk::{DiskQueue, Op, OpResult, Request};
-use crate::message::StorageOut;
+use crate::message::CheckpointOut;
 use crate::snapshot_files::PageFiles;
 use crate::volume::VolumeStats;
 
@@ -82,7 +82,7 @@ pub struct PageWriter {
     pub is_stopping: bool,
     /// Whether a write has run out of space since the last root was sealed.
     pub is_disk_full: bool,
-    pub outbox: Vec<StorageOut>,
+    pub outbox: Vec<CheckpointOut>,
     pub volume: Arc<VolumeStats>,
 }
 
@@ -199,7 +199,7 @@ impl PageWriter {
 
     fn report(&mut self, pacing: CheckpointPacing) {
         if self.attempt.as_ref().is_some_and(|attempt| attempt.plan.is_some()) {
-            self.outbox.push(StorageOut::Pacing(pacing));
+            self.outbox.push(CheckpointOut::Pacing(pacing));
         }
     }
 
@@ -545,7 +545,7 @@ impl PageWriter {
     fn set_disk_full(&mut self, is_full: bool) {
         self.volume.lacks_page_space.set(is_full.into());
         if std::mem::replace(&mut self.is_disk_full, is_full) != is_full {
-            self.outbox.push(StorageOut::DiskFull(is_full));
+            self.outbox.push(CheckpointOut::DiskFull(is_full));
         }
     }
 

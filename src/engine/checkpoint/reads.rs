@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::Block;
-use quorate_journal::pages::{AlignedRead, Extent, Root};
-use quorate_state::checkpoint::{CorruptionError, IndexedLeaf, ReadRequest, ReadTask};
+use quorate_tables::checkpoint::{CorruptionError, IndexedLeaf, ReadRequest, ReadTask};
+use quorate_wal::pages::{AlignedRead, Extent, Root};
 
 use crate::disk::{DiskQueue, Op, OpResult, Request};
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 pub use fetcher::Fetcher;
 use quorate_base::Nanos;
-use quorate_journal::pages::Root;
-use quorate_state::checkpoint::IndexedLeaf;
+use quorate_tables::checkpoint::IndexedLeaf;
+use quorate_wal::pages::Root;
 pub use server::RepairServer;
 
 use crate::checkpointer::Checkpointer;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use quorate_base::{Nanos, checksum};
-use quorate_journal::pages::{Extent, Root, locate};
 use quorate_observe::Task;
+use quorate_wal::pages::{Extent, Root, locate};
 
 use crate::checkpointer::Checkpointer;
 use crate::disk::{DiskQueue, Op, OpResult, Request};

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Build, ClusterId, Index, PAGE};
-use quorate_journal::message::Base;
-use quorate_journal::pages::{self, Root};
-use quorate_journal::snapshot::{self, SealedSnapshot, SnapshotFileError};
-use quorate_journal::{Log, OpenError};
-use quorate_state::snapshot as state;
+use quorate_tables::snapshot as state;
+use quorate_wal::message::Base;
+use quorate_wal::pages::{self, Root};
+use quorate_wal::snapshot::{self, SealedSnapshot, SnapshotFileError};
+use quorate_wal::{Log, OpenError};
 
 use crate::convert::{self, ConvertError};
 

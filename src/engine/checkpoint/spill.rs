@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::PAGE;
 use quorate_base::ports::{PageReader, TempFile};
-use quorate_journal::pages::Root;
-use quorate_state::checkpoint::CheckpointWriter;
+use quorate_tables::checkpoint::CheckpointWriter;
+use quorate_wal::pages::Root;
 
 use crate::stage::Context;
 use crate::volume::VolumeStats;

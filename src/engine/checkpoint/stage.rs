@@ -7,13 +7,13 @@ use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Disk, DiskEvent, Turn};
 use quorate_base::{ClusterId, Nanos};
 use quorate_observe::{Task, Throttle};
-use quorate_state::checkpoint::ColdLeaves;
+use quorate_tables::checkpoint::ColdLeaves;
 
 use crate::CheckpointConfig;
 use crate::checkpointer::Checkpointer;
 use crate::disk::{DiskQueue, Op};
 use crate::loader::{Load, LoadedCheckpoint};
-use crate::message::{LoadKind, StateEvent, StateRequest, StorageIn, StorageOut};
+use crate::message::{CheckpointIn, CheckpointOut, LoadKind, StateEvent, StateRequest};
 use crate::pager::Pager;
 use crate::pages::PageWriter;
 use crate::reads::PageReads;
@@ -24,7 +24,7 @@ use crate::transfers::{Receiver, Senders};
 
 #[derive(Debug)]
 pub struct StorageChannels {
-    pub order: (Tx<StorageOut>, Rx<StorageIn>),
+    pub order: (Tx<CheckpointOut>, Rx<CheckpointIn>),
     pub apply: (Tx<StateRequest>, Rx<StateEvent>),
 }
 
@@ -46,7 +46,7 @@ impl Context {
         self.log_throttle.record(self.now, kind, ())
     }
 
-    pub fn send_to_order(&mut self, message: StorageOut) {
+    pub fn send_to_order(&mut self, message: CheckpointOut) {
         self.channels.order.0.send_or_queue(message);
     }
 
@@ -163,10 +163,10 @@ impl Storage {
         Turn { has_more_work: deadline <= now, deadline: deadline.min(retry_at).max(now) }
     }
 
-    fn on_message(&mut self, message: StorageIn) {
+    fn on_message(&mut self, message: CheckpointIn) {
         let cx = &mut self.cx;
         match message {
-            StorageIn::Load { base, root, kind } => {
+            CheckpointIn::Load { base, root, kind } => {
                 // A transfer continues after the load of a local checkpoint.
                 if kind == LoadKind::Received {
                     self.receiver.cancel(cx);
@@ -176,40 +176,42 @@ impl Storage {
                 cx.reads.lost_offsets.clear();
                 cx.send_to_apply(StateRequest::Pause(base));
             }
-            StorageIn::Checkpoint { newer_than } => self.checkpointer.schedule.request(newer_than),
-            StorageIn::CheckpointConfirmed { is_sole_voter } => {
+            CheckpointIn::Checkpoint { newer_than } => {
+                self.checkpointer.schedule.request(newer_than)
+            }
+            CheckpointIn::CheckpointConfirmed { is_sole_voter } => {
                 self.checkpointer.on_confirmed(is_sole_voter)
             }
-            StorageIn::CheckpointDue { attempt_id, bytes } => {
+            CheckpointIn::CheckpointDue { attempt_id, bytes } => {
                 cx.pages.set_due_bytes(attempt_id, bytes)
             }
-            StorageIn::Unthrottle => cx.pages.is_stopping = true,
-            StorageIn::Reclaim => cx.pages.reclaim(cx.config.limits.spare_page_bytes),
-            StorageIn::KeepRoot(index) => cx.pages.root_files.keep(index),
-            StorageIn::RemoveRoot(index) => {
+            CheckpointIn::Unthrottle => cx.pages.is_stopping = true,
+            CheckpointIn::Reclaim => cx.pages.reclaim(cx.config.limits.spare_page_bytes),
+            CheckpointIn::KeepRoot(index) => cx.pages.root_files.keep(index),
+            CheckpointIn::RemoveRoot(index) => {
                 cx.pages.remove_root(index);
                 self.checkpointer.schedule.on_space_freed();
             }
-            StorageIn::ReceiveDelta { attempt_id, base } => {
+            CheckpointIn::ReceiveDelta { attempt_id, base } => {
                 self.receiver.restart(cx, attempt_id, base)
             }
-            StorageIn::DeltaPart(part) => self.receiver.on_part(cx, part),
-            StorageIn::DiscardReceived(index) => {
+            CheckpointIn::DeltaPart(part) => self.receiver.on_part(cx, part),
+            CheckpointIn::DiscardReceived(index) => {
                 self.receiver.cancel(cx);
                 if self.checkpointer.active_index() != Some(index) {
                     cx.pages.root_files.discard(index);
                 }
             }
-            StorageIn::SendDeltaPart { to, root, since, part } => {
+            CheckpointIn::SendDeltaPart { to, root, since, part } => {
                 self.senders.on_request(cx, to, root, since, part)
             }
-            StorageIn::LeavesDamaged(leaves) => {
+            CheckpointIn::LeavesDamaged(leaves) => {
                 leaves.into_iter().for_each(|(root, leaf)| self.fetcher.on_reported(cx, root, leaf))
             }
-            StorageIn::LeafRequest { from, id, request } => {
+            CheckpointIn::LeafRequest { from, id, request } => {
                 self.repair_server.on_request(Some(from), id, &request)
             }
-            StorageIn::LeafResponse { from, id, bytes } => {
+            CheckpointIn::LeafResponse { from, id, bytes } => {
                 cx.config.volume.checkpoints.repair_bytes.add(bytes.len() as u64);
                 self.fetcher.on_response(cx, Some(from), id, bytes)
             }
@@ -378,7 +380,7 @@ impl Storage {
             Err(error) => {
                 self.receiver.needs_full_state |= self.checkpointer.root.is_some();
                 self.cx.send_to_apply(StateRequest::Resume);
-                self.cx.send_to_order(StorageOut::LoadFailed { base, error, has_dropped_state });
+                self.cx.send_to_order(CheckpointOut::LoadFailed { base, error, has_dropped_state });
             }
         }
         self.load = None;

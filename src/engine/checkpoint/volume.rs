@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_base::Nanos;
-use quorate_journal::pages::Root;
 use quorate_observe::{Buckets, Counter, IoPacer, counters};
-use quorate_state::loss::{LostRange, Unreadable};
-use quorate_state::table::LeafRequest;
+use quorate_tables::loss::{LostRange, Unreadable};
+use quorate_tables::table::LeafRequest;
+use quorate_wal::pages::Root;
 
 /// The maximum bytes of repaired leaves that are kept for other readers, not counting the newest
 /// leaf.

@@ -30,7 +30,7 @@ use quorate_doors::{
 };
 use quorate_observe::{Latency, SharedHistogram};
 use quorate_realms::kv::ops::FoundRef;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 use reads::ReadQueue;
 
 use crate::account::{AbandonedReads, MemoryAccount};

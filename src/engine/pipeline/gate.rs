@@ -98,7 +98,7 @@ mod tests {
     use quorate_realms::kv::ops::{self, RangeParams, RangeResult};
     use quorate_realms::reply::Reply;
     use quorate_realms::{ApplyContext, Effects, QueryBudget};
-    use quorate_state::{Command, Envelope, RealmId};
+    use quorate_tables::{Command, Envelope, RealmId};
 
     use super::*;
 

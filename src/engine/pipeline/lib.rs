@@ -10,7 +10,7 @@
 //! | [`store`] | writes the log |
 //! | [`peer`] | exchanges messages with other nodes |
 //! | [`apply`] | applies committed batches to the state and serves the other reads |
-//! | [`storage`](quorate_storage) | writes checkpoints, and reads evicted leaves |
+//! | [`storage`](quorate_checkpoint) | writes checkpoints, and reads evicted leaves |
 //!
 //! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of
 //! work. Stages send each other [`message`]s through bounded queues, the

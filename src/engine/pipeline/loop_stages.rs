@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
+use quorate_checkpoint::Storage;
 use quorate_doors::{NodeState, Servers};
-use quorate_storage::Storage;
 
 use crate::apply::Apply;
 use crate::edge::Edge;

@@ -8,8 +8,6 @@ use quorate_base::{
     Nanos, NodeId, Origin,
 };
 pub use quorate_doors::{ClusterView, ReadItem};
-use quorate_journal::Batch;
-use quorate_journal::message::Base;
 use quorate_observe::{Trace, TraceQuery};
 pub use quorate_realms::Member;
 use quorate_realms::catalog;
@@ -17,8 +15,10 @@ use quorate_realms::kv::ReadView;
 use quorate_realms::loss::{CommandPosition, DropCommand, Loss, LostRange};
 use quorate_realms::machine::HaltError;
 use quorate_realms::tree;
-use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
-use quorate_state::table::PREFETCH_KEYS_MAX;
+use quorate_tables::snapshot::{SizeCalculator, SnapshotEncoder};
+use quorate_tables::table::PREFETCH_KEYS_MAX;
+use quorate_wal::Batch;
+use quorate_wal::message::Base;
 
 use crate::gate::ViewHandle;
 

@@ -7,13 +7,13 @@ use quorate_base::channel::{
 };
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{Index, MemberId, Nanos};
-use quorate_journal::{OpenError, OpenedJournal, flag};
+use quorate_checkpoint::message::StateRequest;
+use quorate_checkpoint::snapshot_files::{self, SnapshotFiles};
+use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, Storage, StorageChannels};
 use quorate_realms::kv::PageSizes;
 use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
-use quorate_storage::message::StateRequest;
-use quorate_storage::snapshot_files::{self, SnapshotFiles};
-use quorate_storage::{CheckpointConfig, CheckpointLimits, Storage, StorageChannels};
+use quorate_wal::{OpenError, OpenedWal, flag};
 
 use crate::account::{self, MemoryAccount};
 use crate::apply::{Apply, ApplyChannels};
@@ -139,7 +139,7 @@ impl CoreStages {
     /// channel ends for `edge_count` edges and for the admin port.
     pub fn new(
         now: Nanos,
-        opened: OpenedJournal,
+        opened: OpenedWal,
         disk: &mut impl BlockingDisk,
         tuning: &Tuning,
         edge_count: usize,
@@ -151,13 +151,13 @@ impl CoreStages {
     /// `to`, which is a no-op if `from` runs in the same loop. Edges are numbered from 0.
     pub fn with_wakers(
         now: Nanos,
-        opened: OpenedJournal,
+        opened: OpenedWal,
         disk: &mut impl BlockingDisk,
         tuning: &Tuning,
         edge_count: usize,
         waker: impl Fn(Endpoint, Endpoint) -> Arc<dyn ChannelWaker>,
     ) -> Result<(CoreStages, Vec<edge::EdgeChannels>, AdminChannels), OpenError> {
-        let OpenedJournal { cluster, node, hard_state, log, report, .. } = opened;
+        let OpenedWal { cluster, node, hard_state, log, report, .. } = opened;
         let boot = hard_state.boot;
         let incarnation = hard_state.incarnation;
         let commit = hard_state.commit;

@@ -31,14 +31,14 @@ use std::sync::Arc;
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::Turn;
 use quorate_base::{Index, MemberId, Nanos, NodeId};
-use quorate_journal::Params;
-use quorate_journal::message::{Base, StoreIn, StoreOut};
-use quorate_journal::pages::Root;
+use quorate_checkpoint::message::{CheckpointIn, CheckpointOut};
+use quorate_checkpoint::volume::VolumeStats;
 use quorate_observe::Throttle;
 use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_replica::{Effect, Msg, Replica};
-use quorate_storage::message::{StorageIn, StorageOut};
-use quorate_storage::volume::VolumeStats;
+use quorate_wal::Params;
+use quorate_wal::message::{Base, WalIn, WalOut};
+use quorate_wal::pages::Root;
 
 use self::announced::AnnouncedState;
 use self::apply_feed::ApplyFeed;
@@ -156,9 +156,9 @@ pub struct EdgeChannelPair {
 #[derive(Debug)]
 pub struct OrderChannels {
     pub edges: Vec<EdgeChannelPair>,
-    pub store: (Tx<StoreIn>, Rx<StoreOut>),
+    pub store: (Tx<WalIn>, Rx<WalOut>),
     pub apply: (Tx<ApplyIn>, Rx<ApplyOut>),
-    pub storage: (Tx<StorageIn>, Rx<StorageOut>),
+    pub storage: (Tx<CheckpointIn>, Rx<CheckpointOut>),
     pub peer: (Tx<PeerIn>, Rx<PeerOut>),
     pub admin_responses: Tx<(u64, AdminResponse)>,
     pub admin_requests: Rx<(u64, AdminRequest)>,
@@ -400,7 +400,7 @@ impl Order {
         self.channels.apply.0.send_or_queue(message);
     }
 
-    fn send_to_store(&mut self, message: StoreIn) {
+    fn send_to_store(&mut self, message: WalIn) {
         self.channels.store.0.send_or_queue(message);
     }
 
@@ -474,10 +474,10 @@ impl Order {
                 self.on_delta_request(now, from, index, since, offset)
             }
             Msg::LeafRequest { id, request } => {
-                self.send_to_storage(StorageIn::LeafRequest { from, id, request })
+                self.send_to_storage(CheckpointIn::LeafRequest { from, id, request })
             }
             Msg::LeafResponse { id, bytes } => {
-                self.send_to_storage(StorageIn::LeafResponse { from, id, bytes })
+                self.send_to_storage(CheckpointIn::LeafResponse { from, id, bytes })
             }
             msg => unreachable!("the replica handles {msg:?}"),
         }
@@ -486,7 +486,7 @@ impl Order {
     fn drain_store_events(&mut self, now: Nanos) {
         while let Some(event) = self.channels.store.1.try_recv() {
             match event {
-                StoreOut::Durable { up_to, used_bytes, .. } => {
+                WalOut::Durable { up_to, used_bytes, .. } => {
                     self.snapshots.on_log_growth(used_bytes);
                     self.disk_space.volume.pacer.on_log_write(
                         now,
@@ -496,12 +496,12 @@ impl Order {
                     self.timings.on_durable(now, up_to);
                     self.replica.on_durable(now, up_to);
                 }
-                StoreOut::HardStateSaved(hard_state) => {
+                WalOut::HardStateSaved(hard_state) => {
                     self.replica.on_hard_state_saved(now, &hard_state);
                     self.recycle(hard_state.base.index);
                 }
-                StoreOut::Truncated { after, .. } => self.replica.on_truncated(now, after),
-                StoreOut::Fetched { request_id, batches, damaged } => {
+                WalOut::Truncated { after, .. } => self.replica.on_truncated(now, after),
+                WalOut::Fetched { request_id, batches, damaged } => {
                     if request_id == APPLY_REQUEST_ID {
                         self.apply_feed.on_fetched();
                     }
@@ -511,17 +511,17 @@ impl Order {
                     }
                     self.replica.on_fetched(now, request_id, &batches);
                 }
-                StoreOut::Repaired { index } => self.replica.on_repaired(now, index),
-                StoreOut::LogReset { .. } => self.replica.on_log_reset(now),
-                StoreOut::CheckpointDue { attempt_id, bytes } => {
-                    self.send_to_storage(StorageIn::CheckpointDue { attempt_id, bytes })
+                WalOut::Repaired { index } => self.replica.on_repaired(now, index),
+                WalOut::LogReset { .. } => self.replica.on_log_reset(now),
+                WalOut::CheckpointDue { attempt_id, bytes } => {
+                    self.send_to_storage(CheckpointIn::CheckpointDue { attempt_id, bytes })
                 }
-                StoreOut::LogFull(full) => {
+                WalOut::LogFull(full) => {
                     self.disk_space.set_log_full(now, full);
                     self.replica.on_log_full(now, full);
                 }
-                StoreOut::DiskFull(is_full) => self.disk_space.lacks_segment_space = is_full,
-                StoreOut::Failed(fault) => {
+                WalOut::DiskFull(is_full) => self.disk_space.lacks_segment_space = is_full,
+                WalOut::Failed(fault) => {
                     self.halt(format!(
                         "{fault}; the node stops, check the disk and start it again"
                     ));
@@ -553,7 +553,7 @@ impl Order {
                     self.snapshots.load_candidates.clear();
                     self.snapshots
                         .on_started(base.index, self.replica.log().bytes_above(base.index));
-                    self.send_to_storage(StorageIn::KeepRoot(base.index));
+                    self.send_to_storage(CheckpointIn::KeepRoot(base.index));
                     self.replica.on_snapshot_loaded(now, base);
                     self.execute_effects(now);
                 }

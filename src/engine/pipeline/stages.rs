@@ -4,7 +4,7 @@
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
-use quorate_storage::Storage;
+use quorate_checkpoint::Storage;
 
 use crate::apply::Apply;
 use crate::edge::Edge;

@@ -28,8 +28,8 @@ use pacer::Pacer;
 use quorate_base::channel::{self, Rx, Tx};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, Turn};
 use quorate_base::{Epoch, Index, Nanos};
-use quorate_journal::message::{CheckpointPacing, StoreIn, StoreOut};
-use quorate_journal::{Batch, Log, PlacementError};
+use quorate_wal::message::{CheckpointPacing, WalIn, WalOut};
+use quorate_wal::{Batch, Log, PlacementError};
 use reads::Fetches;
 use repairs::Damage;
 use space::SpaceState;
@@ -50,11 +50,11 @@ const CREATE_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
 
 pub struct Store {
     log: Log,
-    rx: Rx<StoreIn>,
-    tx: Tx<StoreOut>,
-    outbox: VecDeque<StoreOut>,
+    rx: Rx<WalIn>,
+    tx: Tx<WalOut>,
+    outbox: VecDeque<WalOut>,
     /// A request that must wait for in-flight operations. It blocks all requests behind it.
-    blocked_request: Option<StoreIn>,
+    blocked_request: Option<WalIn>,
     /// Batches waiting to be written, because the disk is busy or the log is full. Other requests
     /// overtake them for two reasons: a vote must be saved without waiting for a slow disk's
     /// backlog, and a full log may need a later request to free space.
@@ -83,7 +83,7 @@ pub struct Store {
 }
 
 impl Store {
-    pub fn new(log: Log, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
+    pub fn new(log: Log, rx: Rx<WalIn>, tx: Tx<WalOut>) -> Store {
         Store {
             rx,
             tx,
@@ -188,32 +188,32 @@ impl Store {
     }
 
     /// Handles a request, or returns it if it must wait.
-    fn handle_request(&mut self, request: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
+    fn handle_request(&mut self, request: WalIn, disk: &mut impl Disk) -> Option<WalIn> {
         match request {
-            StoreIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
-            StoreIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
-            StoreIn::SaveHardState(hard_state) => {
+            WalIn::Append { epoch, batch } => self.queue.push_back((epoch, batch)),
+            WalIn::Committed(commit) => self.log.commit = self.log.commit.max(commit),
+            WalIn::SaveHardState(hard_state) => {
                 self.superblock.set_hard_state(hard_state, &self.log, &mut self.ops, disk);
             }
-            StoreIn::Truncate { .. } | StoreIn::ResetLog { .. } if !self.is_drained() => {
+            WalIn::Truncate { .. } | WalIn::ResetLog { .. } if !self.is_drained() => {
                 return Some(request);
             }
-            StoreIn::Truncate { epoch, after } => {
+            WalIn::Truncate { epoch, after } => {
                 self.writer_epoch = epoch;
                 self.queue.retain(|(_, batch)| batch.index() <= after);
                 // If the log on disk ends before `after`, only queued batches had to be dropped.
                 match self.log.last_index() < after {
-                    true => self.outbox.push_back(StoreOut::Truncated { epoch, after }),
+                    true => self.outbox.push_back(WalOut::Truncated { epoch, after }),
                     false => self.superblock.truncate(epoch, after, &self.log, &mut self.ops, disk),
                 }
             }
-            StoreIn::ResetLog { epoch, base, config, config_index } => {
+            WalIn::ResetLog { epoch, base, config, config_index } => {
                 self.writer_epoch = epoch;
                 self.queue.clear();
                 let reset = LogReset { epoch, base, config, config_index };
                 self.superblock.reset(reset, &self.log, &mut self.ops, disk);
             }
-            StoreIn::Recycle { below } => {
+            WalIn::Recycle { below } => {
                 let base = self.log.superblock().hard_state.base.index;
                 assert!(
                     below <= self.superblock.pending_base().unwrap_or(base).next(),
@@ -221,13 +221,13 @@ impl Store {
                 );
                 self.recycle_below = below;
             }
-            StoreIn::LimitFiles(count) => self.log.limit_files(count),
-            StoreIn::Reclaim => self.space.is_reclaiming = true,
-            StoreIn::Repair { .. } if !self.can_accept_repair() => return Some(request),
-            StoreIn::Repair { batch } => self.repair(batch, disk),
-            StoreIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
-            StoreIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
-            StoreIn::Pacing(CheckpointPacing::Begin {
+            WalIn::LimitFiles(count) => self.log.limit_files(count),
+            WalIn::Reclaim => self.space.is_reclaiming = true,
+            WalIn::Repair { .. } if !self.can_accept_repair() => return Some(request),
+            WalIn::Repair { batch } => self.repair(batch, disk),
+            WalIn::Fetch { .. } if self.fetches.is_full() => return Some(request),
+            WalIn::Fetch { request_id, from, bytes } => self.fetch(request_id, from, bytes, disk),
+            WalIn::Pacing(CheckpointPacing::Begin {
                 attempt_id,
                 total_bytes,
                 log_allowance_bytes,
@@ -242,10 +242,10 @@ impl Store {
                     free_bytes,
                 ));
             }
-            StoreIn::Pacing(CheckpointPacing::Written(bytes)) => {
+            WalIn::Pacing(CheckpointPacing::Written(bytes)) => {
                 self.pacer.iter_mut().for_each(|pacer| pacer.written_bytes = bytes)
             }
-            StoreIn::Pacing(CheckpointPacing::End) => self.pacer = None,
+            WalIn::Pacing(CheckpointPacing::End) => self.pacer = None,
         }
         None
     }
@@ -258,7 +258,7 @@ impl Store {
         let extent_bytes = self.log.params().extent_bytes();
         if bytes / extent_bytes > pacer.reported_due_bytes / extent_bytes {
             pacer.reported_due_bytes = bytes;
-            self.outbox.push_back(StoreOut::CheckpointDue { attempt_id: pacer.attempt_id, bytes });
+            self.outbox.push_back(WalOut::CheckpointDue { attempt_id: pacer.attempt_id, bytes });
         }
     }
 
@@ -296,10 +296,8 @@ impl Store {
     fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
         // Do not append while a truncation or reset is pending, because it moves the end of the
         // log.
-        let is_truncating = matches!(
-            self.blocked_request,
-            Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. })
-        );
+        let is_truncating =
+            matches!(self.blocked_request, Some(WalIn::Truncate { .. } | WalIn::ResetLog { .. }));
         if is_truncating
             || self.superblock.is_truncating()
             || self.is_closing
@@ -386,7 +384,7 @@ impl Store {
             let epoch = self.writer_epoch;
             let up_to = self.reported_index;
             let used_bytes = self.log.used_bytes();
-            self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
+            self.outbox.push_back(WalOut::Durable { epoch, up_to, used_bytes });
         }
     }
 
@@ -438,17 +436,17 @@ impl Store {
         if let Some(hard_state) = change.hard_state {
             self.damage.forget_up_to(hard_state.base.index);
             self.advance_durable();
-            self.outbox.push_back(StoreOut::HardStateSaved(hard_state));
+            self.outbox.push_back(WalOut::HardStateSaved(hard_state));
         }
         if let Some((epoch, after)) = change.truncation {
             self.log.truncate(after);
             self.on_truncated();
-            self.outbox.push_back(StoreOut::Truncated { epoch, after });
+            self.outbox.push_back(WalOut::Truncated { epoch, after });
         }
         if let Some(LogReset { epoch, base, .. }) = change.reset {
             self.log.restart(base);
             self.on_truncated();
-            self.outbox.push_back(StoreOut::LogReset { epoch });
+            self.outbox.push_back(WalOut::LogReset { epoch });
         }
         if change.file_count.is_some() {
             self.on_file_count_saved(disk);
@@ -467,7 +465,7 @@ impl Store {
         self.has_failed = true;
         self.blocked_request = None;
         self.outbox.clear(); // The failure supersedes all unsent responses.
-        self.outbox.push_back(StoreOut::Failed(fault));
+        self.outbox.push_back(WalOut::Failed(fault));
         self.flush();
     }
 

@@ -1,7 +1,7 @@
 //! Accessors for the state of a replica.
 
 use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
-use quorate_journal::Batch;
+use quorate_wal::Batch;
 
 use crate::core::{Replica, State};
 use crate::log::Log;

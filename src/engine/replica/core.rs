@@ -2,8 +2,8 @@
 //! runs after every input.
 
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Membership, Nanos, NodeId};
-use quorate_journal::message::{Base, HardState, StoreIn};
-use quorate_journal::{Batch, BatchBuilder};
+use quorate_wal::message::{Base, HardState, WalIn};
+use quorate_wal::{Batch, BatchBuilder};
 
 use crate::admission::Admission;
 use crate::deadlock::DataLoss;
@@ -29,7 +29,7 @@ pub enum Effect {
         to: NodeId,
         msg: Msg,
     },
-    Store(StoreIn),
+    Store(WalIn),
     /// Every batch up to this index is committed.
     Committed(Index),
     /// This node has become the leader. From now on it advances the cluster time, the clock that
@@ -490,12 +490,12 @@ impl Replica {
             "batch {} is appended during a truncation",
             batch.index()
         );
-        let is_config = batch.has_flag(quorate_journal::flag::CONFIG);
+        let is_config = batch.has_flag(quorate_wal::flag::CONFIG);
         self.log.push(batch.clone());
         self.trace.record(|| {
             TraceEvent::Appended(*batch.header(), is_config.then(|| self.log.config().clone()))
         });
-        self.effects.push(Effect::Store(StoreIn::Append { epoch: self.promised(), batch }));
+        self.effects.push(Effect::Store(WalIn::Append { epoch: self.promised(), batch }));
         self.stats.config_changes += is_config as u64;
     }
 
@@ -538,7 +538,7 @@ impl Replica {
         self.trace.record(|| TraceEvent::Truncated(after));
         self.disk.begin_truncate(after);
         self.update_durable();
-        self.effects.push(Effect::Store(StoreIn::Truncate { epoch: self.promised(), after }));
+        self.effects.push(Effect::Store(WalIn::Truncate { epoch: self.promised(), after }));
     }
 
     pub(super) fn advance_commit(&mut self, commit: Index) {
@@ -570,7 +570,7 @@ impl Replica {
         if self.superblock.is_dirty() && !self.is_resetting_log() {
             let hard_state = self.hard_state();
             self.superblock.begin_write(hard_state.config_index);
-            self.effects.push(Effect::Store(StoreIn::SaveHardState(hard_state)));
+            self.effects.push(Effect::Store(WalIn::SaveHardState(hard_state)));
         }
         self.assert_invariants();
     }

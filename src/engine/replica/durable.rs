@@ -2,8 +2,8 @@
 //! repaired.
 
 use quorate_base::{Index, MemberId, Nanos, NodeId};
-use quorate_journal::Batch;
-use quorate_journal::message::{HardState, StoreIn};
+use quorate_wal::Batch;
+use quorate_wal::message::{HardState, WalIn};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
@@ -108,7 +108,7 @@ impl Replica {
         self.stats.repairs += 1;
         self.log.begin_repair(batch.index());
         self.log.cache_batch(&batch);
-        self.effects.push(Effect::Store(StoreIn::Repair { batch }));
+        self.effects.push(Effect::Store(WalIn::Repair { batch }));
     }
 
     /// Called when the store has rewritten a damaged slot. Repairs of earlier slots may still be in
@@ -136,7 +136,7 @@ impl Replica {
         let lost_index = self.log.first_unknown();
         if let Some(from) = lost_index {
             let request_id = u64::from(self.options.node_id.0);
-            self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from, bytes: 1 }));
+            self.effects.push(Effect::Store(WalIn::Fetch { request_id, from, bytes: 1 }));
         }
         let first_needed =
             if self.is_stateless() { Some(self.log.base().index) } else { lost_index };
@@ -180,7 +180,7 @@ impl Replica {
                 // full cache would evict the batch before the peer asks again.
                 let request_id = u64::from(from.0);
                 self.batch_requests.push(from, index);
-                self.effects.push(Effect::Store(StoreIn::Fetch {
+                self.effects.push(Effect::Store(WalIn::Fetch {
                     request_id,
                     from: index,
                     bytes: 1,

@@ -7,7 +7,7 @@
 //! to prove that no node has them.
 
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
-use quorate_journal::Batch;
+use quorate_wal::Batch;
 
 use crate::core::{Effect, Replica, State};
 use crate::report::{LogReport, SlotReport};

@@ -2,7 +2,7 @@
 //! leader's, and acknowledges durable batches.
 
 use quorate_base::{Epoch, Index, Nanos, NodeId};
-use quorate_journal::{Batch, flag};
+use quorate_wal::{Batch, flag};
 
 use crate::Msg;
 use crate::core::{Effect, Replica, State};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{Epoch, Index, Membership, Nanos, NodeId};
-use quorate_journal::message::{Base, StoreIn};
+use quorate_wal::message::{Base, WalIn};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
@@ -316,12 +316,7 @@ impl Replica {
             let config = install.config.clone();
             let config_index = install.config_index;
             let epoch = self.promised();
-            self.effects.push(Effect::Store(StoreIn::ResetLog {
-                epoch,
-                base,
-                config,
-                config_index,
-            }));
+            self.effects.push(Effect::Store(WalIn::ResetLog { epoch, base, config, config_index }));
         }
         self.finish_step(now);
     }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
-use quorate_journal::message::StoreIn;
-use quorate_journal::{Batch, BatchBuilder, flag};
+use quorate_wal::message::WalIn;
+use quorate_wal::{Batch, BatchBuilder, flag};
 
 use crate::Msg;
 use crate::core::{Effect, Replica, State};
@@ -569,7 +569,7 @@ impl Replica {
             if next_index <= self.log.last_index() && !is_cached && !peer.is_fetching {
                 let request_id = u64::from(peer.id.0);
                 self.peers[peer_index].is_fetching = true;
-                self.effects.push(Effect::Store(StoreIn::Fetch {
+                self.effects.push(Effect::Store(WalIn::Fetch {
                     request_id,
                     from: next_index,
                     bytes: MESSAGE_BYTES_MAX,

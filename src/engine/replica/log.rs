@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use quorate_base::{Chain, Epoch, Index, Membership, Nanos, PAGE};
-use quorate_journal::message::Base;
-use quorate_journal::{Batch, BatchHeader, SlotState};
+use quorate_wal::message::Base;
+use quorate_wal::{Batch, BatchHeader, SlotState};
 
 use crate::LastEntry;
 use crate::report::SlotReport;
@@ -206,7 +206,7 @@ impl Log {
     pub fn record_config(&mut self, batch: &Batch) {
         // The superblock or a snapshot offer may already have supplied a later, committed
         // configuration, which supersedes the configuration in `batch`.
-        if batch.has_flag(quorate_journal::flag::CONFIG) && self.config_index() < batch.index() {
+        if batch.has_flag(quorate_wal::flag::CONFIG) && self.config_index() < batch.index() {
             let config = crate::member::decode_config(batch);
             self.configs.push((batch.index(), config));
         }
@@ -421,7 +421,7 @@ impl Log {
         self.begin_repair(index);
         let slot = self.slot_mut(index).expect("an unknown slot is in the log");
         slot.header = Some(*batch.header());
-        if batch.has_flag(quorate_journal::flag::CONFIG) && self.lacks_config(index) {
+        if batch.has_flag(quorate_wal::flag::CONFIG) && self.lacks_config(index) {
             self.configs.push((index, crate::member::decode_config(batch)));
             self.configs.sort_by_key(|&(config_index, _)| config_index);
         }
@@ -453,7 +453,7 @@ impl Log {
     }
 
     fn may_be_config(&self, index: Index) -> bool {
-        self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0)
+        self.header(index).is_none_or(|header| header.flags & quorate_wal::flag::CONFIG != 0)
     }
 
     /// The last entry that this node claims in elections, including unknown slots. If the entry's

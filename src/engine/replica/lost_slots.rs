@@ -6,7 +6,7 @@
 //! the lost batch. This makes the voter's report reliable.
 
 use quorate_base::{Index, Member, MemberId, Membership, Nanos};
-use quorate_journal::Batch;
+use quorate_wal::Batch;
 
 use crate::core::{Effect, Replica, State};
 use crate::election::VoterResponse;

@@ -1,8 +1,8 @@
 //! The encoding of membership changes. Each configuration is the only command of its batch.
 
 use quorate_base::Membership;
-use quorate_journal::{Batch, BatchBuilder};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
+use quorate_wal::{Batch, BatchBuilder};
 
 /// The kind of a configuration command, in the core realm.
 pub const CONFIG_KIND: u8 = 1;

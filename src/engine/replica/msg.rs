@@ -14,8 +14,8 @@ use std::sync::Arc;
 use quorate_base::{
     Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Nanos, Origin, checksum,
 };
-use quorate_journal::message::Base;
-use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
+use quorate_wal::message::Base;
+use quorate_wal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 
 use crate::codec::{Reader, Writer};
 use crate::report::{LogReport, SlotReport};

@@ -1,8 +1,8 @@
 //! The inputs of `Replica::new`: size limits, timeouts, and the state that was recovered from disk.
 
 use quorate_base::{ClusterId, Index, Nanos, NodeId};
-use quorate_journal::message::HardState;
-use quorate_journal::{Batch, BatchHeader, SlotState};
+use quorate_wal::message::HardState;
+use quorate_wal::{Batch, BatchHeader, SlotState};
 
 /// The replica's timers. The actual election timeout is randomised between one and two times
 /// `election_timeout`.

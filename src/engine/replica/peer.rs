@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
 use quorate_base::{Incarnation, Index, Member, Membership, Nanos, NodeId};
-use quorate_journal::Batch;
+use quorate_wal::Batch;
 
 use crate::core::{Replica, State};
 

@@ -2,7 +2,7 @@
 //! offer to a lagging member.
 
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
-use quorate_journal::message::Base;
+use quorate_wal::message::Base;
 
 use crate::Msg;
 use crate::core::{Effect, Replica};

@@ -17,8 +17,8 @@ mod unknown_slots;
 use quorate_base::{
     ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role, Step,
 };
-use quorate_journal::message::{Base, HardState, StoreIn};
-use quorate_journal::{Batch, BatchBuilder, BatchHeader, SlotState};
+use quorate_wal::message::{Base, HardState, WalIn};
+use quorate_wal::{Batch, BatchBuilder, BatchHeader, SlotState};
 
 use super::*;
 
@@ -121,12 +121,11 @@ impl Cluster {
                         self.nodes[to.0 as usize - 1].on_message(self.now, sender, msg);
                     }
                     Effect::Log(message) | Effect::Alarm(message) => self.log_lines.push(message),
-                    Effect::Store(StoreIn::Append { .. }) if self.stalled_disk == Some(node_id) => {
-                    }
-                    Effect::Store(StoreIn::Append { batch, .. }) => {
+                    Effect::Store(WalIn::Append { .. }) if self.stalled_disk == Some(node_id) => {}
+                    Effect::Store(WalIn::Append { batch, .. }) => {
                         node.on_durable(self.now, batch.index())
                     }
-                    Effect::Store(StoreIn::SaveHardState(hard_state))
+                    Effect::Store(WalIn::SaveHardState(hard_state))
                         if self.superblock_delay > Nanos(0) =>
                     {
                         self.pending_hard_states.push((
@@ -135,17 +134,17 @@ impl Cluster {
                             hard_state,
                         ));
                     }
-                    Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+                    Effect::Store(WalIn::SaveHardState(hard_state)) => {
                         node.on_hard_state_saved(self.now, &hard_state)
                     }
-                    Effect::Store(StoreIn::Truncate { after, .. }) => {
+                    Effect::Store(WalIn::Truncate { after, .. }) => {
                         node.on_truncated(self.now, after)
                     }
-                    Effect::Store(StoreIn::Repair { batch }) => {
+                    Effect::Store(WalIn::Repair { batch }) => {
                         node.on_repaired(self.now, batch.index());
                         node.on_durable(self.now, node.last_index());
                     }
-                    Effect::Store(StoreIn::Fetch { request_id, from, .. })
+                    Effect::Store(WalIn::Fetch { request_id, from, .. })
                         if !self.disk.is_empty() =>
                     {
                         self.fetch_count += 1;

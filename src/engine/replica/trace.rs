@@ -2,8 +2,8 @@
 //! in `quorate-spec`.
 
 use quorate_base::{Epoch, Index, MemberId, Membership, NodeId};
-use quorate_journal::BatchHeader;
-use quorate_journal::message::Base;
+use quorate_wal::BatchHeader;
+use quorate_wal::message::Base;
 
 use crate::{Msg, Replica};
 

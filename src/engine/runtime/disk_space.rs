@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_base::ports::BlockingDisk;
-use quorate_journal::{DiskSpace, LimitTooSmall, Params, superblock};
-use quorate_storage::volume::VolumeStats;
+use quorate_checkpoint::volume::VolumeStats;
+use quorate_wal::{DiskSpace, LimitTooSmall, Params, superblock};
 
 use crate::DataDir;
 use crate::config::Config;
@@ -141,7 +141,7 @@ pub fn watch(
     volume: Arc<VolumeStats>,
 ) -> io::Result<()> {
     let page_file_bytes = params.extent_bytes()
-        * u64::from(quorate_journal::pages::slots_per_file(params.extent_bytes()));
+        * u64::from(quorate_wal::pages::slots_per_file(params.extent_bytes()));
     let configured_limit = config.disk_limit;
     let mut reserved_at = None;
     if let Some(limit) = configured_limit {

@@ -3,8 +3,8 @@
 
 use std::io;
 
-use quorate_journal::OpenError;
-use quorate_journal::snapshot::SnapshotFileError;
+use quorate_wal::OpenError;
+use quorate_wal::snapshot::SnapshotFileError;
 
 use crate::dir::DirError;
 use crate::start_error::StartError;
@@ -71,13 +71,13 @@ impl StartError {
             | StartError::Secret { .. }
             | StartError::DiskTooSmall { .. } => ExitStatus::InvalidConfig,
             StartError::Dir(DirError::InvalidKey { .. }) => ExitStatus::DamagedData,
-            StartError::Journal { error, .. } => journal_exit_status(error),
+            StartError::Wal { error, .. } => wal_exit_status(error),
             _ => ExitStatus::Failure,
         }
     }
 }
 
-fn journal_exit_status(error: &OpenError) -> ExitStatus {
+fn wal_exit_status(error: &OpenError) -> ExitStatus {
     match error {
         OpenError::Disk(_) | OpenError::Snapshot(SnapshotFileError::Disk(_)) => ExitStatus::Failure,
         // The data may be intact, but this node or this release must not use it.

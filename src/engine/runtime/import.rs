@@ -6,14 +6,14 @@ use std::sync::Arc;
 use quorate_base::checksum::{Hasher, hash128};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BootCount, Chain, ClusterId, Epoch, Index, Nanos};
-use quorate_journal::message::Base;
-use quorate_journal::snapshot::{self, VerifiedSnapshot};
-use quorate_journal::{self as journal, OpenError};
-use quorate_storage::{Conversion, ConvertError};
+use quorate_checkpoint::{Conversion, ConvertError};
+use quorate_wal::message::Base;
+use quorate_wal::snapshot::{self, VerifiedSnapshot};
+use quorate_wal::{self as wal, OpenError};
 
 use super::serve::bootstrap_values;
 use crate::config::Config;
-use crate::start_error::{StartError, journal_error};
+use crate::start_error::{StartError, wal_error};
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
 /// Formats the data directory and returns the cluster id. `chunks` are the consecutive parts of a
@@ -44,7 +44,7 @@ pub fn format_from_snapshot(
     source: &mut impl BlockingDisk,
 ) -> Result<ClusterId, StartError> {
     let old_base = snapshot::decode_seal(&backup.seal)
-        .ok_or_else(|| journal_error(config, OpenError::OldSnapshot))?;
+        .ok_or_else(|| wal_error(config, OpenError::OldSnapshot))?;
     format_with_checkpoint(config, old_base.index, max_boot, |conversion, disk, cluster| {
         let file = File::Snapshot(old_base.index);
         conversion
@@ -68,7 +68,7 @@ fn format_with_checkpoint(
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
     if let Some((file, _)) = disk.files()?.first() {
-        return Err(journal_error(config, OpenError::Exists { file: *file }));
+        return Err(wal_error(config, OpenError::Exists { file: *file }));
     }
     let (cluster, member_id, founders, first_boot) = bootstrap_values(config, false);
     let params = disk_space::for_new_directory(config)?.params();
@@ -83,8 +83,8 @@ fn format_with_checkpoint(
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;
     let boot = first_boot.max(BootCount(max_boot.0 + 1));
-    journal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params)
-        .map_err(|error| journal_error(config, error))?;
+    wal::format_at_base(&mut disk, (cluster, member_id), founders, boot, base, &params)
+        .map_err(|error| wal_error(config, error))?;
     blocker_files::create(&config.data_dir);
     dir.generate_key()?;
     Ok(cluster)

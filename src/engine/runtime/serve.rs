@@ -8,9 +8,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, NodeId, Role};
-use quorate_journal::{
-    self as journal, ExpectedOwner, OpenError, OpenedJournal, Params, superblock,
-};
+use quorate_wal::{self as wal, ExpectedOwner, OpenError, OpenedWal, Params, superblock};
 
 use self::node::Node;
 use self::security::Security;
@@ -19,7 +17,7 @@ use crate::config::{Config, Runtime};
 use crate::entropy::random;
 use crate::exit::ServeError;
 use crate::reload::Reloader;
-use crate::start_error::{StartError, journal_error};
+use crate::start_error::{StartError, wal_error};
 use crate::{DataDir, FileDisk, admin, blocker_files, disk_space, start, threads};
 
 /// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and
@@ -37,14 +35,14 @@ pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeEr
     // Opening a directory creates it and changes its permissions, which must not happen to a
     // mistyped path.
     if DataDir::is_unformatted(&config.data_dir) {
-        return Err(journal_error(&config, OpenError::NotFormatted).into());
+        return Err(wal_error(&config, OpenError::NotFormatted).into());
     }
     let dir = DataDir::open(&config.data_dir).map_err(StartError::Dir)?;
     let mut listeners = start::listen(&mut config)?;
     let storage = Storage::recover(&config, dir)?;
     let token = Token::create(&config.data_dir, config.admin);
     config.doors.accept_admin_token(&token.secret);
-    log_startup(&config, &storage.journal, runtime);
+    log_startup(&config, &storage.wal, runtime);
 
     let (mut node, admin_channels) = Node::build(&config, storage, security)?;
     let backend = node.admin_backend(admin_channels, token, runtime);
@@ -55,30 +53,30 @@ pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeEr
     if is_removed.load(Ordering::Acquire) { Err(ServeError::Removed) } else { Ok(()) }
 }
 
-/// A locked data directory and its recovered journal.
+/// A locked data directory and its recovered WAL.
 struct Storage {
     dir: Arc<DataDir>,
     disk: FileDisk,
     params: Params,
-    journal: OpenedJournal,
+    wal: OpenedWal,
 }
 
 impl Storage {
-    /// Recovers the journal. Never formats an empty directory, because a lost directory may have
+    /// Recovers the WAL. Never formats an empty directory, because a lost directory may have
     /// held votes and acknowledged writes.
     fn recover(config: &Config, dir: DataDir) -> Result<Storage, StartError> {
         let _span = tracing::error_span!("recovery").entered();
         let dir = Arc::new(dir);
-        // Use a temporary `FileDisk` and drop it, because `journal::open` waits until no file is
+        // Use a temporary `FileDisk` and drop it, because `wal::open` waits until no file is
         // open for writing.
         let params =
             disk_space::for_existing_directory(config, &mut FileDisk::new(dir.clone()))?.params();
         let mut disk = FileDisk::new(dir.clone());
         let expected_owner = ExpectedOwner { cluster: config.cluster, node: Some(config.node) };
-        let journal = journal::open(&mut disk, &params, expected_owner, random())
-            .map_err(|error| journal_error(config, error))?;
+        let wal = wal::open(&mut disk, &params, expected_owner, random())
+            .map_err(|error| wal_error(config, error))?;
         blocker_files::create(&config.data_dir); // Directories of older releases lack these files.
-        Ok(Storage { dir, disk, params, journal })
+        Ok(Storage { dir, disk, params, wal })
     }
 }
 
@@ -96,7 +94,7 @@ pub fn data_dir_owner(config: &Config) -> Result<Option<NodeId>, StartError> {
             disk.remove(File::Superblock)?;
             Ok(None)
         }
-        Err(error) => Err(journal_error(config, error)),
+        Err(error) => Err(wal_error(config, error)),
     }
 }
 
@@ -107,8 +105,8 @@ pub fn format(config: &Config, is_joining: bool) -> Result<(ClusterId, Incarnati
     let mut disk = FileDisk::new(dir.clone());
     let (cluster, member_id, members, boot) = bootstrap_values(config, is_joining);
     let params = disk_space::for_new_directory(config)?.params();
-    journal::format(&mut disk, cluster, member_id, members, boot, &params)
-        .map_err(|error| journal_error(config, error))?;
+    wal::format(&mut disk, cluster, member_id, members, boot, &params)
+        .map_err(|error| wal_error(config, error))?;
     dir.generate_key()?;
     dir.create_spare().map_err(|error| disk_space::measure_error(config, error))?;
     blocker_files::create(&config.data_dir);
@@ -146,18 +144,18 @@ pub(super) fn bootstrap_values(
     (cluster, member_id, Membership::new(members), BootCount(crate::wall_ms()))
 }
 
-fn log_startup(config: &Config, journal: &OpenedJournal, runtime: Runtime) {
-    let report = &journal.report;
+fn log_startup(config: &Config, wal: &OpenedWal, runtime: Runtime) {
+    let report = &wal.report;
     tracing::info!(
         "node {} of cluster {}, incarnation {}, boot {}, {} batches in {} segments, promised epoch \
          {}",
-        journal.node,
-        journal.cluster,
-        journal.hard_state.incarnation,
-        journal.hard_state.boot,
+        wal.node,
+        wal.cluster,
+        wal.hard_state.incarnation,
+        wal.hard_state.boot,
         report.present_slots,
         report.segments,
-        journal.hard_state.promised
+        wal.hard_state.promised
     );
     if let Some(level) = config.hold_feature_level {
         tracing::info!("hold-feature-level is set: the feature level will not rise above {level}");
@@ -181,7 +179,7 @@ fn log_startup(config: &Config, journal: &OpenedJournal, runtime: Runtime) {
             "{} of {} copies of the superblock were damaged or half written, and have been \
              rewritten; if it happens again without a loss of power, replace the disk",
             report.bad_superblocks,
-            journal::COPIES
+            wal::COPIES
         );
     }
     for (door, address) in &config.listen {

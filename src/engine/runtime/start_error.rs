@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 
 use quorate_base::ports::DiskFault;
-use quorate_journal::OpenError;
 use quorate_tls as tls;
+use quorate_wal::OpenError;
 
 use crate::config::{Config, ConfigError};
 use crate::dir::DirError;
@@ -54,11 +54,11 @@ pub enum StartError {
     #[error(transparent)]
     Dir(#[from] DirError),
     #[error("{dir}: {error}")]
-    Journal { dir: String, error: OpenError },
+    Wal { dir: String, error: OpenError },
     #[error(
         "cannot write the state to {dir}: {error}. Empty that directory before the next attempt"
     )]
-    Convert { dir: String, error: quorate_storage::ConvertError },
+    Convert { dir: String, error: quorate_checkpoint::ConvertError },
     #[error("{0}; check the device, then start again")]
     Disk(#[from] DiskFault),
     #[error("cannot determine the free space of {dir}: {error}")]
@@ -81,6 +81,6 @@ pub enum StartError {
     Thread(io::Error),
 }
 
-pub fn journal_error(config: &Config, error: OpenError) -> StartError {
-    StartError::Journal { dir: config.data_dir.display().to_string(), error }
+pub fn wal_error(config: &Config, error: OpenError) -> StartError {
+    StartError::Wal { dir: config.data_dir.display().to_string(), error }
 }

@@ -32,7 +32,7 @@ pub use frame::{Entry as FrameEntry, Frame, FrameError, Kind};
 pub use layout::{BatchLocation, Params};
 pub use log::{Log, PlacementError, Slot, SlotState, Write};
 pub use recover::{
-    ExpectedOwner, OpenedJournal, RecoveryPlan, RecoveryReport, Truncation, examine, open,
+    ExpectedOwner, OpenedWal, RecoveryPlan, RecoveryReport, Truncation, examine, open,
 };
 pub use scan::FileScan;
 pub use superblock::{COPIES, COPY_BYTES, Superblock};

@@ -7,7 +7,7 @@ use crate::{Batch, BatchHeader};
 
 /// Requests from the order stage to the store stage.
 #[derive(Clone, Debug)]
-pub enum StoreIn {
+pub enum WalIn {
     /// Write the next batch. `epoch` is the epoch of the leader that sent it, and is echoed in the
     /// response.
     Append {
@@ -74,7 +74,7 @@ pub enum CheckpointPacing {
 
 /// Responses from the store stage to the order stage.
 #[derive(Debug)]
-pub enum StoreOut {
+pub enum WalOut {
     /// Every batch up to `up_to` is durable. `epoch` comes from the `Append` of the last of these
     /// batches, and `used_bytes` is the value of `Log::used_bytes`.
     Durable { epoch: Epoch, up_to: Index, used_bytes: u64 },

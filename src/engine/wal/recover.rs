@@ -37,7 +37,7 @@ const VERIFIED_REPLAY_BYTES_MAX: u64 = 32 << 20;
 
 /// The recovered state of a data directory.
 #[derive(Debug)]
-pub struct OpenedJournal {
+pub struct OpenedWal {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The hard state with the new boot count, which is already durable.
@@ -110,7 +110,7 @@ pub fn open(
     params: &Params,
     owner: ExpectedOwner,
     random: u64,
-) -> Result<OpenedJournal, OpenError> {
+) -> Result<OpenedWal, OpenError> {
     let RecoveryPlan {
         superblock,
         mut log,
@@ -158,7 +158,7 @@ pub fn open(
     }
     let hard_state = next_superblock.hard_state.clone();
     log.superblock = next_superblock;
-    Ok(OpenedJournal {
+    Ok(OpenedWal {
         cluster: log.superblock.cluster,
         node: log.superblock.node,
         hard_state,

@@ -1,4 +1,4 @@
-//! An in-memory disk for tests of the journal. In a crash, a write in flight may be lost, or torn
+//! An in-memory disk for tests of the WAL. In a crash, a write in flight may be lost, or torn
 //! at 512-byte sector boundaries. A test can also make individual requests fail.
 
 use std::collections::BTreeMap;

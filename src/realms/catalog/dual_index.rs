@@ -5,7 +5,7 @@
 
 use std::ops::Bound;
 
-use quorate_state::Table;
+use quorate_tables::Table;
 
 use super::State;
 use super::tables::TableId;

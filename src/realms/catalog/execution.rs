@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_state::Table;
+use quorate_tables::Table;
 
 use super::errors::condition_failed;
 use super::fields::FieldReader;

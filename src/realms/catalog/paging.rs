@@ -1,7 +1,7 @@
 //! Handles keys that are evicted or lost. All other tables of the realm stay in memory.
 
-use quorate_state::Command;
-use quorate_state::loss::awaits_repair;
+use quorate_tables::Command;
+use quorate_tables::loss::awaits_repair;
 
 use super::execution::{Step, session_timer_id};
 use super::fields::FieldReader;

@@ -1,7 +1,7 @@
 //! Restores the catalog from a Consul snapshot. Operations are staged in a separate table, and one
 //! command then rebuilds the catalog from them. Readers see the old state until that command ends.
 
-use quorate_state::{Table, Timers};
+use quorate_tables::{Table, Timers};
 
 use super::acl::AclKind;
 use super::execution::{STEPS_PER_TURN, Step, steps_to_work};

@@ -3,7 +3,7 @@
 
 use std::ops::Bound;
 
-use quorate_state::{KeyTooLong, Table, TableKey};
+use quorate_tables::{KeyTooLong, Table, TableKey};
 
 use super::dual_index;
 use super::fields::FieldReader;

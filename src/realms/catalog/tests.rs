@@ -3,7 +3,7 @@
 mod limits;
 mod permissions;
 
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 
 use super::ops::{CONDITION_FAILED, FLAG_TXN, Op, REJECTED, Verb, WRITE};
 use super::permissions::Caller;

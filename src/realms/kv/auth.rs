@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{Nanos, work};
-use quorate_state::Table;
+use quorate_tables::Table;
 use ring::hmac;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Bound;
 
-use quorate_state::table::ScanRange;
+use quorate_tables::table::ScanRange;
 
 use super::ops::Record;
 use super::read_view::ReadView;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_base::SharedBytes;
-use quorate_protocol::fast_path;
+use quorate_frames::fast_path;
 
 use super::auth::Auth;
 use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};

@@ -1,6 +1,6 @@
 //! Reads the events of past revisions for watches.
 
-use quorate_state::table::ScanRange;
+use quorate_tables::table::ScanRange;
 
 use super::ops::{ArchivedHistoryQuery, PREV_KV, in_range, reply_flag};
 use super::read::RESPONSE_BYTES_MAX;
@@ -158,7 +158,7 @@ impl EventWriter<'_> {
         });
         let Some(next_key) = full_at_key.or(next_key) else { return tombstone.key_count };
         // An unreadable page appears empty, which would falsify the count.
-        if !quorate_state::loss::has_failed() {
+        if !quorate_tables::loss::has_failed() {
             tombstone
                 .bookmarks
                 .lock()

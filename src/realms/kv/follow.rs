@@ -4,7 +4,7 @@
 use std::ops::Bound;
 
 use quorate_base::{Nanos, work};
-use quorate_state::History;
+use quorate_tables::History;
 
 use super::changes::KeyChange;
 use super::lease::{LeaseRecord, ttl_nanos};

@@ -4,7 +4,7 @@
 //! hold its key three times. The doors recognise such transactions and propose `ops::UPDATE`
 //! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::execution::Execution;
 use super::ops::{

@@ -6,7 +6,7 @@
 use std::collections::btree_map::Entry;
 
 use quorate_base::{Nanos, work};
-use quorate_state::Table;
+use quorate_tables::Table;
 
 use super::maintenance::alarm;
 use super::move_state::ForwardedRequest;

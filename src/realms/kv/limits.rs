@@ -2,7 +2,7 @@
 //! be able to repeat a large read many times. The limits only truncate the reply and set its
 //! `PARTIAL` flag. They never change the command's effect on the keys.
 
-use quorate_state::Table;
+use quorate_tables::Table;
 
 use super::ops::{ArchivedRange, ArchivedSort, GROUP_BYTES, TXN_STEPS_MAX, flag};
 use super::store::{KEYS, Store};

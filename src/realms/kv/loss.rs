@@ -2,8 +2,8 @@
 
 use std::ops::Bound;
 
-use quorate_state::table::ScanRange;
-use quorate_state::{Command, Table};
+use quorate_tables::table::ScanRange;
+use quorate_tables::{Command, Table};
 
 use super::Kv;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};

@@ -5,7 +5,7 @@
 //! enters the log.
 
 use quorate_base::Nanos;
-use quorate_state::Table;
+use quorate_tables::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -4,7 +4,7 @@
 //! While the source cluster is the primary, only `MOVE` commands change the realm.
 
 use quorate_base::{Nanos, work};
-use quorate_state::Table;
+use quorate_tables::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
 

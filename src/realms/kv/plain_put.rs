@@ -3,7 +3,7 @@
 //! The disk's bandwidth often limits writes. The doors therefore propose `ops::PUT`, which is 33
 //! bytes shorter than the equivalent `ops::WRITE`, and has the same effects and reply.
 
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::ops::{ArchivedOp, ArchivedWrite, Op, Put, PutRef};
 use super::{Kv, visits_to_work};

@@ -1,6 +1,6 @@
 //! Runs the permission checks of a command without executing it. See `crate::precheck`.
 
-use quorate_state::Command;
+use quorate_tables::Command;
 use rkyv::rancor::Failure;
 
 use super::ops::{self, AuthOp, MaintenanceOp, Write};

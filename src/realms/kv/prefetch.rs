@@ -3,8 +3,8 @@
 
 use std::ops::Bound;
 
-use quorate_state::table::{LeafPrefetcher, ScanRange};
-use quorate_state::{Command, PrefetchSet};
+use quorate_tables::table::{LeafPrefetcher, ScanRange};
+use quorate_tables::{Command, PrefetchSet};
 
 use super::execution::PlanItem;
 use super::guarded_put::GuardedPut;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
-use quorate_state::table::ScanRange;
+use quorate_tables::table::ScanRange;
 
 use super::Kv;
 use super::auth::Auth;

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use quorate_state::table::ScanRange;
-use quorate_state::{History, Key, Table, TableKey};
+use quorate_tables::table::ScanRange;
+use quorate_tables::{History, Key, Table, TableKey};
 
 use super::ops::in_range;
 use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};

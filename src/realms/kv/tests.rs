@@ -9,7 +9,7 @@ mod walks;
 use std::rc::Rc;
 
 use quorate_base::Rng;
-use quorate_state::Envelope;
+use quorate_tables::Envelope;
 
 use super::model::decode::{self, to_model_record};
 use super::model::generator::OpGenerator;

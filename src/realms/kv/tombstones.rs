@@ -15,8 +15,8 @@ use std::ops::{Bound, Deref};
 use std::sync::{Arc, Mutex};
 
 use quorate_base::Nanos;
-use quorate_state::table::ScanRange;
-use quorate_state::{Key, Table};
+use quorate_tables::table::ScanRange;
+use quorate_tables::{Key, Table};
 
 use super::store::{KEYS, META, Store, table_key};
 use super::version::{append_tombstone, split_record};

@@ -1,7 +1,7 @@
 //! Yields the same changes as `changes`, in the order in which they are stored. That order needs no
 //! random reads from the disk.
 
-use quorate_state::table::{ScanRange, UnorderedScan};
+use quorate_tables::table::{ScanRange, UnorderedScan};
 
 use super::VISITS_PER_TURN;
 use super::changes::KeyChange;

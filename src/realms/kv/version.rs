@@ -1,7 +1,7 @@
 //! The formats of a record in the `KEYS` table and of an entry in the history.
 
-use quorate_state::history::{ChangeKind, Entry};
-use quorate_state::{History, table};
+use quorate_tables::history::{ChangeKind, Entry};
+use quorate_tables::{History, table};
 
 use super::ops::{KEY_MAX, RECORD_HEADER_BYTES, Record};
 

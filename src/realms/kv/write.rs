@@ -5,7 +5,7 @@
 //! when the turn has visited its maximum number of records. Readers do not see partial results,
 //! because the store's revision advances only at the end.
 
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};

@@ -1,8 +1,8 @@
 //! The machine's part in describing and dropping lost ranges.
 
-use quorate_state::checkpoint::{IndexedLeaf, PartId, StateParts};
-use quorate_state::snapshot::HISTORY_TABLE;
-use quorate_state::{RealmId, Table};
+use quorate_tables::checkpoint::{IndexedLeaf, PartId, StateParts};
+use quorate_tables::snapshot::HISTORY_TABLE;
+use quorate_tables::{RealmId, Table};
 
 use super::Machine;
 use crate::loss::{KeyRange, Loss, LostRange, OnDamage, Unreadable, catch};

@@ -1,10 +1,10 @@
 //! The machine's interface for checkpoints, and for prefetching the leaves that commands and
 //! queries need.
 
-use quorate_state::checkpoint::{PartId, StateParts, SummaryFn};
-use quorate_state::snapshot::HISTORY_TABLE;
-use quorate_state::table::DirtyStats;
-use quorate_state::{Command, History, PrefetchSet, Table};
+use quorate_tables::checkpoint::{PartId, StateParts, SummaryFn};
+use quorate_tables::snapshot::HISTORY_TABLE;
+use quorate_tables::table::DirtyStats;
+use quorate_tables::{Command, History, PrefetchSet, Table};
 
 use super::Machine;
 use crate::catalog::tables::TableId;
@@ -133,7 +133,7 @@ impl Machine {
         let tables = self.realms().into_iter().flat_map(|(id, realm)| {
             // An older release may open this checkpoint, and cannot handle Consul keys that stay on
             // disk.
-            let may_evict = id != quorate_state::RealmId::Catalog || level >= super::STORAGE_LEVEL;
+            let may_evict = id != quorate_tables::RealmId::Catalog || level >= super::STORAGE_LEVEL;
             (0..realm.tables().len()).map(move |index| {
                 ([id as u8, index as u8], realm.summary_fn(index).filter(|_| may_evict))
             })

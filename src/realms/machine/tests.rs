@@ -1,5 +1,5 @@
 use quorate_base::{BootCount, NodeId, Origin, Rng};
-use quorate_state::snapshot::{EncodeStep, Loader};
+use quorate_tables::snapshot::{EncodeStep, Loader};
 
 use super::*;
 use crate::core::{self, OpenSession};

@@ -1,7 +1,7 @@
 //! Executes commands: parses the payload, updates the tree, and writes the reply and the changes.
 
 use quorate_base::{Nanos, Origin};
-use quorate_state::{Command, Envelope};
+use quorate_tables::{Command, Envelope};
 
 use super::acl::{self, AuthIds, perm};
 use super::changes::{AclOffsets, Change as Event};

@@ -92,7 +92,7 @@ impl Tree {
 #[cfg(test)]
 mod tests {
     use quorate_base::{Nanos, Origin};
-    use quorate_state::{Command, Envelope};
+    use quorate_tables::{Command, Envelope};
 
     use super::*;
     use crate::Realm;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::apply::RequestContext;
 use super::changes::Change as Event;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::jute::Write;
 use super::node::{Node, NodeMeta};

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_state::{Command, Envelope};
+use quorate_tables::{Command, Envelope};
 
 use super::acl::{self, AuthIds, perm};
 use super::jute::{Reader, Stat, Write};

@@ -1,8 +1,8 @@
 //! Prefetches the znodes that upcoming commands and queries will look up: into the CPU cache, or
 //! from disk if their leaves are evicted. Nearly every request record starts with its path.
 
-use quorate_state::table::{LeafPrefetcher, ScanRange};
-use quorate_state::{Command, PrefetchSet};
+use quorate_tables::table::{LeafPrefetcher, ScanRange};
+use quorate_tables::{Command, PrefetchSet};
 
 use super::acl::AuthIds;
 use super::execution::{Execution, Task, ended_session};

@@ -4,8 +4,8 @@
 use std::ops::Bound;
 
 use quorate_base::{Nanos, NodeId, Origin};
-use quorate_state::timers::ById;
-use quorate_state::{Table, Timers};
+use quorate_tables::timers::ById;
+use quorate_tables::{Table, Timers};
 
 /// The replicated part of a session. In the table, the key is the session id (u64, big-endian). The
 /// value is `timeout_ms u32 | owner u64 | handshake_at u64`, little-endian. A byte with the value 1

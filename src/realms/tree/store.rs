@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_state::{Key, Table};
+use quorate_tables::{Key, Table};
 
 use super::node::{Node, NodeKind, NodeMeta};
 use super::{acl, paths, quota, work};
@@ -20,7 +20,7 @@ pub const READ_ONLY_ACL: u32 = 1;
 const FIRST_CUSTOM_ACL: u32 = 2;
 
 /// The maximum length of a path in bytes. It equals the maximum length of a table key.
-pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
+pub const PATH_MAX: usize = quorate_tables::table::KEY_MAX;
 
 /// The indexes of the realm's tables.
 pub mod table {
@@ -67,8 +67,8 @@ pub struct Store {
 /// millisecond. Other work is converted to an equivalent number of writes.
 pub const WRITES_PER_TURN: usize = 400;
 
-fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
-    quorate_state::TableKey::new(key).expect("a path is checked before its znode is created")
+fn table_key(key: &[u8]) -> quorate_tables::TableKey<'_> {
+    quorate_tables::TableKey::new(key).expect("a path is checked before its znode is created")
 }
 
 /// Calls `action` with the key of a path. A path of ordinary length needs no heap allocation.
@@ -319,7 +319,7 @@ impl Store {
     /// See `loss::awaits_repair`.
     #[inline]
     pub fn awaits_repair<R>(&self, reads: impl FnOnce() -> R) -> bool {
-        self.tables[NODES].evicted_count() > 0 && quorate_state::loss::awaits_repair(reads)
+        self.tables[NODES].evicted_count() > 0 && quorate_tables::loss::awaits_repair(reads)
     }
 
     pub fn ephemeral_count_of(&self, session: u64) -> u64 {
@@ -591,6 +591,6 @@ pub fn summary_len(key: Key<'_>, record: &[u8]) -> Option<usize> {
         .then(|| record.len() - node.data().map_or(0, <[u8]>::len))
 }
 
-fn decode_acl_id(key: &quorate_state::Key<'_>) -> u32 {
+fn decode_acl_id(key: &quorate_tables::Key<'_>) -> u32 {
     u32::from_be_bytes(key.to_vec().try_into().expect("an ACL id has four bytes"))
 }

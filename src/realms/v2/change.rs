@@ -30,10 +30,10 @@ pub(super) fn has_valid_path(change: &Change<'_>) -> bool {
 
 // A table key has at most 30 bytes besides the client's path: an expiry time, a generated name and
 // a separator.
-const _: () = assert!(ops::PATH_MAX + 30 <= quorate_state::table::KEY_MAX);
+const _: () = assert!(ops::PATH_MAX + 30 <= quorate_tables::table::KEY_MAX);
 
-fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
-    quorate_state::TableKey::new(key).expect("`has_valid_path` has checked the path")
+fn table_key(key: &[u8]) -> quorate_tables::TableKey<'_> {
+    quorate_tables::TableKey::new(key).expect("`has_valid_path` has checked the path")
 }
 
 /// Checks the conditions `prevValue` and `prevIndex`.

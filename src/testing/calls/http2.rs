@@ -2,9 +2,9 @@
 //! open, resets them, and changes its settings and flow-control windows at arbitrary times.
 
 use quorate_base::Rng;
+use quorate_codecs::hpack;
+use quorate_codecs::http2::{PREFACE, frame, put_reset, put_settings, put_window_update};
 use quorate_doors::etcd::methods::METHODS;
-use quorate_wire::hpack;
-use quorate_wire::http2::{PREFACE, frame, put_reset, put_settings, put_window_update};
 
 use crate::etcd::{self, put_frames};
 use crate::{Dictionary, RandomClient, ReceiveError};

@@ -184,11 +184,11 @@ impl ResponseCounts {
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     #[error(transparent)]
-    Http(#[from] quorate_wire::DecodeError),
+    Http(#[from] quorate_codecs::DecodeError),
     #[error(transparent)]
-    Grpc(#[from] quorate_wire::client::GrpcError),
+    Grpc(#[from] quorate_codecs::client::GrpcError),
     #[error(transparent)]
-    Native(#[from] quorate_protocol::wire::FrameError),
+    Native(#[from] quorate_frames::wire::FrameError),
     #[error("the server sent a frame of the unknown kind {0}")]
     UnknownFrame(u8),
 }

@@ -5,13 +5,13 @@
 //! this file generates it.
 
 use quorate_base::Rng;
-use quorate_protocol::OpenSession;
-use quorate_protocol::ops::{
+use quorate_frames::OpenSession;
+use quorate_frames::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
     Target, Txn, Write,
 };
-use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
+use quorate_frames::reply::{Reply, Status};
+use quorate_frames::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 
 use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 

@@ -1,6 +1,6 @@
 //! HTTP/1.1 helpers for the clients of Consul, the etcd gateway and the admin port.
 
-use quorate_wire::response::take_response;
+use quorate_codecs::response::take_response;
 
 use crate::{ReceiveError, ResponseCounts};
 

@@ -14,11 +14,11 @@ mod users;
 mod v2;
 
 use quorate_base::ConnId;
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::protobuf::{put_bytes, put_number};
 use quorate_doors::etcd::CLIENT_LISTENER;
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_pipeline::message::EdgeOut;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::protobuf::{put_bytes, put_number};
 
 use crate::world::World;
 

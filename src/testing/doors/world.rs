@@ -20,14 +20,14 @@ use quorate_base::{
 use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
 use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
-use quorate_journal::message::Base;
-use quorate_journal::{BatchBuilder, flag};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
 use quorate_realms::Machine;
 use quorate_realms::kv::ops;
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
+use quorate_wal::message::Base;
+use quorate_wal::{BatchBuilder, flag};
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;

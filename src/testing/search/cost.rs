@@ -82,9 +82,9 @@ pub fn run(args: &Args) -> Result<()> {
     match (finding_count, planted::is_selected()) {
         (0, false) | (1.., true) => Ok(()),
         (0, true) => Err(anyhow!("the planted bug was not found; try more --secs")),
-        (_, false) => {
-            Err(anyhow!("the {finding_count} inputs above break a rule of src/search/README.md"))
-        }
+        (_, false) => Err(anyhow!(
+            "the {finding_count} inputs above break a rule of src/testing/search/README.md"
+        )),
     }
 }
 

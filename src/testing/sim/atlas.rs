@@ -8,7 +8,7 @@
 
 use quorate_base::ports::File;
 use quorate_base::{Index, NodeId, PAGE};
-use quorate_journal::{BATCH_MAX, BatchHeader, COPIES, COPY_BYTES, Frame, Kind};
+use quorate_wal::{BATCH_MAX, BatchHeader, COPIES, COPY_BYTES, Frame, Kind};
 
 #[derive(Clone, Debug, Default)]
 pub struct FaultAtlas {

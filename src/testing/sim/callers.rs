@@ -35,7 +35,7 @@ use quorate_realms::kv::ops::{Query, Range};
 use quorate_realms::tree::acl::{AuthIdSet, Scheme};
 use quorate_realms::tree::ops::op;
 use quorate_realms::tree::read::Query as TreeQuery;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 use shared::SharedState;
 use zk::ZkClient;
 

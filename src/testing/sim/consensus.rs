@@ -3,7 +3,7 @@
 //! operations and checkpoints.
 
 use quorate_base::{Nanos, Rng};
-use quorate_storage::CheckpointLimits;
+use quorate_checkpoint::CheckpointLimits;
 
 use crate::atlas::Region;
 use crate::faults::{Fault, SwarmConfig};

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use extent_store::{ExtentStore, Extents};
 use quorate_base::ports::{Disk, DiskEvent, DiskFault, File};
 use quorate_base::{Block, BlockMut, Epoch, Index, Nanos, PAGE, Rng};
-use quorate_journal::{Batch, BatchHeader};
+use quorate_wal::{Batch, BatchHeader};
 
 use crate::atlas::FaultAtlas;
 use crate::durability::DurabilityRecord;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::ports::File;
 use quorate_base::{Chain, Epoch, Incarnation, Index, Member, MemberId, PAGE};
-use quorate_journal::{BatchHeader, Frame, Kind, Superblock};
+use quorate_wal::{BatchHeader, Frame, Kind, Superblock};
 
 #[derive(Clone, Debug, Default)]
 pub struct DurabilityRecord {

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Index, MemberId, Nanos, NodeId, Role};
-use quorate_journal::message::Base;
-use quorate_journal::{self as journal, BatchHeader, flag};
+use quorate_wal::message::Base;
+use quorate_wal::{self as wal, BatchHeader, flag};
 
 use crate::disk::DiskImage;
 use crate::machine::{Machine, expected_owner};
@@ -223,7 +223,7 @@ impl World {
         let mut logs = Vec::new();
         for &node in &nodes {
             let disk = &mut self.machines[node].disk;
-            let Ok(recovery) = journal::examine(disk, &params, expected_owner(node)) else {
+            let Ok(recovery) = wal::examine(disk, &params, expected_owner(node)) else {
                 return false;
             };
             if !recovery.report.unknown_slots.is_empty() {
@@ -351,8 +351,7 @@ impl World {
         let mut newest_snapshot = Index(0);
         let mut intact_indexes = BTreeSet::new();
         for machine in &mut self.machines.0 {
-            let Ok(recovery) =
-                journal::examine(&mut machine.disk, &params, expected_owner(machine.id))
+            let Ok(recovery) = wal::examine(&mut machine.disk, &params, expected_owner(machine.id))
             else {
                 continue;
             };
@@ -367,7 +366,7 @@ impl World {
                 let disk = &mut machine.disk;
                 let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
                     let base = Base { index, ..Base::default() };
-                    quorate_storage::load(base, &root, |file, offset, buf| {
+                    quorate_checkpoint::load(base, &root, |file, offset, buf| {
                         BlockingDisk::read(disk, file, offset, buf)
                     })
                     .is_ok()

@@ -4,10 +4,10 @@
 //! faults (swarm testing).
 
 use quorate_base::{Nanos, NodeId, Rng};
-use quorate_journal::Params;
+use quorate_checkpoint::CheckpointLimits;
 use quorate_realms::kv::PageSizes;
 use quorate_realms::machine::{FEATURE_LEVEL, OLDEST_LEVEL};
-use quorate_storage::CheckpointLimits;
+use quorate_wal::Params;
 
 use crate::disk::DiskOptions;
 use crate::elections::small_pages;
@@ -232,7 +232,7 @@ impl SwarmConfig {
     fn maybe_shrink_disks(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(0.1) {
             self.params.segments_max = rng.between(6, 16) as u32;
-            let log_bytes = self.params.log_bytes() + quorate_journal::superblock::FILE_BYTES;
+            let log_bytes = self.params.log_bytes() + quorate_wal::superblock::FILE_BYTES;
             self.disk_options.capacity = Some(log_bytes + (rng.between(2, 40) << 12));
         }
         self

@@ -3,8 +3,8 @@
 use anyhow::{Result, anyhow, bail};
 use quorate_base::{Index, NodeId};
 use quorate_checker::{CheckError, check_linearizable, check_revision_order};
-use quorate_journal::{self as journal, Slot};
 use quorate_replica::Replica;
+use quorate_wal::{self as wal, Slot};
 
 use crate::machine::expected_owner;
 use crate::world::World;
@@ -133,13 +133,13 @@ impl World {
             let disk = &mut self.machines[node].disk;
             disk.now = now;
             let examine_disk = |disk: &mut crate::disk::VirtualDisk| {
-                let recovery = journal::examine(disk, &params, owner)
+                let recovery = wal::examine(disk, &params, owner)
                     .map_err(|error| anyhow!("17: node {node}: {error}"))?;
                 let slots: Vec<Slot> = recovery.log.slots().copied().collect();
                 anyhow::Ok((recovery.superblock.hard_state, slots))
             };
             let (hard_state, slots) = examine_disk(disk)?;
-            let opened_log = journal::open(disk, &params, owner, now.0)
+            let opened_log = wal::open(disk, &params, owner, now.0)
                 .map_err(|error| anyhow!("21: node {node}: {error}"))?;
             let (hard_state_after, slots_after) = examine_disk(disk)?;
             if slots != slots_after

@@ -1,7 +1,7 @@
 //! Starts and kills the simulated processes.
 
 use quorate_base::{Incarnation, Member, Nanos, NodeId};
-use quorate_journal::OpenError;
+use quorate_wal::OpenError;
 
 use crate::clients::InFlight;
 use crate::phases::Phase;

@@ -15,7 +15,6 @@ use quorate_checker::RegisterOp;
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
 use quorate_doors::{Doors, RequestLimits, consul, native};
-use quorate_journal::{self as journal, ExpectedOwner, OpenError, RecoveryReport};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
@@ -26,7 +25,8 @@ use quorate_realms::kv::ops::{Retention, StoragePolicy};
 use quorate_realms::register;
 use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
+use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
 
 use crate::clients::{InFlight, Request, RequestRef};
 use crate::cores::SimThreads;
@@ -322,8 +322,7 @@ impl Machine {
         self.disk_errors_at_start = self.disk.fault_stats.errors;
         self.disk.roots_at_start =
             self.disk.contents().keys().filter_map(|file| file.snapshot_index()).collect();
-        let opened_log =
-            journal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
+        let opened_log = wal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
         let report = opened_log.report.clone();
         let boot = opened_log.hard_state.boot;
         let local_now = self.clock.local(now);
@@ -400,7 +399,7 @@ impl Process {
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
         match io_event {
             IoEvent::Disk(event) => {
-                self.wake(&[if quorate_storage::Storage::owns(&event) {
+                self.wake(&[if quorate_checkpoint::Storage::owns(&event) {
                     Stage::Storage
                 } else {
                     Stage::Store

@@ -17,9 +17,9 @@ use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::{
     Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, checksum,
 };
-use quorate_journal::message::{HardState, StoreIn};
-use quorate_journal::{Batch, BatchBuilder, SlotState, flag};
 use quorate_replica::{Effect, KeyReport, Msg, Options, RecoveredState, Replica, Timing};
+use quorate_wal::message::{HardState, WalIn};
+use quorate_wal::{Batch, BatchBuilder, SlotState, flag};
 
 /// The size of the cluster, and how often each action may occur along one path of the search.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +84,7 @@ enum Action {
 struct ModelNode {
     replica: Replica,
     now: Nanos,
-    pending_writes: VecDeque<StoreIn>,
+    pending_writes: VecDeque<WalIn>,
     pending_hard_states: VecDeque<HardState>,
     log: Vec<Batch>,
     hard_state: HardState,
@@ -243,7 +243,7 @@ impl Model {
             Action::Flush(node) => {
                 let member = &mut self.members[node];
                 match member.pending_writes.pop_front().expect("the action is enabled") {
-                    StoreIn::Append { batch, .. } => {
+                    WalIn::Append { batch, .. } => {
                         let index = batch.index();
                         member.log.push(batch);
                         assert_eq!(
@@ -253,7 +253,7 @@ impl Model {
                         );
                         member.replica.on_durable(member.now, index);
                     }
-                    StoreIn::Truncate { after, .. } => {
+                    WalIn::Truncate { after, .. } => {
                         member.log.truncate(after.0 as usize);
                         member.replica.on_truncated(member.now, after);
                     }
@@ -324,8 +324,8 @@ impl Model {
                     std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes)
                 {
                     match request {
-                        StoreIn::Append { batch, .. } => member.log.push(batch),
-                        StoreIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
+                        WalIn::Append { batch, .. } => member.log.push(batch),
+                        WalIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
                         other => unreachable!("{other:?} is never queued"),
                     }
                 }
@@ -394,13 +394,13 @@ impl Model {
                     }
                     self.links[node * node_count + usize::from(to.0) - 1].push_back(msg);
                 }
-                Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+                Effect::Store(WalIn::SaveHardState(hard_state)) => {
                     member.pending_hard_states.push_back(hard_state)
                 }
-                Effect::Store(request @ (StoreIn::Append { .. } | StoreIn::Truncate { .. })) => {
+                Effect::Store(request @ (WalIn::Append { .. } | WalIn::Truncate { .. })) => {
                     member.pending_writes.push_back(request);
                 }
-                Effect::Store(StoreIn::Fetch { request_id, from, .. }) => {
+                Effect::Store(WalIn::Fetch { request_id, from, .. }) => {
                     let batches: Vec<Batch> =
                         member.log.iter().skip(from.0 as usize - 1).cloned().collect();
                     member.replica.on_fetched(member.now, request_id, &batches);

@@ -13,10 +13,10 @@ use quorate_base::ports::File;
 use quorate_base::{
     Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum,
 };
-use quorate_journal::pages::Root;
-use quorate_journal::snapshot::Trailer;
-use quorate_journal::{Batch, BatchHeader, Log};
 use quorate_replica::{LastEntry, Replica};
+use quorate_wal::pages::Root;
+use quorate_wal::snapshot::Trailer;
+use quorate_wal::{Batch, BatchHeader, Log};
 
 use crate::disk::VirtualDisk;
 use crate::machine::{CLUSTER, Machines};
@@ -77,7 +77,7 @@ pub struct Oracles {
     /// For each node, a read-only view of its table of registers, and the number of checkpoints
     /// since the view was taken. The view is taken while some of the table's pages are evicted from
     /// memory.
-    read_views: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
+    read_views: BTreeMap<NodeId, Option<(quorate_tables::Table, u8)>>,
     /// The first state digest that was seen at each index, and the node that reported it.
     digests: BTreeMap<Index, (NodeId, u128)>,
 }

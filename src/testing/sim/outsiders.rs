@@ -13,10 +13,10 @@ use quorate_base::{
     BootCount, Chain, ConnId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos,
     NodeId, Origin, Rng, Role,
 };
-use quorate_journal::message::Base;
 use quorate_replica::{
     Append, Hello, LastEntry, LogPosition, LogReport, Msg, PeerState, SlotReport, Vote,
 };
+use quorate_wal::message::Base;
 
 use crate::faults::{Fault, SwarmConfig};
 use crate::impostors::Exchanges;

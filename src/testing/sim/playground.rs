@@ -4,12 +4,12 @@
 use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId, Rng};
 use quorate_checker::RegisterOp;
-use quorate_journal::Params;
+use quorate_checkpoint::CheckpointLimits;
 use quorate_realms::machine::FEATURE_LEVEL;
 use quorate_realms::register::{self, Reply};
 use quorate_replica::Msg;
-use quorate_state::RealmId;
-use quorate_storage::CheckpointLimits;
+use quorate_tables::RealmId;
+use quorate_wal::Params;
 use serde_json::{Value, json};
 
 use crate::clients::Request;

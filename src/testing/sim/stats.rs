@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use quorate_journal::RecoveryReport;
 use quorate_pipeline::node::CoreStages;
+use quorate_wal::RecoveryReport;
 
 use crate::run::Scenario;
 
@@ -166,7 +166,7 @@ segment_reuses,
 }
 
 impl Stats {
-    /// Adds the counts from one recovery of a journal.
+    /// Adds the counts from one recovery of a WAL.
     pub fn add_recovery(&mut self, report: &RecoveryReport) {
         self.torn_tails += u64::from(report.truncation.is_some());
         self.repaired_frames += report.frames_repaired;

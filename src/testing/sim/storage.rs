@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Nanos, NodeId, Rng};
-use quorate_journal::Params;
+use quorate_checkpoint::CheckpointLimits;
+use quorate_checkpoint::volume::VolumeStats;
 use quorate_realms::kv::ops::Op;
 use quorate_realms::machine::FEATURE_LEVEL;
-use quorate_storage::CheckpointLimits;
-use quorate_storage::volume::VolumeStats;
+use quorate_wal::Params;
 
 use crate::faults::SwarmConfig;
 use crate::machine::Process;

@@ -6,9 +6,9 @@ mod worlds;
 
 use quorate_base::ports::File;
 use quorate_base::{ChangeOutcome, Index, MemberChange, Membership, Nanos, NodeId, Rng};
-use quorate_journal as journal;
 use quorate_pipeline::message::EdgeIn;
 use quorate_replica::Replica;
+use quorate_wal as wal;
 
 use crate::disk::DiskOptions;
 use crate::faults::{Fault, SwarmConfig};
@@ -361,7 +361,7 @@ fn world_with_data_loss(
     world.kill(snapshot_holder, true);
     let disk = &mut world.machines[log_holder].disk;
     disk.options.latency_factor = 1;
-    let recovery = journal::examine(disk, &world.swarm.params, expected_owner(log_holder)).ok()?;
+    let recovery = wal::examine(disk, &world.swarm.params, expected_owner(log_holder)).ok()?;
     let is_present = recovery.log.slot(lost_index).is_some_and(|slot| slot.is_present());
     disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
     // Damage the newer snapshots too, since any of them would repair the loss.
@@ -408,12 +408,9 @@ fn a_single_voter_saves_a_membership_change_before_it_applies_it() {
                 .is_some()
         });
         world.kill(node, true);
-        let recovery = journal::examine(
-            &mut world.machines[node].disk,
-            &world.swarm.params,
-            expected_owner(node),
-        )
-        .unwrap();
+        let recovery =
+            wal::examine(&mut world.machines[node].disk, &world.swarm.params, expected_owner(node))
+                .unwrap();
         assert!(recovery.superblock.hard_state.config.member(learner).is_some(), "seed {seed}");
     }
 }

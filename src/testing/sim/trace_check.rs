@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use quorate_base::{Chain, Incarnation, Index, MemberId, Membership, NodeId};
-use quorate_journal::BatchHeader;
 use quorate_replica::{LastEntry, Msg, Replica, SlotReport, TraceEvent};
 use quorate_spec::{
     ANY_INCARNATION, Cluster, Disk, Entry, Log, Loss, Message, PROPERTIES, Promise, Role, Step,
     Voters,
 };
+use quorate_wal::BatchHeader;
 
 use crate::world::World;
 

@@ -12,7 +12,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::{
     BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role,
 };
-use quorate_journal as journal;
+use quorate_wal as wal;
 
 use crate::atlas::FaultAtlas;
 use crate::callers::Callers;
@@ -283,7 +283,7 @@ impl World {
         let disk = &mut self.machines[node].disk;
         disk.wipe();
         let options = std::mem::take(&mut disk.options);
-        journal::format(disk, CLUSTER, MemberId { id: node, incarnation }, config, boot, &params)
+        wal::format(disk, CLUSTER, MemberId { id: node, incarnation }, config, boot, &params)
             .expect("formatting an empty disk without faults succeeds");
         disk.options = options;
         disk.durability.incarnation = incarnation;

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use quorate_wire::hcl;
+use quorate_codecs::hcl;
 use serde_json::{Map, Value};
 
 use super::keys::{self, Effect, Key};

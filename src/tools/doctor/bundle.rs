@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use quorate_codecs::tar;
 use quorate_runtime::config::Config;
-use quorate_wire::tar;
 use serde_json::{Value, json};
 
 use super::secrets::Redactor;

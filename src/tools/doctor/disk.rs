@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_base::{BlockMut, PAGE};
-use quorate_journal::{DiskSpace, LimitTooSmall, Params};
 use quorate_runtime::config::Config;
 use quorate_runtime::{disk_space, probe_direct_flag};
+use quorate_wal::{DiskSpace, LimitTooSmall, Params};
 
 use super::Report;
 use crate::tools::table::{format_bytes, format_millis};

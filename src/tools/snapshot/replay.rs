@@ -11,15 +11,15 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
-use quorate_journal::message::Base;
-use quorate_journal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
+use quorate_checkpoint::snapshot_files;
+use quorate_codecs::date;
 use quorate_realms::loss::{CommandPosition, DropCommand};
 use quorate_realms::machine::ApplyResult;
 use quorate_realms::{ApplyContext, Effects, Machine};
 use quorate_runtime::{DataDir, FileDisk};
-use quorate_state::Command;
-use quorate_storage::snapshot_files;
-use quorate_wire::date;
+use quorate_tables::Command;
+use quorate_wal::message::Base;
+use quorate_wal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
 
 use super::standalone::{self, StandaloneFile};
 use super::{publish, temp_path_for};
@@ -153,10 +153,10 @@ fn newest_state(
             continue;
         };
         let load_result = match root {
-            Some(root) => {
-                quorate_storage::load(base, &root, |file, offset, buf| disk.read(file, offset, buf))
-                    .with_context(|| format!("cannot load {file}"))
-            }
+            Some(root) => quorate_checkpoint::load(base, &root, |file, offset, buf| {
+                disk.read(file, offset, buf)
+            })
+            .with_context(|| format!("cannot load {file}")),
             None => standalone::load(&dir.join(file.to_string())).map(|(_, _, machine)| machine),
         };
         match load_result {

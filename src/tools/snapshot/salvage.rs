@@ -8,13 +8,13 @@ use std::sync::Arc;
 use anyhow::{Context, Result, anyhow};
 use quorate_base::Index;
 use quorate_base::ports::File;
-use quorate_journal::message::Base;
-use quorate_journal::{ExpectedOwner, Params, RecoveryPlan, examine};
+use quorate_checkpoint::salvage::{self, Salvaged};
+use quorate_checkpoint::snapshot_files;
 use quorate_realms::Machine;
 use quorate_runtime::{DataDir, FileDisk};
-use quorate_state::Command;
-use quorate_storage::salvage::{self, Salvaged};
-use quorate_storage::snapshot_files;
+use quorate_tables::Command;
+use quorate_wal::message::Base;
+use quorate_wal::{ExpectedOwner, Params, RecoveryPlan, examine};
 
 use super::{replay, temp_path_for};
 use crate::tools::error::Hint;

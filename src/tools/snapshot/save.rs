@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use quorate_journal::snapshot::Trailer;
+use quorate_wal::snapshot::Trailer;
 use rustix::fs::{Advice, fadvise};
 
 use super::standalone;

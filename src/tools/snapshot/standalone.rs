@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::ports::{self, BlockingDisk, DiskFault};
 use quorate_base::{Block, Index, PAGE};
-use quorate_journal::pages::{self, Root};
-use quorate_journal::snapshot::{SnapshotFileError, Trailer, VerifiedSnapshot, read_verified};
 use quorate_realms::Machine;
 use quorate_realms::machine::ADVERTISED_LEVEL;
-use quorate_state::snapshot::{Loader, SnapshotError};
+use quorate_tables::snapshot::{Loader, SnapshotError};
+use quorate_wal::pages::{self, Root};
+use quorate_wal::snapshot::{SnapshotFileError, Trailer, VerifiedSnapshot, read_verified};
 
 use crate::tools::private_file;
 

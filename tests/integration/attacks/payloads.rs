@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use quorate_codecs::client::GrpcClient;
+use quorate_codecs::etcd::{RangeRequest, SortTarget};
+use quorate_codecs::hpack;
+use quorate_codecs::http2::{frame, put_frame_header};
+use quorate_codecs::protobuf::Message;
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
-use quorate_wire::client::GrpcClient;
-use quorate_wire::etcd::{RangeRequest, SortTarget};
-use quorate_wire::hpack;
-use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::Message;
 use serde_json::json;
 use testkit::connection::consul_request;
 use testkit::etcd::{LOGIN, PUT, RANGE, encode_pair};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Delete, Error, Grant, Loss, Observer, Op};
-use quorate_wire::etcd::{CampaignRequest, LeaderRequest, LeaderResponse};
-use quorate_wire::protobuf::Message;
+use quorate_codecs::etcd::{CampaignRequest, LeaderRequest, LeaderResponse};
+use quorate_codecs::protobuf::Message;
 use testkit::etcd::EtcdClient;
 use testkit::freezing_proxy::FreezingProxy;
 use testkit::{TIMEOUT, put_op};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{self, block_on};
 use quorate_client::{AsyncClient, Client, Delete, Grant, Loss, Node, Op, Put, Txn};
-use quorate_wire::etcd::{LockRequest, LockResponse, UnlockRequest, rpc};
-use quorate_wire::protobuf::Message;
+use quorate_codecs::etcd::{LockRequest, LockResponse, UnlockRequest, rpc};
+use quorate_codecs::protobuf::Message;
 use testkit::etcd::EtcdClient;
 use testkit::freezing_proxy::FreezingProxy;
 use testkit::{Cluster, Signal, TIMEOUT, put_op, signal, wait_for_ok, wait_until};

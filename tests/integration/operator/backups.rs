@@ -6,13 +6,13 @@ use std::time::SystemTime;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
-use quorate_journal::message::Base;
-use quorate_journal::test_disk::TestDisk;
+use quorate_codecs::date;
 use quorate_realms::machine::TEST_FEATURE_LEVEL;
 use quorate_realms::{ApplyContext, Effects, Machine, core};
-use quorate_state::command::{Command, Envelope, RealmId};
-use quorate_state::snapshot::EncodeStep;
-use quorate_wire::date;
+use quorate_tables::command::{Command, Envelope, RealmId};
+use quorate_tables::snapshot::EncodeStep;
+use quorate_wal::message::Base;
+use quorate_wal::test_disk::TestDisk;
 
 use super::*;
 
@@ -170,8 +170,7 @@ fn backup_at_level(level: u16) -> Vec<u8> {
 
     let mut disk = TestDisk::default();
     let file = File::Snapshot(base.index);
-    quorate_journal::snapshot::write(&mut disk, ClusterId(1), file, chunks.into_iter(), base)
-        .unwrap();
+    quorate_wal::snapshot::write(&mut disk, ClusterId(1), file, chunks.into_iter(), base).unwrap();
     let (_, length) = disk.files().unwrap()[0];
     let mut bytes = vec![0; length as usize];
     disk.read(file, 0, &mut bytes).unwrap();

@@ -1,7 +1,7 @@
 //! Tests of `quorate move`. Another quorate node acts as the source etcd.
 
-use quorate_wire::etcd::{AuthNameRequest, rpc};
-use quorate_wire::protobuf::Message;
+use quorate_codecs::etcd::{AuthNameRequest, rpc};
+use quorate_codecs::protobuf::Message;
 use testkit::CLUSTER_ID;
 use testkit::etcd::EtcdClient;
 

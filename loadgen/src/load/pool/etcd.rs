@@ -5,7 +5,7 @@ pub mod requests;
 
 use std::collections::{HashMap, VecDeque};
 
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse,
     PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
     WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, header_revision,

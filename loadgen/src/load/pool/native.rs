@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 
-use quorate_protocol::ops::{
+use quorate_frames::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Step, Target,
     Txn, reply_flag as flags,
 };
-use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{self, RequestKind as Kind, ResponseKind};
+use quorate_frames::reply::{Reply, Status};
+use quorate_frames::wire::{self, RequestKind as Kind, ResponseKind};
 
 use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request,
@@ -239,7 +239,7 @@ fn remove_tag(tags: &mut Vec<u32>, tag: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ops::{ArchivedOp, Write};
+    use quorate_frames::ops::{ArchivedOp, Write};
 
     use super::*;
     use crate::wire::native::tests::{conflict_body, reply_frame};
@@ -267,7 +267,7 @@ mod tests {
         native.encode(Request::Acquire("lock"), 2, &mut out);
         let write = Write::open(&out[wire::HEADER_BYTES..]).expect("an archive");
         let ArchivedOp::Txn(txn) = &write.ops[0] else { panic!("no transaction") };
-        let quorate_protocol::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else {
+        let quorate_frames::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else {
             panic!("no put")
         };
         assert_eq!((put.lease.to_native(), txn.nodes[0].compares.len()), (7, 1));

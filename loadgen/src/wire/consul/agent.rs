@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::Write;
 
-use quorate_wire::response::{Response, take_response};
+use quorate_codecs::response::{Response, take_response};
 
 use crate::wire::DecodeError;
 use crate::wire::security::SecurityConfig;

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_wire::etcd::{AuthenticateRequest, AuthenticateResponse};
+use quorate_codecs::etcd::{AuthenticateRequest, AuthenticateResponse};
 
 use crate::types::Protocol;
 use crate::wire::grpc::grpc_status;

@@ -1,6 +1,6 @@
 //! Encodes etcd's compare-and-swap transactions and parses their responses.
 
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     Compare, CompareTarget, KeyValue, RangeResponse, ResponseOp, TxnRequest, TxnResponse,
     header_revision,
 };

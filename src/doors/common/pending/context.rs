@@ -2,7 +2,7 @@
 
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::{INTERNAL_SLOT, PendingRequests, Requester, WriteHeader};
 use crate::{ClusterView, Consistency, HasDoorId, Link};

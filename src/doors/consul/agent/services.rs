@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
+use quorate_codecs::filter::parse_bool;
 use quorate_realms::catalog::SERVER_SERVICE;
 use quorate_realms::catalog::records::{Check, Service};
 use quorate_realms::catalog::tables::{TableId, key};
-use quorate_wire::filter::parse_bool;
 use serde_json::{Map, json};
 
 use super::checks::{CheckRegistration, is_valid_status};

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use quorate_base::Nanos;
+use quorate_codecs::date;
 use quorate_observe::SharedHistogram;
-use quorate_wire::date;
 use serde_json::{Value, json};
 
 use crate::prelude::*;

@@ -3,12 +3,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use quorate_codecs::date;
+use quorate_codecs::msgpack::{Value, put_json, put_map_header, put_raw};
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::acl::AclKind;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{Grant, Id};
-use quorate_wire::date;
-use quorate_wire::msgpack::{Value, put_json, put_map_header, put_raw};
 use serde_json::{Map, Value as Json};
 
 use super::format::{number_field, string_field};

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_codecs::msgpack::Value;
 use quorate_realms::catalog::ops::{Op, Verb};
 use quorate_realms::catalog::records::{AutopilotConfig, Entry};
 use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE};
-use quorate_state::PAYLOAD_MAX;
-use quorate_wire::msgpack::Value;
+use quorate_tables::PAYLOAD_MAX;
 use serde_json::Value as Json;
 
 use super::acl_records;

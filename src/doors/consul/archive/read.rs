@@ -4,9 +4,9 @@
 use std::io::Write;
 
 use flate2::write::GzDecoder;
-use quorate_wire::DecodeError;
-use quorate_wire::msgpack::Value;
-use quorate_wire::tar::{self, BLOCK_BYTES};
+use quorate_codecs::DecodeError;
+use quorate_codecs::msgpack::Value;
+use quorate_codecs::tar::{self, BLOCK_BYTES};
 use ring::digest::{Context, SHA256};
 
 use super::import::Importer;

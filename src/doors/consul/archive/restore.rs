@@ -2,9 +2,9 @@
 //! The realm keeps these records aside ("staged"). Once the archive is verified, the staged records
 //! replace the catalog.
 
+use quorate_codecs::chunks::{Chunk, take_chunk};
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::Id;
-use quorate_wire::chunks::{Chunk, take_chunk};
 
 use super::import::Importer;
 use super::read::ArchiveReader;

@@ -4,13 +4,13 @@
 
 use std::ops::Bound;
 
+use quorate_codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
+use quorate_codecs::tar;
 use quorate_realms::catalog::format_uuid;
 use quorate_realms::catalog::records::{
     Check, Coordinate, Entry, Grant, Node, Query, Service, Session,
 };
 use quorate_realms::catalog::tables::TableId;
-use quorate_wire::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
-use quorate_wire::tar;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 

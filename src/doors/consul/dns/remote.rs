@@ -2,8 +2,8 @@
 //! queries to them.
 
 use quorate_base::{Nanos, parse_duration_or_zero};
+use quorate_codecs::http1::percent_encode;
 use quorate_realms::catalog::State;
-use quorate_wire::http1::percent_encode;
 use serde_json::{Value, json};
 
 use super::answer::build_response;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
+use quorate_codecs::http1::percent_encode;
 use quorate_door::probe::{AddressPolicy, Probe};
 use quorate_realms::catalog::records::{self, CRITICAL};
-use quorate_wire::http1::percent_encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

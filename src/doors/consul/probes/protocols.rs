@@ -1,11 +1,11 @@
 //! The exchange with a check's target for each protocol, and the status that results from it.
 
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{HealthCheckRequest, HealthCheckResponse, ServingStatus, rpc};
+use quorate_codecs::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
+use quorate_codecs::protobuf::Message;
 use quorate_door::probe::{Endpoint, Event, ProbeProtocol, Step};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{HealthCheckRequest, HealthCheckResponse, ServingStatus, rpc};
-use quorate_wire::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
-use quorate_wire::protobuf::Message;
 
 use super::http::{HttpProbe, tail};
 use crate::host::ALIVE_OUTPUT;
@@ -239,8 +239,9 @@ mod tests {
     fn a_grpc_check_stops_reading_an_endless_message() {
         let mut check = Protocol { kind: "grpc".into(), ..Protocol::default() }.new_exchange();
         check.on_event(Event::Connected);
-        let data = [&quorate_wire::http2::frame_header(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]]
-            .concat();
+        let data =
+            [&quorate_codecs::http2::frame_header(10_000, 0, 0, 1)[..], &[0], &[0x7f; 9_999]]
+                .concat();
         assert!((0..10).any(|_| !matches!(
             check.on_event(Event::Received(&data)),
             Step::Receive | Step::Send(_)

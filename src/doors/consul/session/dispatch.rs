@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use quorate_base::{Nanos, work};
+use quorate_codecs::chunks::put_chunk;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_door::{Consistency, Cx};
 use quorate_realms::catalog::ops::Op;
 use quorate_realms::catalog::rules::Resource;
 use quorate_realms::catalog::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
-use quorate_state::PAYLOAD_MAX;
-use quorate_wire::chunks::put_chunk;
+use quorate_tables::PAYLOAD_MAX;
 
 use super::{Pending, Session};
 use crate::archive::restore::Restore;

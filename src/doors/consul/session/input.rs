@@ -1,10 +1,10 @@
 //! The events of a connection: bytes from the client, results from the pipeline, and alarms.
 
 use quorate_base::Nanos;
+use quorate_codecs::gzip::Compressor;
+use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, take_head};
+use quorate_codecs::pattern;
 use quorate_door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
-use quorate_wire::gzip::Compressor;
-use quorate_wire::http1::{EMPTY_HEADERS, ParseResult, take_head};
-use quorate_wire::pattern;
 
 use super::{Pending, READ_TIMEOUT, Session, forward};
 use crate::archive::restore::UploadHead;

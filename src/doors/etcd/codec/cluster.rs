@@ -1,10 +1,10 @@
 //! Encodes the cluster's members for responses and snapshots.
 
 use quorate_bolt::records::{self, Pair};
+use quorate_codecs::etcd;
 use quorate_door::ClusterView;
 use quorate_realms::Member;
 use quorate_realms::core::Announcement;
-use quorate_wire::etcd;
 
 use crate::codec::records::{Header, member_id};
 

@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
+use quorate_codecs::hpack;
+use quorate_codecs::schema::{HasSchema, InvalidMessage, decode_untrusted};
 use quorate_realms::reply::Status;
-use quorate_wire::hpack;
-use quorate_wire::schema::{HasSchema, InvalidMessage, decode_untrusted};
 
 /// The HPACK-encoded headers of a gRPC response: `:status 200` and
 /// `content-type: application/grpc`.

@@ -1,8 +1,8 @@
 //! HTTP/1.1 on the gRPC port: reads requests, writes responses and upgrades to WebSocket.
 
-use quorate_wire::chunks;
-use quorate_wire::http1::{self, EMPTY_HEADERS, Headers, Request, RequestReader};
-use quorate_wire::websocket::{self, MessageReader, close_code};
+use quorate_codecs::chunks;
+use quorate_codecs::http1::{self, EMPTY_HEADERS, Headers, Request, RequestReader};
+use quorate_codecs::websocket::{self, MessageReader, close_code};
 
 /// The maximum size of a request body in bytes. It fits the largest gRPC message in base64, plus
 /// the JSON around it.

@@ -1,7 +1,7 @@
 //! The gRPC methods of this door, and the parser of request headers.
 
 use quorate_base::Nanos;
-use quorate_wire::server::HeaderSink;
+use quorate_codecs::server::HeaderSink;
 
 use crate::codec::grpc::{BAD_VERSION, Rejection, code, rpc_error};
 use crate::codec::http1::HttpRequest;

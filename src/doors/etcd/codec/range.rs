@@ -3,11 +3,11 @@
 //! The realm returns records only in key order, so this module sorts them if the client asks for
 //! another order.
 
+use quorate_codecs::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
+use quorate_codecs::protobuf::{Fields, fields, put_number};
+use quorate_codecs::schema::InvalidMessage;
 use quorate_door::Consistency;
 use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
-use quorate_wire::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
-use quorate_wire::protobuf::{Fields, fields, put_number};
-use quorate_wire::schema::InvalidMessage;
 
 use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error};
 use crate::codec::records::put_record;

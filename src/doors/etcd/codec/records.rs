@@ -1,11 +1,11 @@
 //! Encodes response headers, key-value records and events.
 
-use quorate_door::ClusterView;
-use quorate_realms::kv::ops::Record;
-use quorate_wire::etcd::{EmptyResponse, Event, EventType, KeyValue, ResponseHeader};
-use quorate_wire::protobuf::{
+use quorate_codecs::etcd::{EmptyResponse, Event, EventType, KeyValue, ResponseHeader};
+use quorate_codecs::protobuf::{
     bytes_len, number_len, put_bytes, put_message, put_number, put_prefix,
 };
+use quorate_door::ClusterView;
+use quorate_realms::kv::ops::Record;
 
 /// The fields of a `ResponseHeader` that identify the responding member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, prev_kv: Option<&Record<
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::protobuf::Message;
+    use quorate_codecs::protobuf::Message;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! The gateway's path for each method, and the schemas of its messages.
 
-use quorate_wire::etcd::*;
-use quorate_wire::schema::{HasSchema, Schema};
+use quorate_codecs::etcd::*;
+use quorate_codecs::schema::{HasSchema, Schema};
 
 use crate::codec::methods::Method;
 

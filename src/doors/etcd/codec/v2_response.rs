@@ -2,10 +2,10 @@
 
 use std::fmt::Write;
 
+use quorate_codecs::{date, etcd};
 use quorate_door::ClusterView;
 use quorate_realms::v2::ActionCounts;
 use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
-use quorate_wire::{date, etcd};
 use serde_json::{Value, json};
 
 use crate::codec::cluster;

@@ -1,16 +1,16 @@
 //! Parses requests that change keys or leases, and encodes their responses.
 
+use quorate_codecs::etcd::{
+    self, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, EmptyResponse,
+    LeaseGrantRequest, PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest,
+    TxnResponse,
+};
+use quorate_codecs::protobuf::{Value, fields, put_message, put_number, repeated_field};
 use quorate_realms::kv::ops::{
     self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult,
     Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
 };
 use quorate_realms::reply::Reply;
-use quorate_wire::etcd::{
-    self, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, EmptyResponse,
-    LeaseGrantRequest, PutRequest, PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest,
-    TxnResponse,
-};
-use quorate_wire::protobuf::{Value, fields, put_message, put_number, repeated_field};
 
 use crate::codec::grpc::{
     KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code,
@@ -393,9 +393,9 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
 #[cfg(test)]
 mod tests {
     use quorate_base::Rng;
+    use quorate_codecs::protobuf::put_bytes;
     use quorate_realms::kv::ops::{RECORD_HEADER_BYTES, Write};
     use quorate_realms::reply::{self, Status};
-    use quorate_wire::protobuf::put_bytes;
 
     use super::*;
 

@@ -1,16 +1,16 @@
 //! The Auth service, and authentication of calls by token or client certificate.
 
-use quorate_door::Cx;
-use quorate_realms::kv::ops::{AuthOp, Permission};
-use quorate_realms::reply::{Reply, Status};
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     self, AuthNameRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
     AuthRoleListResponse, AuthRoleRequest, AuthRoleRevokePermissionRequest, AuthStatusResponse,
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
     AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest, AuthenticateResponse,
     PermissionType,
 };
-use quorate_wire::protobuf::put_fields;
+use quorate_codecs::protobuf::put_fields;
+use quorate_door::Cx;
+use quorate_realms::kv::ops::{AuthOp, Permission};
+use quorate_realms::reply::{Reply, Status};
 
 use crate::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::codec::methods::Method;

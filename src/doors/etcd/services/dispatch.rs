@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_codecs::etcd::{
+    CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
+};
+use quorate_codecs::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
 use quorate_door::exchange::ToMover;
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::core;
@@ -10,12 +15,7 @@ use quorate_realms::kv::lease_requests;
 use quorate_realms::kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
 use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
-use quorate_wire::etcd::{
-    CompactionRequest, HashKvRequest, LeaseGrantResponse, LeaseId, LeaseLeasesResponse,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
-};
-use quorate_wire::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
+use quorate_tables::RealmId;
 
 use crate::codec::grpc::{self, RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::codec::methods::Method;

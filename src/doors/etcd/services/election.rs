@@ -5,12 +5,12 @@
 //! follows the changes under the election's prefix, and sends each value of the leader. When the
 //! leader's key is deleted, it searches again at that revision.
 
-use quorate_door::Cx;
-use quorate_realms::kv::ops::{Delete, Op, Put, RangeParams, Record, Step};
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     Event, EventType, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
-use quorate_wire::protobuf::{bytes_field, number_in, put_field};
+use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
+use quorate_door::Cx;
+use quorate_realms::kv::ops::{Delete, Op, Put, RangeParams, Record, Step};
 
 use crate::codec::grpc::{RpcResult, code, decode, rpc_error};
 use crate::codec::methods::Method;

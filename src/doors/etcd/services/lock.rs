@@ -14,17 +14,17 @@
 //! 3. The door deletes a call's key only if the call created that key, or if an older key existed
 //!    at the call's claim. In any other case, an earlier call may hold the lock with that key.
 
+use quorate_codecs::etcd::{
+    CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest,
+};
+use quorate_codecs::protobuf::Message;
 use quorate_door::{Consistency, Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops::{
     self, CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target,
     Txn, flag, reply_flag,
 };
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
-use quorate_wire::etcd::{
-    CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest,
-};
-use quorate_wire::protobuf::Message;
+use quorate_tables::RealmId;
 
 use crate::codec::grpc::{Rejection, RpcResult, TIMED_OUT, code, decode, rpc_error};
 use crate::codec::methods::Method;

@@ -7,13 +7,13 @@
 //! scans the range only once.
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
+use quorate_codecs::json;
+use quorate_codecs::protobuf::put_message;
+use quorate_codecs::schema::HasSchema;
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_realms::loss::Unreadable;
-use quorate_wire::etcd::{RangeResponse, RangeStreamResponse};
-use quorate_wire::json;
-use quorate_wire::protobuf::put_message;
-use quorate_wire::schema::HasSchema;
 
 use crate::codec::grpc::{TIMED_OUT, code, rpc_error};
 use crate::codec::methods::Method;
@@ -179,9 +179,12 @@ impl Session {
             text.truncate(text.len() - "]}".len());
         }
         match &self.conn().http1 {
-            Some(http1) if http1.websocket.is_some() => {
-                quorate_wire::websocket::put_fragment(cx.out(), text.as_bytes(), is_first, is_last)
-            }
+            Some(http1) if http1.websocket.is_some() => quorate_codecs::websocket::put_fragment(
+                cx.out(),
+                text.as_bytes(),
+                is_first,
+                is_last,
+            ),
             _ => self.send_http_chunk(cx, stream, text.as_bytes()),
         }
         if is_last {

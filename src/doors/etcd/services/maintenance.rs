@@ -3,11 +3,11 @@
 
 use quorate_base::Nanos;
 use quorate_bolt::Writer;
+use quorate_codecs::etcd::{HashKvResponse, SnapshotResponse};
+use quorate_codecs::protobuf::put_fields;
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_realms::kv::ReadView;
-use quorate_wire::etcd::{HashKvResponse, SnapshotResponse};
-use quorate_wire::protobuf::put_fields;
 
 use crate::codec::grpc::{TOO_MANY_REQUESTS, code, rpc_error};
 use crate::codec::methods::Method;

@@ -1,13 +1,13 @@
 //! Membership changes and leadership transfer.
 
 use quorate_base::{self as base, ChangeOutcome, MemberChange, Nanos, NodeId};
-use quorate_door::{ClusterView, Cx};
-use quorate_realms::Member;
-use quorate_realms::core::Announcement;
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     EmptyResponse, MemberAddRequest, MemberAddResponse, MemberId, MemberListResponse,
     MemberUpdateRequest, MoveLeaderRequest,
 };
+use quorate_door::{ClusterView, Cx};
+use quorate_realms::Member;
+use quorate_realms::core::Announcement;
 
 use crate::codec::cluster;
 use crate::codec::grpc::{self, RpcResult, decode};

@@ -6,11 +6,11 @@
 //! user or role changes.
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{LeaseId, RequestOp};
+use quorate_codecs::protobuf::number_in;
 use quorate_door::{Cx, WriteHeader};
 use quorate_realms::kv::ops::{self, Op};
 use quorate_realms::precheck::PrecheckResult;
-use quorate_wire::etcd::{LeaseId, RequestOp};
-use quorate_wire::protobuf::number_in;
 
 use crate::codec::grpc::{BAD_TOKEN, RpcResult};
 use crate::codec::methods::Method;

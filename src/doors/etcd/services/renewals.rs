@@ -1,10 +1,10 @@
 //! Responds to lease renewals. `state::renewals` batches them.
 
+use quorate_codecs::etcd::LeaseKeepAliveResponse;
+use quorate_codecs::protobuf::put_number;
 use quorate_door::{Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops;
 use quorate_realms::reply::Reply;
-use quorate_wire::etcd::LeaseKeepAliveResponse;
-use quorate_wire::protobuf::put_number;
 
 use crate::codec::grpc::{self, TIMED_OUT};
 use crate::codec::records::Header;

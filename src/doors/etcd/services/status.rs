@@ -1,13 +1,13 @@
 //! Status, alarms, quota, downgrades, and gRPC's health service.
 
-use quorate_door::{Cx, WriteHeader};
-use quorate_realms::kv::ops::{self, Alarm, MaintenanceOp, StoragePolicy};
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DowngradeAction, DowngradeInfo,
     DowngradeRequest, DowngradeResponse, HealthCheckRequest, HealthCheckResponse, HealthListEntry,
     HealthListResponse, ServingStatus, StatusResponse,
 };
-use quorate_wire::protobuf::put_fields;
+use quorate_codecs::protobuf::put_fields;
+use quorate_door::{Cx, WriteHeader};
+use quorate_realms::kv::ops::{self, Alarm, MaintenanceOp, StoragePolicy};
 
 use crate::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, RpcResult, code, decode, rpc_error};
 use crate::codec::methods::Method;

@@ -7,7 +7,7 @@ use quorate_realms::core;
 use quorate_realms::reply::{Reply, Status};
 use quorate_realms::v2::ActionCounts;
 use quorate_realms::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 use serde_json::{Value, json};
 
 use crate::codec::http1::ExtraHeader;

@@ -2,14 +2,14 @@
 //! stream.
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
+use quorate_codecs::protobuf::{
+    Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
+};
 use quorate_door::watch::{Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, KEY_MAX, Record};
 use quorate_realms::reply::{Reply, Status};
-use quorate_wire::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchResponse};
-use quorate_wire::protobuf::{
-    Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
-};
 
 use crate::codec::grpc::{self, RpcResult, code, rpc_error};
 use crate::codec::methods::Method;

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use quorate_base::Nanos;
 use quorate_bolt::records::{self, Change, Pair, Revision, Stored};
 use quorate_bolt::{HashKv, HashStep, LayoutPlanner, Writer};
+use quorate_codecs::etcd::{self, Lease, Role, User, UserAddOptions};
 use quorate_door::Cx;
 use quorate_realms::kv::ops::{Permission, Record};
 use quorate_realms::kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
-use quorate_wire::etcd::{self, Lease, Role, User, UserAddOptions};
 
 use crate::codec::cluster;
 use crate::codec::grpc::RpcResult;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::RangeResponse;
+use quorate_codecs::protobuf::put_number;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_realms::kv::ops::{RangeParams, Record, flag};
 use quorate_realms::kv::{ReadView, continuation_key, remaining_range};
-use quorate_wire::etcd::RangeResponse;
-use quorate_wire::protobuf::put_number;
 
 use crate::codec::grpc::RpcResult;
 use crate::codec::range::RangeOptions;

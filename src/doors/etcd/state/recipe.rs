@@ -9,7 +9,7 @@ use quorate_realms::kv::ops::{
     self, Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn,
 };
 use quorate_realms::reply::{Reply, Status};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use crate::codec::grpc::RpcResult;
 use crate::realm::{malformed_reply, ok_reply};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_base::{Identity, Nanos};
+use quorate_codecs::server::Server;
 use quorate_door::watch::{UNSENT_BYTES_MAX, WatchSet};
 use quorate_door::{Cx, HasDoorId};
-use quorate_wire::server::Server;
 
 use crate::codec::http1::Http1;
 use crate::codec::methods::Method;

@@ -1,7 +1,7 @@
 //! Memory accounting for a connection.
 
+use quorate_codecs::server::MemoryUsage;
 use quorate_door::{RevokedViews, Usage};
-use quorate_wire::server::MemoryUsage;
 
 use crate::codec::http1::Http1;
 use crate::state::call::{Call, Phase};

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_base::Nanos;
-use quorate_wire::etcd::FilterType;
+use quorate_codecs::etcd::FilterType;
 
 /// The watches of one connection. Each watch has an id, which the client sees and which is unique
 /// on its stream, and a watch number, which only the server uses and which is unique on the

@@ -132,7 +132,7 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use quorate_state::table::DirtyStats;
+    use quorate_tables::table::DirtyStats;
 
     use super::*;
 

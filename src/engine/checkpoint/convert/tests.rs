@@ -1,12 +1,12 @@
 //! Tests the conversion of a data directory that holds a snapshot instead of a checkpoint.
 
 use quorate_base::{BootCount, Chain, Epoch, Incarnation, MemberId, Membership, Nanos, NodeId};
-use quorate_journal::test_disk::TestDisk;
-use quorate_journal::{ExpectedOwner, OpenError, Params};
 use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
 use quorate_realms::{ApplyContext, Effects};
-use quorate_state::snapshot::EncodeStep;
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::snapshot::EncodeStep;
+use quorate_tables::{Command, Envelope, RealmId};
+use quorate_wal::test_disk::TestDisk;
+use quorate_wal::{ExpectedOwner, OpenError, Params};
 
 use super::*;
 use crate::snapshot_files;
@@ -43,7 +43,7 @@ fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
     });
     snapshot::write(&mut disk, CLUSTER, File::Snapshot(BASE.index), chunks, BASE).unwrap();
     let member = (CLUSTER, MemberId { id: NodeId(1), incarnation: Incarnation(1) });
-    quorate_journal::format_at_base(
+    quorate_wal::format_at_base(
         &mut disk,
         member,
         Membership::with_voters(1),
@@ -58,7 +58,7 @@ fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
 /// Scans the directory in the same way as a node at startup. Returns the digest of the newest
 /// usable checkpoint.
 fn scan_like_startup(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
-    let log = quorate_journal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
+    let log = quorate_wal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
     let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();
     Ok(newest.map(|(base, root)| {
         assert_eq!(base, BASE);

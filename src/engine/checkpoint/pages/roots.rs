@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::ports::File;
 use quorate_base::{Block, ClusterId, Index};
-use quorate_journal::message::Base;
-use quorate_journal::pages::Root;
-use quorate_journal::snapshot::encode_footer;
+use quorate_wal::message::Base;
+use quorate_wal::pages::Root;
+use quorate_wal::snapshot::encode_footer;
 
 use crate::disk::{DiskQueue, Op, OpResult, Request};
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use quorate_base::ports::File;
-use quorate_journal::pages::{Extent, Root, slots_per_file};
+use quorate_wal::pages::{Extent, Root, slots_per_file};
 
 use crate::snapshot_files::PageFiles;
 

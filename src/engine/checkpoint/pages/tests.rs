@@ -1,4 +1,4 @@
-use quorate_journal::test_disk::{DiskRequest, TestDisk};
+use quorate_wal::test_disk::{DiskRequest, TestDisk};
 
 use super::*;
 
@@ -52,7 +52,7 @@ impl Harness {
 
 fn read_root(disk: &mut TestDisk, index: u64) -> Option<Root> {
     let mut data = Vec::new();
-    quorate_journal::snapshot::read_verified(disk, CLUSTER, Index(index), |bytes| {
+    quorate_wal::snapshot::read_verified(disk, CLUSTER, Index(index), |bytes| {
         data.extend_from_slice(bytes)
     })
     .ok()?;
@@ -114,7 +114,7 @@ fn the_disk_counts_as_full_until_a_checkpoint_succeeds() {
     }
     assert!(matches!(
         harness.pages.outbox[..],
-        [StorageOut::DiskFull(true), StorageOut::DiskFull(false)]
+        [CheckpointOut::DiskFull(true), CheckpointOut::DiskFull(false)]
     ));
 }
 

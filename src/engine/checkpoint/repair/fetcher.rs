@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{Nanos, NodeId};
-use quorate_journal::pages::Root;
-use quorate_state::checkpoint::IndexedLeaf;
-use quorate_state::table::LeafRequest;
+use quorate_tables::checkpoint::IndexedLeaf;
+use quorate_tables::table::LeafRequest;
+use quorate_wal::pages::Root;
 
 use super::denial::{self, Denial};
 use super::scan::Scan;
 use super::{RETRY_INTERVAL, RepairServer};
-use crate::message::{LoadKind, StateRequest, StorageOut};
+use crate::message::{CheckpointOut, LoadKind, StateRequest};
 use crate::reads::DamagedRange;
 use crate::stage::Context;
 
@@ -285,7 +285,7 @@ impl Fetcher {
                     if !request.denials.contains_key(&None) {
                         server.on_request(None, id, &bytes);
                     }
-                    cx.send_to_order(StorageOut::LeafRequest { id, request: bytes });
+                    cx.send_to_order(CheckpointOut::LeafRequest { id, request: bytes });
                 }
             }
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_journal::pages::Root;
-use quorate_state::checkpoint::{IndexScan, IndexedLeaf};
+use quorate_tables::checkpoint::{IndexScan, IndexedLeaf};
+use quorate_wal::pages::Root;
 
 use crate::reads::ReadScheduler;
 use crate::stage::Context;

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{Nanos, NodeId};
-use quorate_journal::pages::Root;
-use quorate_state::checkpoint::{RepairRequest, RepairResponder, RepairSource};
+use quorate_tables::checkpoint::{RepairRequest, RepairResponder, RepairSource};
+use quorate_wal::pages::Root;
 
 use super::denial::Denial;
 use super::scan::Scan;
 use crate::checkpointer::Checkpointer;
-use crate::message::{StateRequest, StorageOut};
+use crate::message::{CheckpointOut, StateRequest};
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
 
@@ -180,7 +180,7 @@ impl RepairServer {
             let id = job.request_id;
             let bytes = std::mem::take(bytes);
             match job.peer {
-                Some(to) => cx.send_to_order(StorageOut::LeafResponse { to, id, bytes }),
+                Some(to) => cx.send_to_order(CheckpointOut::LeafResponse { to, id, bytes }),
                 None => self.local_responses.push((id, bytes)),
             }
             false

@@ -2,11 +2,11 @@ use std::sync::Arc;
 
 use quorate_base::Index;
 use quorate_base::channel::channel;
-use quorate_journal::message::Base;
-use quorate_journal::pages::Root;
-use quorate_journal::test_disk::TestDisk;
 use quorate_realms::Machine;
-use quorate_state::checkpoint::SavedTables;
+use quorate_tables::checkpoint::SavedTables;
+use quorate_wal::message::Base;
+use quorate_wal::pages::Root;
+use quorate_wal::test_disk::TestDisk;
 
 use super::*;
 use crate::message::StateProgress;
@@ -15,7 +15,7 @@ use crate::message::StateProgress;
 struct Harness {
     storage: Storage,
     disk: TestDisk,
-    order: (Tx<StorageIn>, Rx<StorageOut>),
+    order: (Tx<CheckpointIn>, Rx<CheckpointOut>),
     apply: (Tx<StateEvent>, Rx<StateRequest>),
 }
 
@@ -47,7 +47,7 @@ impl Harness {
     }
 
     /// Runs the stage until it is idle, and returns its messages.
-    fn settle(&mut self) -> (Vec<StorageOut>, Vec<StateRequest>) {
+    fn settle(&mut self) -> (Vec<CheckpointOut>, Vec<StateRequest>) {
         while self.storage.turn(Nanos(1), &mut self.disk).has_more_work
             || !self.disk.in_flight.is_empty()
         {
@@ -77,16 +77,16 @@ impl Harness {
     }
 
     fn confirm_checkpoint(&mut self) -> Arc<Root> {
-        self.order.0.send(StorageIn::Unthrottle); // Time stands still here.
-        self.order.0.send(StorageIn::CheckpointConfirmed { is_sole_voter: false });
-        let Some(StorageOut::CheckpointSaved { root, .. }) = self.settle().0.pop() else {
+        self.order.0.send(CheckpointIn::Unthrottle); // Time stands still here.
+        self.order.0.send(CheckpointIn::CheckpointConfirmed { is_sole_voter: false });
+        let Some(CheckpointOut::CheckpointSaved { root, .. }) = self.settle().0.pop() else {
             panic!("not saved")
         };
         root
     }
 
-    fn load(&mut self, root: Arc<Root>) -> (Vec<StorageOut>, Vec<StateRequest>) {
-        self.order.0.send(StorageIn::Load {
+    fn load(&mut self, root: Arc<Root>) -> (Vec<CheckpointOut>, Vec<StateRequest>) {
+        self.order.0.send(CheckpointIn::Load {
             base: base(root.index.0),
             root,
             kind: LoadKind::Local,
@@ -100,7 +100,7 @@ impl Harness {
 #[test]
 fn a_checkpoint_is_deferred_until_replay_ends() {
     let mut harness = Harness::new();
-    harness.order.0.send(StorageIn::Checkpoint { newer_than: Index(0) });
+    harness.order.0.send(CheckpointIn::Checkpoint { newer_than: Index(0) });
     assert!(harness.settle().1.is_empty());
     harness.apply.0.send(StateEvent::Progress(StateProgress {
         has_replayed: true,
@@ -113,8 +113,8 @@ fn a_checkpoint_is_deferred_until_replay_ends() {
 fn a_removal_that_precedes_the_confirmation_spares_the_new_root() {
     let mut harness = Harness::new();
     harness.begin_checkpoint(7);
-    assert!(matches!(harness.settle().0[..], [StorageOut::CheckpointStarted { .. }]));
-    harness.order.0.send(StorageIn::RemoveRoot(Index(7)));
+    assert!(matches!(harness.settle().0[..], [CheckpointOut::CheckpointStarted { .. }]));
+    harness.order.0.send(CheckpointIn::RemoveRoot(Index(7)));
     harness.confirm_checkpoint();
     assert!(harness.disk.files.keys().any(|file| file.snapshot_index() == Some(Index(7))));
 }
@@ -122,7 +122,7 @@ fn a_removal_that_precedes_the_confirmation_spares_the_new_root() {
 #[test]
 fn a_checkpoint_that_begins_during_a_transfer_is_dropped() {
     let mut harness = Harness::new();
-    harness.order.0.send(StorageIn::ReceiveDelta { attempt_id: 1, base: base(9) });
+    harness.order.0.send(CheckpointIn::ReceiveDelta { attempt_id: 1, base: base(9) });
     harness.settle();
     harness.begin_checkpoint(7);
     assert!(harness.settle().0.is_empty());
@@ -133,7 +133,7 @@ fn a_failed_load_resumes_the_old_state() {
     let root =
         Root { index: Index(7), extent_bytes: 4096, extents: Vec::new(), manifest: vec![9; 3] };
     let (outputs, requests) = Harness::new().load(Arc::new(root));
-    assert!(matches!(outputs[..], [StorageOut::LoadFailed { has_dropped_state: false, .. }]));
+    assert!(matches!(outputs[..], [CheckpointOut::LoadFailed { has_dropped_state: false, .. }]));
     assert!(matches!(requests[..], [StateRequest::Resume]));
 }
 
@@ -155,16 +155,16 @@ fn a_transfer_outlasts_a_local_load_and_waits_for_it() {
     let mut harness = Harness::new();
     harness.begin_checkpoint(7);
     let root = harness.confirm_checkpoint();
-    harness.order.0.send(StorageIn::ReceiveDelta { attempt_id: 1, base: base(9) });
+    harness.order.0.send(CheckpointIn::ReceiveDelta { attempt_id: 1, base: base(9) });
     assert!(harness.load(root).0.is_empty());
     harness.apply.0.send(StateEvent::Replaced);
-    assert!(matches!(harness.settle().0[..], [StorageOut::ReceiveProgress(1, _)]));
+    assert!(matches!(harness.settle().0[..], [CheckpointOut::ReceiveProgress(1, _)]));
 }
 
 #[test]
 fn an_older_checkpoint_does_not_satisfy_a_request() {
     let mut harness = Harness::new();
-    harness.order.0.send(StorageIn::Checkpoint { newer_than: Index(8) });
+    harness.order.0.send(CheckpointIn::Checkpoint { newer_than: Index(8) });
     harness.settle();
     harness.begin_checkpoint(7);
     harness.confirm_checkpoint();
@@ -184,13 +184,13 @@ fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
         harness.confirm_checkpoint()
     });
     let old_root = Arc::downgrade(&root);
-    harness.order.0.send(StorageIn::SendDeltaPart {
+    harness.order.0.send(CheckpointIn::SendDeltaPart {
         to: quorate_base::NodeId(2),
         root,
         since: Index(0),
         part: 0,
     });
-    harness.order.0.send(StorageIn::RemoveRoot(Index(7)));
+    harness.order.0.send(CheckpointIn::RemoveRoot(Index(7)));
     for is_full in [false, true] {
         harness.storage.cx.pages.volume.lacks_page_space.set(is_full.into());
         harness.settle();
@@ -210,7 +210,7 @@ fn a_checkpoint_pauses_beside_a_busy_log_unless_it_must_hurry() {
         let mut progress = StateProgress { log_bytes, is_memory_low, ..StateProgress::default() };
         progress.dirty.bytes = harness.storage.cx.config.limits.dirty_bytes_max / 2;
         harness.apply.0.send(StateEvent::Progress(progress));
-        harness.order.0.send(StorageIn::CheckpointConfirmed { is_sole_voter: false });
+        harness.order.0.send(CheckpointIn::CheckpointConfirmed { is_sole_voter: false });
         assert_eq!(harness.settle().0.is_empty(), pauses);
     }
 }
@@ -229,6 +229,6 @@ fn a_failed_checkpoint_is_repeated_as_soon_as_an_older_one_is_removed() {
     }));
     assert!(harness.settle().1.is_empty());
 
-    harness.order.0.send(StorageIn::RemoveRoot(Index(6)));
+    harness.order.0.send(CheckpointIn::RemoveRoot(Index(6)));
     assert!(matches!(harness.settle().1[..], [StateRequest::BeginCheckpoint { .. }]));
 }

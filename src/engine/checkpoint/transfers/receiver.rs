@@ -1,13 +1,13 @@
 //! Builds a checkpoint from the parts of a peer's delta.
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::message::Base;
-use quorate_state::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep};
+use quorate_tables::checkpoint::{CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep};
+use quorate_wal::message::Base;
 use tracing::Span;
 
 use super::IDLE_TIMEOUT;
 use crate::checkpointer::Checkpointer;
-use crate::message::{ReceiveEvent, StorageOut};
+use crate::message::{CheckpointOut, ReceiveEvent};
 use crate::pages::Outcome;
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
@@ -190,7 +190,7 @@ impl Receiver {
     }
 
     fn report(&self, cx: &mut Context, event: ReceiveEvent) {
-        cx.send_to_order(StorageOut::ReceiveProgress(self.attempt_id, event));
+        cx.send_to_order(CheckpointOut::ReceiveProgress(self.attempt_id, event));
     }
 
     fn on_error(&mut self, cx: &mut Context, error: &CorruptionError) {

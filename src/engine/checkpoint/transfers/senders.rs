@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos, NodeId};
-use quorate_journal::pages::Root;
 use quorate_observe::Task;
-use quorate_state::checkpoint::{CorruptionError, DeltaSender};
+use quorate_tables::checkpoint::{CorruptionError, DeltaSender};
+use quorate_wal::pages::Root;
 use tracing::Span;
 
 use super::IDLE_TIMEOUT;
-use crate::message::StorageOut;
+use crate::message::CheckpointOut;
 use crate::pages::PageWriter;
 use crate::reads::ReadScheduler;
 use crate::stage::Context;
@@ -101,7 +101,7 @@ impl Senders {
             sender.reads.start_reads(&mut sender.delta, &mut cx.reads);
             while let Some((part, bytes)) = sender.delta.next_part() {
                 sent_bytes += bytes.len() as u64;
-                cx.send_to_order(StorageOut::DeltaPart {
+                cx.send_to_order(CheckpointOut::DeltaPart {
                     to,
                     index: sender.reads.root.index,
                     part,
@@ -140,5 +140,5 @@ impl Senders {
 /// Reports that `root` cannot be sent.
 fn report_error(cx: &mut Context, root: &Root, error: &CorruptionError) {
     tracing::error!(index = %root.index, "this checkpoint cannot be read for a peer: {error}");
-    cx.send_to_order(StorageOut::CheckpointUnreadable { index: root.index });
+    cx.send_to_order(CheckpointOut::CheckpointUnreadable { index: root.index });
 }

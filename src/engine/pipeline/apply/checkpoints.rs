@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::{Batch, flag};
-use quorate_state::checkpoint::SavedTables;
-use quorate_state::snapshot::SizeCalculator;
-use quorate_storage::CheckpointConfig;
-use quorate_storage::message::{StateEvent, StateProgress, StateRequest};
+use quorate_checkpoint::CheckpointConfig;
+use quorate_checkpoint::message::{StateEvent, StateProgress, StateRequest};
+use quorate_tables::checkpoint::SavedTables;
+use quorate_tables::snapshot::SizeCalculator;
+use quorate_wal::{Batch, flag};
 
 use super::Apply;
 use crate::message::{FrozenState, ResultSlot};

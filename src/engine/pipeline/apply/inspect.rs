@@ -1,6 +1,6 @@
 //! Diagnostics of the apply stage.
 
-use quorate_state::Envelope;
+use quorate_tables::Envelope;
 
 use super::Apply;
 

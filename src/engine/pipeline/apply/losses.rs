@@ -7,8 +7,8 @@
 
 use quorate_base::Nanos;
 use quorate_realms::loss::{CommandPosition, DropCommand};
-use quorate_state::Command;
-use quorate_state::checkpoint::IndexedLeaf;
+use quorate_tables::Command;
+use quorate_tables::checkpoint::IndexedLeaf;
 
 use super::Apply;
 use crate::message::{ApplyError, ApplyOut, LossReport};

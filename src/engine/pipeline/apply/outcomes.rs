@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_base::{Index, work};
 use quorate_realms::machine::ApplyResult;
 use quorate_realms::{ApplyContext, reject};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use super::{Apply, reads};
 use crate::message::{ApplyError, EdgeOut};

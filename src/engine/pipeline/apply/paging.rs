@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use quorate_base::{Index, Nanos};
+use quorate_checkpoint::CheckpointConfig;
+use quorate_checkpoint::message::StateEvent;
 use quorate_realms::Machine;
-use quorate_state::checkpoint::ColdLeaves;
-use quorate_state::table::LeafRequest;
-use quorate_state::{Command, PrefetchSet};
-use quorate_storage::CheckpointConfig;
-use quorate_storage::message::StateEvent;
+use quorate_tables::checkpoint::ColdLeaves;
+use quorate_tables::table::LeafRequest;
+use quorate_tables::{Command, PrefetchSet};
 
 use super::Apply;
 use crate::message::{ReadItem, Reads};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_base::{Index, Nanos, work};
 use quorate_realms::{Progress, QueryBudget, reply};
-use quorate_state::RealmId;
-use quorate_state::table::PREFETCH_KEYS_MAX;
+use quorate_tables::RealmId;
+use quorate_tables::table::PREFETCH_KEYS_MAX;
 
 use super::paging::Readiness;
 use super::read_views::IssuedViews;

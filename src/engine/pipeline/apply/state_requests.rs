@@ -1,10 +1,10 @@
 //! Executes the storage stage's requests, which operate on a few leaves or replace the whole state.
 
 use quorate_base::Origin;
-use quorate_journal::message::Base;
+use quorate_checkpoint::message::{LoadedState, StateEvent, StateRequest};
 use quorate_realms::machine::Machine;
-use quorate_state::checkpoint::SavedTables;
-use quorate_storage::message::{LoadedState, StateEvent, StateRequest};
+use quorate_tables::checkpoint::SavedTables;
+use quorate_wal::message::Base;
 
 use super::{Apply, Cursor};
 use crate::message::ApplyOut;

@@ -1,8 +1,8 @@
 //! Hooks of the apply stage for tests and the simulator.
 
-use quorate_journal::Batch;
 use quorate_realms::{ApplyContext, Machine, register};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
+use quorate_wal::Batch;
 
 use super::Apply;
 

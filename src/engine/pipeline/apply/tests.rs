@@ -2,14 +2,14 @@
 
 use quorate_base::channel::channel;
 use quorate_base::{Chain, ClusterId, Epoch};
-use quorate_journal::BatchBuilder;
 use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
 use quorate_realms::tree::acl::{self, AuthIdSet};
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::{kind, op};
 use quorate_realms::tree::read::Query;
 use quorate_realms::{Progress, QueryBudget, core};
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
+use quorate_wal::BatchBuilder;
 
 use super::*;
 use crate::message::{KeepAlives, ReadItem};

@@ -15,7 +15,7 @@ use std::mem::{swap, take};
 use quorate_base::{ConnId, Index, Nanos, work};
 use quorate_doors::{QueryBatch, ReadItem, ReadResult};
 use quorate_realms::{CurrentView, QueryBudget};
-use quorate_state::table::PREFETCH_KEYS_MAX;
+use quorate_tables::table::PREFETCH_KEYS_MAX;
 
 use super::Edge;
 use crate::gate::{SUBSCRIPTION_TIME, ViewHandle};

@@ -3,7 +3,7 @@
 use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_doors::{WriteHeader, native, zk};
 use quorate_realms::kv::ops::{Query, Range};
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::harness::{Harness, conn, frame, put};
 use super::*;

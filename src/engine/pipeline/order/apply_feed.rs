@@ -3,11 +3,11 @@
 
 use quorate_base::channel::Tx;
 use quorate_base::{Index, Nanos, PAGE};
-use quorate_journal::message::StoreIn;
-use quorate_journal::{Batch, flag};
 use quorate_realms::loss::DropCommand;
 use quorate_replica::log::Log;
-use quorate_state::Command;
+use quorate_tables::Command;
+use quorate_wal::message::WalIn;
+use quorate_wal::{Batch, flag};
 
 use super::{APPLY_REQUEST_ID, Order};
 use crate::message::ApplyIn;
@@ -92,7 +92,7 @@ impl ApplyFeed {
         log: &Log,
         commit: Index,
         apply: &mut Tx<ApplyIn>,
-        store: &mut Tx<StoreIn>,
+        store: &mut Tx<WalIn>,
     ) -> Index {
         self.last_searched = self.last_searched.max(self.last_sent);
         while self.last_searched < commit && !self.is_loading {
@@ -103,7 +103,7 @@ impl ApplyFeed {
                     if self.fetches_in_flight == 0 && !log.is_unknown(index) {
                         self.fetches_in_flight += 1;
                         let bytes = (header.length as usize).next_multiple_of(PAGE);
-                        store.send_or_queue(StoreIn::Fetch {
+                        store.send_or_queue(WalIn::Fetch {
                             request_id: APPLY_REQUEST_ID,
                             from: index,
                             bytes,
@@ -133,7 +133,7 @@ impl ApplyFeed {
     /// Reads up to `limit` bytes ahead of the apply stage, with several reads in flight to keep the
     /// disk busy. Batches that did not arrive because of damage or a truncation are requested again
     /// once no read is in flight.
-    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<StoreIn>) {
+    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<WalIn>) {
         self.last_requested = if self.fetches_in_flight == 0 {
             self.last_sent
         } else {
@@ -164,7 +164,7 @@ impl ApplyFeed {
             }
             read_ahead_bytes += bytes;
             self.fetches_in_flight += 1;
-            store.send_or_queue(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
+            store.send_or_queue(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
         }
         self.is_at_limit = read_ahead_bytes >= limit;
     }

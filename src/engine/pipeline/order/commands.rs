@@ -1,9 +1,9 @@
 //! Proposes commands to the log, and requests read indexes for linearizable reads.
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::{BatchBuilder, flag};
 use quorate_realms::CurrentView;
 use quorate_replica::Msg;
+use quorate_wal::{BatchBuilder, flag};
 
 use crate::message::{ApplyIn, EdgeOut, Reads};
 use crate::order::{Order, Proposal};

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_journal::message::StoreIn;
-use quorate_journal::{DiskSpace, flag};
-use quorate_storage::volume::VolumeStats;
+use quorate_checkpoint::volume::VolumeStats;
+use quorate_wal::message::WalIn;
+use quorate_wal::{DiskSpace, flag};
 
 use super::{Order, OrderLimits};
 use crate::message::{ApplyIn, DiskStatus};
@@ -159,7 +159,7 @@ impl Order {
                 transfer_retained_bytes,
                 ..self.limits
             };
-            self.send_to_store(StoreIn::LimitFiles(params.files_max()));
+            self.send_to_store(WalIn::LimitFiles(params.files_max()));
         }
     }
 

@@ -4,10 +4,10 @@
 use std::net::Ipv4Addr;
 
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
-use quorate_journal::message::StoreIn;
+use quorate_checkpoint::message::CheckpointIn;
 use quorate_observe::SharedHistogram;
 use quorate_replica::{Effect, Msg};
-use quorate_storage::message::StorageIn;
+use quorate_wal::message::WalIn;
 
 use crate::message::{ApplyIn, EdgeOut};
 use crate::order::digests::DigestVerdict;
@@ -65,7 +65,7 @@ impl Order {
                     if self.snapshots.root(base.index).is_none() => {}
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
                 Effect::Store(request) => {
-                    if let StoreIn::Append { batch, .. } = &request {
+                    if let WalIn::Append { batch, .. } = &request {
                         self.timings.on_appended(now, batch, self.replica.is_leader());
                     }
                     self.send_to_store(request);
@@ -81,12 +81,12 @@ impl Order {
                 }
                 Effect::ReadFailed { id } => self.reads.on_failed(id),
                 Effect::ReceiveDelta(base) => self.begin_receiving(base),
-                Effect::DeltaPart(bytes) => self.send_to_storage(StorageIn::DeltaPart(bytes)),
+                Effect::DeltaPart(bytes) => self.send_to_storage(CheckpointIn::DeltaPart(bytes)),
                 Effect::LoadSnapshot(base) => self.load_received(base),
                 Effect::Rebased { base, obsolete } => self.snapshots.on_rebased(base, obsolete),
                 Effect::RemoveSnapshot(index) => {
                     self.snapshots.remove(index);
-                    self.send_to_storage(StorageIn::RemoveRoot(index));
+                    self.send_to_storage(CheckpointIn::RemoveRoot(index));
                 }
                 Effect::DiscardSnapshot(index) => self.discard_received(index),
                 Effect::LookUpKeys { members } => self.send_to_peer(PeerIn::LookUpKeys(members)),
@@ -145,7 +145,7 @@ impl Order {
         if let Some(commit) = self.replica.persistable_commit()
             && self.announced.update_commit(now, commit)
         {
-            self.send_to_store(StoreIn::Committed(commit));
+            self.send_to_store(WalIn::Committed(commit));
         }
     }
 
@@ -182,7 +182,7 @@ impl Order {
         if self.snapshots.is_due(&self.limits, self.disk_space.volume.unsaved_bytes.read())
             && let Some(newer_than) = self.snapshots.request_checkpoint_once()
         {
-            self.send_to_storage(StorageIn::Checkpoint { newer_than });
+            self.send_to_storage(CheckpointIn::Checkpoint { newer_than });
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
@@ -211,10 +211,10 @@ impl Order {
     /// the superblock.
     pub(super) fn recycle(&mut self, base: Index) {
         while let Some((new_base, obsolete)) = self.snapshots.complete_rebase(base) {
-            self.send_to_store(StoreIn::Recycle { below: new_base.index.next() });
+            self.send_to_store(WalIn::Recycle { below: new_base.index.next() });
             obsolete
                 .into_iter()
-                .for_each(|index| self.send_to_storage(StorageIn::RemoveRoot(index)));
+                .for_each(|index| self.send_to_storage(CheckpointIn::RemoveRoot(index)));
         }
     }
 

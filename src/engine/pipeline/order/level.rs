@@ -5,7 +5,7 @@
 use quorate_base::Nanos;
 use quorate_realms::core;
 use quorate_realms::machine::{OLDEST_LEVEL, STORAGE_LEVEL};
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 
 use super::Order;
 

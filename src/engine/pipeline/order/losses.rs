@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use quorate_base::{Epoch, Nanos};
-use quorate_journal::{BatchBuilder, flag};
 use quorate_realms::loss::{CommandPosition, DropCommand, LostRange};
 use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_realms::reject;
-use quorate_state::Command;
+use quorate_tables::Command;
+use quorate_wal::{BatchBuilder, flag};
 
 use super::{Order, Proposal};
 use crate::message::{AdminResponse, LossReport};

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Nanos, Origin};
-use quorate_journal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
 use quorate_realms::reject;
-use quorate_state::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
+use quorate_tables::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
+use quorate_wal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
 
 use crate::message::Proposals;
 
@@ -310,7 +310,7 @@ fn skip_command(rest: &mut &[u8]) {
 #[cfg(test)]
 mod tests {
     use quorate_base::{BootCount, NodeId, Origin};
-    use quorate_state::Envelope;
+    use quorate_tables::Envelope;
 
     use super::*;
 

@@ -4,8 +4,8 @@
 //! log then moves to its first files, and another checkpoint frees the last ones.
 
 use quorate_base::Nanos;
-use quorate_journal::message::StoreIn;
-use quorate_storage::message::StorageIn;
+use quorate_checkpoint::message::CheckpointIn;
+use quorate_wal::message::WalIn;
 
 use super::Order;
 
@@ -120,12 +120,12 @@ impl Order {
             if reclaimer.remaining_rounds >= 2 {
                 self.replica.request_new_snapshot();
             }
-            self.send_to_store(StoreIn::Reclaim);
+            self.send_to_store(WalIn::Reclaim);
             self.execute_effects(now);
         }
         // A transfer or a backup may release an old checkpoint after the last round.
         if is_due || self.reclaimer.has_excess || self.disk_space.do_pages_crowd_log() {
-            self.send_to_storage(StorageIn::Reclaim);
+            self.send_to_storage(CheckpointIn::Reclaim);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Graceful shutdown, in which the node transfers leadership and writes a final checkpoint.
 
 use quorate_base::{Index, Nanos};
-use quorate_storage::message::StorageIn;
+use quorate_checkpoint::message::CheckpointIn;
 
 use super::Order;
 
@@ -24,8 +24,8 @@ impl Order {
             Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {
-            self.send_to_storage(StorageIn::Unthrottle);
-            self.send_to_storage(StorageIn::Checkpoint { newer_than: index.prev() });
+            self.send_to_storage(CheckpointIn::Unthrottle);
+            self.send_to_storage(CheckpointIn::Checkpoint { newer_than: index.prev() });
         }
         if self.replica.is_leader()
             && let Some(transferee) = self.replica.best_transferee()

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::message::Base;
-use quorate_journal::pages::Root;
-use quorate_storage::message::LoadKind;
+use quorate_checkpoint::message::LoadKind;
+use quorate_wal::message::Base;
+use quorate_wal::pages::Root;
 
 use super::OrderLimits;
 
@@ -160,7 +160,7 @@ impl SnapshotTracker {
 
 #[cfg(test)]
 mod tests {
-    use quorate_journal::DiskSpace;
+    use quorate_wal::DiskSpace;
 
     use super::*;
 

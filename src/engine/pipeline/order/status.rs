@@ -1,8 +1,8 @@
 //! Handles operator requests from the admin port, and reports the status of this node.
 
 use quorate_base::Nanos;
-use quorate_journal::{BatchBuilder, flag};
 use quorate_replica::{PlanProgress, ProposeError};
+use quorate_wal::{BatchBuilder, flag};
 
 use super::Order;
 use crate::message::{AdminRequest, AdminResponse, ApplyIn, Status};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_base::{Index, Nanos, NodeId};
-use quorate_journal::message::{Base, StoreIn};
-use quorate_journal::pages::Root;
+use quorate_checkpoint::LoadError;
+use quorate_checkpoint::message::{CheckpointIn, CheckpointOut, LoadKind, ReceiveEvent};
 use quorate_replica::{Msg, PART_BYTES};
-use quorate_storage::LoadError;
-use quorate_storage::message::{LoadKind, ReceiveEvent, StorageIn, StorageOut};
+use quorate_wal::message::{Base, WalIn};
+use quorate_wal::pages::Root;
 
 use super::Order;
 
@@ -24,7 +24,7 @@ pub(super) struct Transfers {
 }
 
 impl Order {
-    pub(super) fn send_to_storage(&mut self, message: StorageIn) {
+    pub(super) fn send_to_storage(&mut self, message: CheckpointIn) {
         self.channels.storage.0.send_or_queue(message);
     }
 
@@ -37,52 +37,52 @@ impl Order {
         }
     }
 
-    fn on_storage_event(&mut self, now: Nanos, event: StorageOut) {
+    fn on_storage_event(&mut self, now: Nanos, event: CheckpointOut) {
         match event {
-            StorageOut::CheckpointStarted { index } => {
+            CheckpointOut::CheckpointStarted { index } => {
                 self.snapshots.on_started(index, self.replica.log().bytes_above(index));
                 self.replica.on_snapshot_started(index);
                 self.execute_effects(now);
                 let is_sole_voter = self.replica.config().majority() == 1;
-                self.send_to_storage(StorageIn::CheckpointConfirmed { is_sole_voter });
+                self.send_to_storage(CheckpointIn::CheckpointConfirmed { is_sole_voter });
             }
-            StorageOut::CheckpointSaved { base, root } => {
+            CheckpointOut::CheckpointSaved { base, root } => {
                 self.snapshots.add(root);
                 self.snapshots.is_requested = false;
                 self.snapshots.has_failed = false;
                 self.disk_space.postpone_transfer(now);
                 self.replica.on_snapshot_saved(now, base);
             }
-            StorageOut::CheckpointFailed => {
+            CheckpointOut::CheckpointFailed => {
                 self.snapshots.is_requested = false;
                 self.snapshots.has_failed = true;
                 self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
                 self.replica.on_snapshot_failed();
                 self.transfer_if_full(now);
             }
-            StorageOut::Pacing(pacing) => self.send_to_store(StoreIn::Pacing(pacing)),
-            StorageOut::DiskFull(is_full) => self.disk_space.lacks_checkpoint_space = is_full,
-            StorageOut::LoadFailed { base, error, has_dropped_state } => {
+            CheckpointOut::Pacing(pacing) => self.send_to_store(WalIn::Pacing(pacing)),
+            CheckpointOut::DiskFull(is_full) => self.disk_space.lacks_checkpoint_space = is_full,
+            CheckpointOut::LoadFailed { base, error, has_dropped_state } => {
                 if has_dropped_state {
                     self.replica.on_state_dropped(now);
                 }
                 self.on_load_failed(now, base, &error);
             }
-            StorageOut::ReceiveProgress(attempt_id, event) => {
+            CheckpointOut::ReceiveProgress(attempt_id, event) => {
                 self.on_receive_event(now, attempt_id, event)
             }
-            StorageOut::DeltaPart { to, index, part, bytes } => {
+            CheckpointOut::DeltaPart { to, index, part, bytes } => {
                 let epoch = self.replica.promised();
                 let offset = part * PART_BYTES as u64;
                 self.outbox.push((to, Msg::SnapshotPart { epoch, index, offset, bytes }));
             }
-            StorageOut::CheckpointUnreadable { index } => {
+            CheckpointOut::CheckpointUnreadable { index } => {
                 self.replica.on_unreadable_snapshot(now, index)
             }
-            StorageOut::LeafRequest { id, request } => {
+            CheckpointOut::LeafRequest { id, request } => {
                 self.broadcast(&Msg::LeafRequest { id, request })
             }
-            StorageOut::LeafResponse { to, id, bytes } => {
+            CheckpointOut::LeafResponse { to, id, bytes } => {
                 self.outbox.push((to, Msg::LeafResponse { id, bytes }))
             }
         }
@@ -98,7 +98,7 @@ impl Order {
         }
         self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
-        self.send_to_storage(StorageIn::Load { base, root, kind });
+        self.send_to_storage(CheckpointIn::Load { base, root, kind });
         true
     }
 
@@ -130,7 +130,7 @@ impl Order {
     ) {
         self.replica.on_fetch_progress(now, from, index);
         if let Some(root) = self.snapshots.root(index) {
-            self.send_to_storage(StorageIn::SendDeltaPart {
+            self.send_to_storage(CheckpointIn::SendDeltaPart {
                 to: from,
                 root,
                 since,
@@ -142,7 +142,7 @@ impl Order {
     pub(super) fn begin_receiving(&mut self, base: Base) {
         self.transfers.attempt_id += 1;
         self.transfers.receiving = Some(base.index);
-        self.send_to_storage(StorageIn::ReceiveDelta {
+        self.send_to_storage(CheckpointIn::ReceiveDelta {
             attempt_id: self.transfers.attempt_id,
             base,
         });
@@ -157,13 +157,13 @@ impl Order {
         self.transfers.receiving = None;
         self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
-        self.send_to_storage(StorageIn::Load { base, root, kind: LoadKind::Received });
+        self.send_to_storage(CheckpointIn::Load { base, root, kind: LoadKind::Received });
     }
 
     pub(super) fn discard_received(&mut self, index: Index) {
         self.transfers.receiving = None;
         self.snapshots.remove(index);
-        self.send_to_storage(StorageIn::DiscardReceived(index));
+        self.send_to_storage(CheckpointIn::DiscardReceived(index));
     }
 
     fn on_receive_event(&mut self, now: Nanos, attempt_id: u32, event: ReceiveEvent) {
@@ -193,7 +193,7 @@ impl Order {
             && volume.has_damage_reports.swap(false, Ordering::Acquire)
         {
             let leaves = std::mem::take(&mut volume.damage().reported);
-            self.send_to_storage(StorageIn::LeavesDamaged(leaves));
+            self.send_to_storage(CheckpointIn::LeavesDamaged(leaves));
         }
     }
 

@@ -1,8 +1,8 @@
 //! Measures how long batches take to commit, to reach the disk, and to be applied.
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::{Batch, BatchHeader};
 use quorate_observe::{IoPacer, LatencyTracker, SharedHistogram, Trace, Traces};
+use quorate_wal::{Batch, BatchHeader};
 
 use super::window::Window;
 

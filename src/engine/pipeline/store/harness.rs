@@ -4,10 +4,10 @@ use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::{
     BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId,
 };
-use quorate_journal::message::{HardState, StoreIn, StoreOut};
-use quorate_journal::test_disk::TestDisk;
-use quorate_journal::{
-    Batch, BatchBuilder, ExpectedOwner, OpenedJournal, Params, RecoveryReport, flag, format, open,
+use quorate_wal::message::{HardState, WalIn, WalOut};
+use quorate_wal::test_disk::TestDisk;
+use quorate_wal::{
+    Batch, BatchBuilder, ExpectedOwner, OpenedWal, Params, RecoveryReport, flag, format, open,
 };
 
 use super::Store;
@@ -18,11 +18,11 @@ pub const CLUSTER: ClusterId = ClusterId(0xc1);
 pub struct Harness {
     pub store: Store,
     pub disk: TestDisk,
-    pub tx: Tx<StoreIn>,
-    pub rx: Rx<StoreOut>,
+    pub tx: Tx<WalIn>,
+    pub rx: Rx<WalOut>,
     pub hard_state: HardState,
     pub now: Nanos,
-    pub outputs: Vec<StoreOut>,
+    pub outputs: Vec<WalOut>,
     pub durable: Index,
     pub chain: Chain,
     pub next_index: Index,
@@ -58,7 +58,7 @@ impl Harness {
     }
 
     pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, RecoveryReport) {
-        let OpenedJournal { hard_state, log, report, .. } =
+        let OpenedWal { hard_state, log, report, .. } =
             open(&mut disk, params, ExpectedOwner::default(), 0).unwrap();
         let last_header = log.slots().last().and_then(|slot| slot.header);
         let chain = last_header.map_or(log.start().chain, |header| header.chain);
@@ -91,7 +91,7 @@ impl Harness {
         self.now = self.now.plus(Nanos::from_millis(10));
         self.store.turn(self.now, &mut self.disk);
         while let Some(out) = self.rx.try_recv() {
-            if let StoreOut::Durable { up_to, .. } = out {
+            if let WalOut::Durable { up_to, .. } = out {
                 self.durable = up_to;
             }
             self.outputs.push(out);
@@ -101,7 +101,7 @@ impl Harness {
     pub fn append(&mut self, epoch: u64, bytes: usize) -> Batch {
         let batch = batch(self.next_index, self.chain, epoch, bytes);
         self.continue_after(batch.index(), batch.chain());
-        self.tx.send(StoreIn::Append { epoch: Epoch(epoch), batch: batch.clone() });
+        self.tx.send(WalIn::Append { epoch: Epoch(epoch), batch: batch.clone() });
         batch
     }
 
@@ -127,12 +127,12 @@ impl Harness {
     }
 
     /// Sends a request, and completes all disk operations.
-    pub fn execute(&mut self, request: StoreIn) {
+    pub fn execute(&mut self, request: WalIn) {
         self.tx.send(request);
         self.settle();
     }
 
-    pub fn has_output(&self, predicate: impl Fn(&StoreOut) -> bool) -> bool {
+    pub fn has_output(&self, predicate: impl Fn(&WalOut) -> bool) -> bool {
         self.outputs.iter().any(predicate)
     }
 
@@ -158,10 +158,10 @@ impl Harness {
         self.settle();
         self.outputs.clear();
         for index in (self.store.log.first_index().0..self.next_index.0).map(Index) {
-            self.execute(StoreIn::Fetch { request_id: 1, from: index, bytes: 1 });
+            self.execute(WalIn::Fetch { request_id: 1, from: index, bytes: 1 });
         }
-        let damaged = |out: &StoreOut| {
-            if let StoreOut::Fetched { damaged, .. } = out { *damaged } else { None }
+        let damaged = |out: &WalOut| {
+            if let WalOut::Fetched { damaged, .. } = out { *damaged } else { None }
         };
         self.outputs.iter().filter_map(damaged).collect()
     }

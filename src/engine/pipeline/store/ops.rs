@@ -4,7 +4,7 @@
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
-use quorate_journal::Write;
+use quorate_wal::Write;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {

@@ -4,8 +4,8 @@
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index, PAGE};
-use quorate_journal::message::StoreOut;
-use quorate_journal::{Batch, BatchHeader};
+use quorate_wal::message::WalOut;
+use quorate_wal::{Batch, BatchHeader};
 
 use super::Store;
 use super::ops::Op;
@@ -167,6 +167,6 @@ impl Store {
 
     fn finish_fetch(&mut self, position: usize, damaged: Option<Index>) {
         let Fetch { request_id, batches, .. } = self.fetches.active.remove(position);
-        self.outbox.push_back(StoreOut::Fetched { request_id, batches, damaged });
+        self.outbox.push_back(WalOut::Fetched { request_id, batches, damaged });
     }
 }

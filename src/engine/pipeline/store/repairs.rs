@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::Index;
 use quorate_base::ports::Disk;
-use quorate_journal::message::StoreOut;
-use quorate_journal::{Batch, Log, PlacementError};
+use quorate_wal::message::WalOut;
+use quorate_wal::{Batch, Log, PlacementError};
 
 use super::Store;
 use super::ops::Op;
@@ -59,7 +59,7 @@ impl Store {
             // holds this very batch.
             if self.log.slot(index).is_some_and(|slot| slot.header.as_ref() == Some(batch.header()))
             {
-                self.outbox.push_back(StoreOut::Repaired { index });
+                self.outbox.push_back(WalOut::Repaired { index });
             }
             return;
         }
@@ -93,13 +93,13 @@ impl Store {
         {
             self.log.set_present(index);
             self.advance_durable();
-            self.outbox.push_back(StoreOut::Repaired { index });
+            self.outbox.push_back(WalOut::Repaired { index });
             // Report the durable index again, because the order stage lowered its own copy when it
             // learned of the damage.
             let epoch = self.writer_epoch;
             let up_to = self.log.durable;
             let used_bytes = self.log.used_bytes();
-            self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
+            self.outbox.push_back(WalOut::Durable { epoch, up_to, used_bytes });
         }
     }
 }

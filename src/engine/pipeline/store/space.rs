@@ -3,7 +3,7 @@
 
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskFault, File};
-use quorate_journal::message::StoreOut;
+use quorate_wal::message::WalOut;
 
 use super::{CREATE_RETRY_INTERVAL, Op, Store};
 
@@ -59,12 +59,12 @@ impl Store {
         // Report each change, but keep the log marked as full until at least one segment is free.
         if is_full != self.space.has_reported_log_full && (is_full || free_segments > 0) {
             self.space.has_reported_log_full = is_full;
-            self.outbox.push_back(StoreOut::LogFull(is_full));
+            self.outbox.push_back(WalOut::LogFull(is_full));
         }
         let is_disk_full = self.space.retry_at.is_some();
         if is_disk_full != self.space.has_reported_disk_full {
             self.space.has_reported_disk_full = is_disk_full;
-            self.outbox.push_back(StoreOut::DiskFull(is_disk_full));
+            self.outbox.push_back(WalOut::DiskFull(is_disk_full));
         }
     }
 

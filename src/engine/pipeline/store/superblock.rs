@@ -5,8 +5,8 @@
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Epoch, Index, Membership};
-use quorate_journal::message::{Base, HardState};
-use quorate_journal::{Log, Superblock};
+use quorate_wal::message::{Base, HardState};
+use quorate_wal::{Log, Superblock};
 
 use super::ops::{DiskOps, Op};
 

@@ -7,17 +7,17 @@ mod space;
 
 use quorate_base::ports::File;
 use quorate_base::{Chain, Membership};
-use quorate_journal::message::{Base, HardState};
-use quorate_journal::test_disk::{DiskRequest, TestDisk};
-use quorate_journal::{ExpectedOwner, Params};
+use quorate_wal::message::{Base, HardState};
+use quorate_wal::test_disk::{DiskRequest, TestDisk};
+use quorate_wal::{ExpectedOwner, Params};
 
 use super::harness::*;
 use super::*;
 
 /// The request that makes `batch` the base of the log.
-fn save_base(harness: &Harness, batch: &Batch) -> StoreIn {
+fn save_base(harness: &Harness, batch: &Batch) -> WalIn {
     let base = Base::from_header(batch.header());
-    StoreIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() })
+    WalIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() })
 }
 
 /// The store's latest report of whether the log is full.
@@ -26,7 +26,7 @@ fn is_log_full(harness: &Harness) -> Option<bool> {
         .outputs
         .iter()
         .rev()
-        .find_map(|out| if let StoreOut::LogFull(is_full) = out { Some(*is_full) } else { None })
+        .find_map(|out| if let WalOut::LogFull(is_full) = out { Some(*is_full) } else { None })
 }
 
 /// Flips a bit in the body of the batch at `index`.
@@ -83,11 +83,11 @@ fn truncation_waits_for_writes_in_flight_and_persists() {
     let mut harness = Harness::format(Params::tiny());
     let retained_batches = harness.append_many(2, 100);
     harness.append_many(2, 100);
-    harness.tx.send(StoreIn::Truncate { epoch: Epoch(2), after: Index(2) });
+    harness.tx.send(WalIn::Truncate { epoch: Epoch(2), after: Index(2) });
     harness.continue_after(Index(2), retained_batches[1].chain());
     let new_batch = harness.append(2, 5000);
     harness.settle(); // The test disk rejects a write that overlaps a write in flight.
-    assert!(harness.has_output(|out| matches!(out, StoreOut::Truncated { after: Index(2), .. })));
+    assert!(harness.has_output(|out| matches!(out, WalOut::Truncated { after: Index(2), .. })));
     assert_eq!(harness.durable, Index(3));
     let (mut reopened, report) = harness.reopen();
     assert_eq!((report.present_slots, report.truncation), (3, None));
@@ -103,10 +103,10 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     let base = Base::from_header(batches[14].header());
     harness.hard_state =
         HardState { promised: Epoch(7), commit: Index(18), base, ..harness.hard_state };
-    harness.tx.send(StoreIn::SaveHardState(harness.hard_state.clone()));
-    harness.execute(StoreIn::Recycle { below: Index(16) });
+    harness.tx.send(WalIn::SaveHardState(harness.hard_state.clone()));
+    harness.execute(WalIn::Recycle { below: Index(16) });
     assert!(harness.has_output(
-        |out| matches!(out, StoreOut::HardStateSaved(saved) if *saved == harness.hard_state)
+        |out| matches!(out, WalOut::HardStateSaved(saved) if *saved == harness.hard_state)
     ));
     assert!(harness.store.log.first_index() > Index(10), "{:?}", harness.store.log.first_index());
     let (mut harness, report) = harness.reopen();
@@ -115,7 +115,7 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     // A snapshot of another node replaces the log.
     let base = Base { index: Index(90), epoch: Epoch(8), chain: Chain(77), ticks: Nanos(5) };
     let config = Membership::with_voters(3);
-    harness.tx.send(StoreIn::ResetLog { epoch: Epoch(8), base, config, config_index: Index(1) });
+    harness.tx.send(WalIn::ResetLog { epoch: Epoch(8), base, config, config_index: Index(1) });
     harness.continue_after(Index(90), Chain(77));
     harness.append(8, 100);
     harness.settle();
@@ -150,7 +150,7 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     complete_others(&mut harness);
     assert_eq!(harness.durable, Index(1));
     harness.tx.send(save_base(&harness, &batches[5]));
-    harness.tx.send(StoreIn::Recycle { below: Index(7) });
+    harness.tx.send(WalIn::Recycle { below: Index(7) });
     harness.append_many(8, 3000);
     harness.turn();
     complete_others(&mut harness);
@@ -171,10 +171,10 @@ fn base_past_damage_allows_a_later_commit_index() {
     assert_eq!(harness.find_damage(), [Index(5)]);
     let base = Base::from_header(batches[7].header());
     let hard_state = harness.store.log.superblock().hard_state.clone();
-    harness.tx.send(StoreIn::SaveHardState(HardState { promised: Epoch(7), ..hard_state.clone() }));
+    harness.tx.send(WalIn::SaveHardState(HardState { promised: Epoch(7), ..hard_state.clone() }));
     let rebased = HardState { promised: Epoch(7), commit: base.index, base, ..hard_state.clone() };
-    harness.tx.send(StoreIn::SaveHardState(rebased));
-    harness.execute(StoreIn::SaveHardState(HardState {
+    harness.tx.send(WalIn::SaveHardState(rebased));
+    harness.execute(WalIn::SaveHardState(HardState {
         promised: Epoch(8),
         commit: Index(18),
         base,
@@ -186,7 +186,7 @@ fn base_past_damage_allows_a_later_commit_index() {
 }
 
 fn has_failed(harness: &Harness) -> bool {
-    harness.has_output(|out| matches!(out, StoreOut::Failed(_)))
+    harness.has_output(|out| matches!(out, WalOut::Failed(_)))
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_failed_write_is_final() {
     for index in 0..4 {
         let mut harness = Harness::format(Params::tiny());
         harness.append(1, 100);
-        harness.tx.send(StoreIn::SaveHardState(HardState {
+        harness.tx.send(WalIn::SaveHardState(HardState {
             promised: Epoch(3),
             ..harness.hard_state.clone()
         }));
@@ -239,8 +239,7 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
         harness.settle();
     }
     assert!(
-        !harness
-            .has_output(|out| matches!(out, StoreOut::LogFull(false) | StoreOut::DiskFull(false)))
+        !harness.has_output(|out| matches!(out, WalOut::LogFull(false) | WalOut::DiskFull(false)))
     );
     harness.disk.capacity = None;
     harness.now = harness.now.plus(Nanos::from_millis(1_001));
@@ -257,11 +256,11 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
         "four segments of four"
     );
     let hard_state = HardState { promised: Epoch(2), ..harness.hard_state.clone() };
-    harness.execute(StoreIn::SaveHardState(hard_state));
-    assert!(matches!(harness.outputs.last(), Some(StoreOut::HardStateSaved(_))));
+    harness.execute(WalIn::SaveHardState(hard_state));
+    assert!(matches!(harness.outputs.last(), Some(WalOut::HardStateSaved(_))));
     // A truncation beyond the end of the log on disk only drops queued batches.
-    harness.execute(StoreIn::Truncate { epoch: Epoch(1), after: Index(18) });
-    assert!(matches!(harness.outputs.last(), Some(StoreOut::Truncated { after: Index(18), .. })));
+    harness.execute(WalIn::Truncate { epoch: Epoch(1), after: Index(18) });
+    assert!(matches!(harness.outputs.last(), Some(WalOut::Truncated { after: Index(18), .. })));
     harness.disk.capacity = None;
     harness.now = harness.now.plus(Nanos::from_millis(1_001));
     (0..3).for_each(|_| harness.settle());
@@ -277,8 +276,8 @@ fn fetch_reports_damage_until_it_is_repaired() {
     harness.settle();
     let fetch = |harness: &mut Harness, from: u64, bytes: usize| {
         harness.outputs.clear();
-        harness.execute(StoreIn::Fetch { request_id: 9, from: Index(from), bytes });
-        let Some(StoreOut::Fetched { request_id: 9, batches, damaged }) = harness.outputs.pop()
+        harness.execute(WalIn::Fetch { request_id: 9, from: Index(from), bytes });
+        let Some(WalOut::Fetched { request_id: 9, batches, damaged }) = harness.outputs.pop()
         else {
             panic!()
         };
@@ -292,8 +291,8 @@ fn fetch_reports_damage_until_it_is_repaired() {
     assert_eq!(fetch(&mut harness, 3, usize::MAX), (vec![3, 4, 5], Some(Index(6))));
     assert_eq!(fetch(&mut harness, 6, 10), (vec![], Some(Index(6))));
     assert_eq!(fetch(&mut harness, 7, usize::MAX), ((7..=12).collect(), None));
-    harness.execute(StoreIn::Repair { batch: batches[5].clone() });
-    assert!(harness.has_output(|out| matches!(out, StoreOut::Repaired { index: Index(6) })));
+    harness.execute(WalIn::Repair { batch: batches[5].clone() });
+    assert!(harness.has_output(|out| matches!(out, WalOut::Repaired { index: Index(6) })));
     assert_eq!(fetch(&mut harness, 3, usize::MAX), ((3..=12).collect(), None));
 }
 
@@ -304,7 +303,7 @@ fn watermark_is_written_when_idle() {
     harness.append_many(3, 100);
     harness.settle();
     let recovered =
-        quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
+        quorate_wal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.watermark, Index(3));
 }
 
@@ -325,7 +324,7 @@ fn closing_the_store_writes_the_watermark() {
         harness.store.turn(harness.now, &mut harness.disk);
     }
     let recovered =
-        quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
+        quorate_wal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
     assert_eq!(recovered.report.watermark, Index(3));
     corrupt_body(&mut harness, Index(3), 100);
     let (mut harness, report) = harness.reopen();
@@ -341,6 +340,6 @@ fn accepted_appends_may_exceed_the_segment_limit() {
     harness.append_durably(30, 100);
     assert_eq!((has_failed(&harness), harness.durable), (false, Index(30)));
     let full_reports =
-        harness.outputs.iter().filter(|out| matches!(out, StoreOut::LogFull(true))).count();
+        harness.outputs.iter().filter(|out| matches!(out, WalOut::LogFull(true))).count();
     assert_eq!(full_reports, 1, "the full log is reported once");
 }

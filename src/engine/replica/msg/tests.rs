@@ -1,5 +1,5 @@
 use quorate_base::{ClusterId, NodeId, Rng};
-use quorate_journal::BatchBuilder;
+use quorate_wal::BatchBuilder;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! The promised epoch and the vote, which Raft calls `currentTerm` and `votedFor`.
 
 use quorate_base::{Epoch, MemberId, Nanos, NodeId};
-use quorate_journal::message::HardState;
+use quorate_wal::message::HardState;
 
 use crate::Msg;
 

@@ -1,7 +1,7 @@
 //! The snapshots on this disk, and the limits on recycling the log below them.
 
 use quorate_base::{Index, Nanos};
-use quorate_journal::message::Base;
+use quorate_wal::message::Base;
 
 /// The snapshots on this disk, and the progress of loading the state machine from them.
 ///

@@ -373,7 +373,7 @@ fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
     );
     let accepts_repair = |node: &mut Replica| {
         node.on_message(Nanos(1), NODE_4, Msg::BatchResponse { batch: batches[3].clone() });
-        node.poll_effects().any(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+        node.poll_effects().any(|effect| matches!(effect, Effect::Store(WalIn::Repair { .. })))
     };
     let key = key(4);
     let members = Membership::default();

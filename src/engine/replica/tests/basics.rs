@@ -237,7 +237,7 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
     let effects = append_from_leader(&mut node, &batches[4..]);
     let repair_count = effects
         .iter()
-        .filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+        .filter(|effect| matches!(effect, Effect::Store(WalIn::Repair { .. })))
         .count();
     assert_eq!(repair_count, 2);
     node.on_repaired(Nanos(2), Index(7));
@@ -278,12 +278,12 @@ fn unreadable_log_tail_is_repaired_not_truncated() {
     let (mut node, batches) = damaged_replica(&[7, 8], &[]);
     let effects = append_from_leader(&mut node, &batches[6..]);
     assert!(
-        !effects.iter().any(|effect| matches!(effect, Effect::Store(StoreIn::Truncate { .. }))),
+        !effects.iter().any(|effect| matches!(effect, Effect::Store(WalIn::Truncate { .. }))),
         "{effects:?}"
     );
     let repair_count = effects
         .iter()
-        .filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
+        .filter(|effect| matches!(effect, Effect::Store(WalIn::Repair { .. })))
         .count();
     assert_eq!((repair_count, node.stats.truncations), (2, 0));
 }
@@ -304,7 +304,7 @@ fn leader_without_bootstrap_config_commits() {
         (1..=node.last_index().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect();
     let mut recovered = recovered_state(4, 0, intact_slots(&batches));
     recovered.configs =
-        batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
+        batches.into_iter().filter(|batch| batch.has_flag(quorate_wal::flag::CONFIG)).collect();
     let mut replica = restart(4, 3, recovered);
     let other_voters = [1, 2, 3].map(member_id);
     replica.on_tick(replica.deadline());
@@ -314,7 +314,7 @@ fn leader_without_bootstrap_config_commits() {
         replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }
     let as_hard_state = |effect| match effect {
-        Effect::Store(StoreIn::SaveHardState(hard_state)) => Some(hard_state),
+        Effect::Store(WalIn::SaveHardState(hard_state)) => Some(hard_state),
         _ => None,
     };
     let hard_state =

@@ -10,7 +10,7 @@ fn requested_batch_is_sent_after_disk_read() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.on_message(Nanos(1), NODE_1, Msg::BatchRequest { index: Index(5) });
     let starts_fetch =
-        |effect: &Effect| matches!(effect, Effect::Store(StoreIn::Fetch { from: Index(5), .. }));
+        |effect: &Effect| matches!(effect, Effect::Store(WalIn::Fetch { from: Index(5), .. }));
     assert!(node.poll_effects().any(|effect| starts_fetch(&effect)));
     node.on_fetched(Nanos(2), 1, &batches[4..5]);
     node.evict(Index(9));
@@ -139,7 +139,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     let halt_reason = |effects: Vec<Effect>| {
         let as_halt = |effect| match effect {
             Effect::Halt(reason) => Some(reason),
-            Effect::Store(StoreIn::Truncate { after, .. }) => {
+            Effect::Store(WalIn::Truncate { after, .. }) => {
                 panic!("the log is truncated after {after}")
             }
             _ => None,

@@ -127,7 +127,7 @@ fn late_last_snapshot_part_blocks_appends() {
     node.on_message(after_timeout, NODE_1, append_after(last_batch, &[]));
     finish_install(&mut node, after_timeout, base);
     node.on_message(after_timeout, NODE_1, append_after(last_batch, &[next_batch]));
-    let is_append = |effect| matches!(effect, Effect::Store(StoreIn::Append { .. }));
+    let is_append = |effect| matches!(effect, Effect::Store(WalIn::Append { .. }));
     assert!(!node.poll_effects().any(is_append));
 }
 

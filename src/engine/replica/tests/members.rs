@@ -20,7 +20,7 @@ impl Cluster {
             for effect in effects {
                 match effect {
                     Effect::Send { msg, .. } => responses.push(msg),
-                    Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+                    Effect::Store(WalIn::SaveHardState(hard_state)) => {
                         node.on_hard_state_saved(now, &hard_state)
                     }
                     _ => {}
@@ -394,7 +394,7 @@ fn committed_config_reaches_superblock_once_locally_durable() {
     assert!(node.commit() >= index && node.durable() < index);
     assert!(node.hard_state().config_index < index);
     node.on_durable(now, index);
-    let saves_config = |effect: &Effect| matches!(effect, Effect::Store(StoreIn::SaveHardState(hard_state)) if hard_state.config_index == index);
+    let saves_config = |effect: &Effect| matches!(effect, Effect::Store(WalIn::SaveHardState(hard_state)) if hard_state.config_index == index);
     assert_eq!(node.poll_effects().filter(saves_config).count(), 1);
     node.on_durable(now, index);
     assert_eq!(
@@ -410,7 +410,7 @@ fn restarted(node: &Replica, hard_state: HardState) -> Replica {
     let batches = Vec::from_iter(indexes.map(|index| node.batch(Index(index)).unwrap().clone()));
     let headers = intact_slots(&batches);
     let configs =
-        batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
+        batches.into_iter().filter(|batch| batch.has_flag(quorate_wal::flag::CONFIG)).collect();
     let recovered = RecoveredState { hard_state, headers, configs, ..RecoveredState::default() };
     restart(node.node_id().0, 3, recovered)
 }

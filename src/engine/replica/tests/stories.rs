@@ -189,12 +189,12 @@ fn format_effect(effect: &Effect) -> String {
         Effect::Committed(index) => format!("commits up to {index}"),
         Effect::ReadReady { id, index } => format!("may answer read {id} at index {index}"),
         Effect::ReadFailed { id } => format!("fails read {id}"),
-        Effect::Store(StoreIn::Append { batch, .. }) => format!("writes {}", format_batch(batch)),
-        Effect::Store(StoreIn::Repair { batch }) => format!("repairs {}", format_batch(batch)),
-        Effect::Store(StoreIn::Truncate { after, .. }) => {
+        Effect::Store(WalIn::Append { batch, .. }) => format!("writes {}", format_batch(batch)),
+        Effect::Store(WalIn::Repair { batch }) => format!("repairs {}", format_batch(batch)),
+        Effect::Store(WalIn::Truncate { after, .. }) => {
             format!("cuts its log after index {after}")
         }
-        Effect::Store(StoreIn::SaveHardState(hard_state)) => {
+        Effect::Store(WalIn::SaveHardState(hard_state)) => {
             let vote = hard_state.vote.map_or("none".to_owned(), |vote| vote.id.to_string());
             format!("writes its superblock: epoch={} vote={vote}", hard_state.promised)
         }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use hyper::body::Bytes;
 use quorate_base::{Build, ClusterId, PAGE, checksum};
-use quorate_journal::snapshot::{self, Trailer};
 use quorate_pipeline::message::{AdminRequest, FrozenState, ResultSlot};
-use quorate_state::snapshot::EncodeStep;
+use quorate_tables::snapshot::EncodeStep;
+use quorate_wal::snapshot::{self, Trailer};
 use tokio::task::yield_now;
 use tokio::time;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use quorate_base::{Member, NodeId, Role, host_of};
-use quorate_wire::date;
+use quorate_codecs::date;
 use serde_json::{Value, json};
 
 use super::findings;

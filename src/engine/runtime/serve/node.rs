@@ -9,7 +9,6 @@ use quorate_base::channel::{ChannelWaker, noop_waker};
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, Origin};
 use quorate_doors::{Host, Servers};
-use quorate_journal::Params;
 use quorate_observe::{LoopCounters, Task};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
@@ -20,6 +19,7 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_realms::WorkLimits;
 use quorate_replica::Replica;
+use quorate_wal::Params;
 
 use super::Storage;
 use super::security::Security;
@@ -32,7 +32,7 @@ use crate::exit::LoopError;
 use crate::mover::PreparedMover;
 use crate::resolver::Resolver;
 use crate::start::{self, Listeners};
-use crate::start_error::{StartError, journal_error};
+use crate::start_error::{StartError, wal_error};
 use crate::threads::{self, LoopThreads};
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
@@ -65,7 +65,7 @@ impl<'a> Node<'a> {
         storage: Storage,
         security: Security,
     ) -> Result<(Node<'a>, AdminChannels), StartError> {
-        let Storage { dir, mut disk, params, journal } = storage;
+        let Storage { dir, mut disk, params, wal } = storage;
         if !dir.uses_direct_io() {
             tracing::warn!(
                 "O_DIRECT is not available in the data directory. Writes are as durable without \
@@ -86,14 +86,14 @@ impl<'a> Node<'a> {
             .in_scope(|| {
                 CoreStages::with_wakers(
                     clock::now(),
-                    journal,
+                    wal,
                     &mut disk,
                     &tuning,
                     edge_count,
                     channel_waker,
                 )
             })
-            .map_err(|error| journal_error(config, error))?;
+            .map_err(|error| wal_error(config, error))?;
 
         let dir_key = dir.key()?.map(Arc::new);
         core.set_signing_key(dir_key.clone(), random_bytes());

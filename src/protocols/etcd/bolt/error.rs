@@ -82,7 +82,7 @@ pub enum InvalidRecord {
     #[error("it is not a valid {0}")]
     Malformed(&'static str),
     #[error(transparent)]
-    Protobuf(#[from] quorate_wire::protobuf::DecodeError),
+    Protobuf(#[from] quorate_codecs::protobuf::DecodeError),
     #[error("its value is not a member: {0}")]
     Member(#[from] serde_json::Error),
 }

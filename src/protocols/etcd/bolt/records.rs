@@ -15,15 +15,15 @@
 //! members_removed  id, hexadecimal: "removed"
 //! ```
 //!
-//! `quorate_wire::etcd` defines `Lease`, `User`, `Role` and `AlarmMember`. etcd stores revisions
+//! `quorate_codecs::etcd` defines `Lease`, `User`, `Role` and `AlarmMember`. etcd stores revisions
 //! and ids as i64, but they are never negative.
 
 mod change;
 mod settings;
 
 pub use change::{Change, Revision};
-use quorate_wire::etcd::{Lease, Role, User};
-use quorate_wire::protobuf::Message;
+use quorate_codecs::etcd::{Lease, Role, User};
+use quorate_codecs::protobuf::Message;
 pub use settings::{Auth, Cluster, Member, Meta};
 
 use crate::InvalidRecord;

@@ -2,9 +2,9 @@
 //! change the primary.
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{Member, MemberListRequest, rpc};
 use quorate_realms::kv::move_state::{MoveOp, Phase};
 use quorate_realms::kv::ops::AuthSnapshot;
-use quorate_wire::etcd::{Member, MemberListRequest, rpc};
 
 use crate::error::{Error, Result};
 use crate::mailbox::MoveCommand;

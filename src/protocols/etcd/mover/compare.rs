@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{RangeRequest, RangeResponse, header_revision, rpc};
+use quorate_codecs::protobuf::Message;
+use quorate_codecs::schema::decode_untrusted;
 use quorate_realms::kv::move_state::{Comparison, MoveOp};
-use quorate_wire::etcd::{RangeRequest, RangeResponse, header_revision, rpc};
-use quorate_wire::protobuf::Message;
-use quorate_wire::schema::decode_untrusted;
 use serde_json::{Value, json};
 
 use crate::ms;
@@ -150,7 +150,7 @@ fn find_mismatch(
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::etcd::{KeyValue, ResponseHeader};
+    use quorate_codecs::etcd::{KeyValue, ResponseHeader};
 
     use super::*;
 

@@ -4,7 +4,7 @@
 //! blocks its writes meanwhile. A watch that began after a long load would never catch up. It
 //! therefore begins before the load, and its responses wait in a file.
 
-use quorate_wire::etcd::WatchResponse;
+use quorate_codecs::etcd::WatchResponse;
 
 use crate::error::{Error, Result};
 use crate::links::Call;

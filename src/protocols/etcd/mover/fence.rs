@@ -13,11 +13,11 @@
 //! *seal lock* may seal etcd.
 
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::MoveOp;
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, AuthNameRequest,
     AuthUserAddRequest, AuthUserGrantRoleRequest, EmptyRequest, UserAddOptions, rpc,
 };
+use quorate_realms::kv::move_state::MoveOp;
 
 use crate::error::{Error, Result};
 use crate::leases;

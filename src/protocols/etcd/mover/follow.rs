@@ -3,9 +3,9 @@
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{WatchResponse, rpc};
 use quorate_realms::kv::KeyChange;
 use quorate_realms::kv::move_state::{MoveOp, Phase};
-use quorate_wire::etcd::{WatchResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::feed::Feed;

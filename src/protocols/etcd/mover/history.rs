@@ -4,8 +4,8 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use quorate_codecs::etcd::WatchResponse;
 use quorate_realms::kv::KeyChange;
-use quorate_wire::etcd::WatchResponse;
 
 use crate::error::{Error, Result};
 use crate::ms;

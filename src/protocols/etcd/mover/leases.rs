@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use quorate_base::Nanos;
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::move_state::MoveOp;
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     EmptyRequest, LeaseGrantRequest, LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, rpc,
 };
-use quorate_wire::protobuf::Message;
+use quorate_codecs::protobuf::Message;
+use quorate_realms::kv::ReadView;
+use quorate_realms::kv::move_state::MoveOp;
 
 use crate::error::Result;
 use crate::ms;

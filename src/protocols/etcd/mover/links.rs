@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use quorate_base::Nanos;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
 
 use crate::config::Config;
 use crate::error::CallError;
@@ -377,7 +377,7 @@ impl Drop for Call {
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::http2::{frame, put_frame_header};
+    use quorate_codecs::http2::{frame, put_frame_header};
 
     use super::*;
 

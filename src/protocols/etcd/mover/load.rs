@@ -6,10 +6,10 @@ use std::pin::Pin;
 use futures_lite::future::or;
 use quorate_bolt::Database;
 use quorate_bolt::records::{self, Change};
+use quorate_codecs::etcd::{EmptyRequest, SnapshotResponse, rpc};
 use quorate_realms::kv::move_state::MoveOp;
 use quorate_realms::kv::ops::{KEY_MAX, reply_flag};
 use quorate_realms::kv::{KeyChange, put_change};
-use quorate_wire::etcd::{EmptyRequest, SnapshotResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::feed::Feed;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{EmptyRequest, rpc};
 use quorate_realms::kv::move_state::{MoveOp, Phase};
-use quorate_wire::etcd::{EmptyRequest, rpc};
 
 use crate::error::Result;
 use crate::ms;

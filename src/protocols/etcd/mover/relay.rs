@@ -7,14 +7,14 @@
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{
+    LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc,
+};
+use quorate_codecs::protobuf::Message;
 use quorate_door::exchange::RelayResult;
 use quorate_realms::kv::move_state::{ForwardedRequest, Phase, QUERY};
 use quorate_realms::kv::ops::{self, ArchivedQuery, GuardedPut, Op, PlainPut, Query, Write};
 use quorate_realms::reply::Status;
-use quorate_wire::etcd::{
-    LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, header_revision, rpc,
-};
-use quorate_wire::protobuf::Message;
 
 use crate::error::CallError;
 use crate::ms;

@@ -10,12 +10,12 @@
 
 use std::ops::RangeInclusive;
 
+use quorate_codecs::etcd::{RequestOp, TxnRequest};
+use quorate_codecs::protobuf::{put_field, put_message};
 use quorate_realms::kv::ops::{
     Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn,
 };
 use quorate_realms::kv::{KeyChange, ReadView};
-use quorate_wire::etcd::{RequestOp, TxnRequest};
-use quorate_wire::protobuf::{put_field, put_message};
 
 use crate::translate::encode_request;
 

@@ -6,9 +6,9 @@ use std::collections::VecDeque;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{CompactionRequest, rpc};
 use quorate_realms::kv::ReadView;
 use quorate_realms::kv::move_state::MoveOp;
-use quorate_wire::etcd::{CompactionRequest, rpc};
 
 use crate::error::{Error, Result};
 use crate::ms;

@@ -10,8 +10,8 @@
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
-use quorate_wire::etcd::{ResponseOp, TxnResponse, header_revision, rpc};
-use quorate_wire::protobuf::{bytes_field, number_in};
+use quorate_codecs::etcd::{ResponseOp, TxnResponse, header_revision, rpc};
+use quorate_codecs::protobuf::{bytes_field, number_in};
 
 use crate::error::{CallError, Error, Result};
 use crate::links::{Call, CallSpec};

@@ -4,10 +4,10 @@ use std::io;
 
 use quorate_bolt::records::{self, Change, Meta, Stored};
 use quorate_bolt::{Database, Error, Source};
+use quorate_codecs::etcd::{Lease, Role, User};
 use quorate_etcd::to_realm_permission;
 use quorate_realms::kv::KeyChange;
 use quorate_realms::kv::ops::{AuthSnapshot, Record};
-use quorate_wire::etcd::{Lease, Role, User};
 use ring::digest::{Context, SHA256};
 
 /// The length of the checksum at the end of a snapshot.

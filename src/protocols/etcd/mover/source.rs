@@ -3,13 +3,13 @@
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::Phase;
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, EmptyRequest, RangeRequest, Rpc,
     WatchCreateRequest, WatchRequest, rpc,
 };
-use quorate_wire::protobuf::{DecodeError, Message};
-use quorate_wire::response::{HEADERS_MAX, take_head};
+use quorate_codecs::protobuf::{DecodeError, Message};
+use quorate_codecs::response::{HEADERS_MAX, take_head};
+use quorate_realms::kv::move_state::Phase;
 
 use crate::error::{CallError, Error, Result};
 use crate::links::{Call, CallSpec, Links};

@@ -5,18 +5,18 @@
 //! they were decoded into prost structs, they could take many times the memory that the module
 //! `links` allows for them.
 
-use quorate_etcd::Rejection;
-use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag,
-};
-use quorate_realms::reply::{self, Status};
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     self, CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse,
     Event, EventType, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseId,
     LeaseLeasesResponse, LeaseTimeToLiveResponse, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, ResponseOp, SortOrder, TxnRequest, TxnResponse, header_revision, rpc,
 };
-use quorate_wire::protobuf::{fields, number_in, repeated_field};
+use quorate_codecs::protobuf::{fields, number_in, repeated_field};
+use quorate_etcd::Rejection;
+use quorate_realms::kv::ops::{
+    Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag,
+};
+use quorate_realms::reply::{self, Status};
 
 /// Encodes an operation as an etcd request. Returns the gRPC path and the message.
 pub fn encode_request(op: &Op) -> (&'static str, Vec<u8>) {

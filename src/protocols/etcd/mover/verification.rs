@@ -6,9 +6,9 @@
 
 use futures_lite::future::try_zip;
 use quorate_base::Nanos;
+use quorate_codecs::etcd::{HashKvRequest, HashKvResponse, rpc};
 use quorate_etcd::ViewHasher;
 use quorate_realms::kv::move_state::{MoveOp, Verification};
-use quorate_wire::etcd::{HashKvRequest, HashKvResponse, rpc};
 
 use crate::error::{Error, Result};
 use crate::links::LinkId;

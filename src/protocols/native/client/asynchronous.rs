@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use futures_channel::oneshot;
-use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
+use quorate_frames::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
 use crate::background::Background;
 use crate::calls::{Calls, Request};

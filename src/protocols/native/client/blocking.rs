@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use quorate_protocol::found::{ArchivedFound, ArchivedKv};
-use quorate_protocol::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
+use quorate_frames::found::{ArchivedFound, ArchivedKv};
+use quorate_frames::ops::{Delete, Grant, HistoryQuery, Op, Put, Range, Txn};
 
 use super::asynchronous::AsyncClient;
 use super::calls::{Calls, Request};

@@ -1,8 +1,8 @@
 //! The client's operations. They are implemented once, and shared by the blocking and the async
 //! client.
 
-use quorate_protocol::found::Found;
-use quorate_protocol::ops::{Delete, Grant, Op, Put, Query, Range, Sort, Txn, Write, flag};
+use quorate_frames::found::Found;
+use quorate_frames::ops::{Delete, Grant, Op, Put, Query, Range, Sort, Txn, Write, flag};
 
 use crate::responses::{self, Deleted, Kv, Lease, Outcome, Ranged, Totals};
 use crate::{Error, Pipe, RequestId};

@@ -5,8 +5,8 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::ops::Query;
-use quorate_protocol::wire::{
+use quorate_frames::ops::Query;
+use quorate_frames::wire::{
     self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
 };
 use quorate_tls::Socket;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_protocol::reply::Status;
-use quorate_protocol::wire::{ERROR_CODE_BASE, ErrorCode};
+use quorate_frames::reply::Status;
+use quorate_frames::wire::{ERROR_CODE_BASE, ErrorCode};
 
 /// The reason why a request has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -57,7 +57,7 @@
 //! # }
 //! ```
 //!
-//! The operations are those of [`quorate_protocol::ops`]. Revisions, ranges, transactions, leases
+//! The operations are those of [`quorate_frames::ops`]. Revisions, ranges, transactions, leases
 //! and watches have the same meaning as in etcd.
 
 #[macro_use]
@@ -87,17 +87,17 @@ pub use error::{Error, Loss};
 pub use lease::AsyncKeptLease;
 pub use lock::AsyncLock;
 pub use pipe::{Completion, Pipe, RequestId};
-pub use quorate_protocol::found::{ArchivedFound, ArchivedKv};
-pub use quorate_protocol::ops::{
+pub use quorate_frames::found::{ArchivedFound, ArchivedKv};
+pub use quorate_frames::ops::{
     Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
     Target, Txn, flag,
 };
-pub use quorate_protocol::reply::Status;
+pub use quorate_frames::reply::Status;
 pub use quorate_tls::TlsError;
 pub use responses::{Deleted, Kv, Lease, Outcome, Ranged, Totals};
 pub use watch::{Change, Changes, WatchId};
 
 /// Compiles the example in the project's README.md.
 #[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
+#[doc = include_str!("../../../../README.md")]
 struct Readme;

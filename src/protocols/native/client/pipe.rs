@@ -11,11 +11,11 @@ use std::io;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::OpenSession;
-use quorate_protocol::found::Found;
-use quorate_protocol::ops::{self, Op, Query};
-use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{
+use quorate_frames::OpenSession;
+use quorate_frames::found::Found;
+use quorate_frames::ops::{self, Op, Query};
+use quorate_frames::reply::{Reply, Status};
+use quorate_frames::wire::{
     self, ErrorCode, HEADER_BYTES, KIND_OFFSET, REQUEST_MAX, RequestKind, ResponseKind,
 };
 
@@ -191,7 +191,7 @@ impl Pipe {
         self.wait_while(|pipe| pipe.conn.as_ref().is_none_or(|conn| conn.is_blocked))
     }
 
-    /// Waits for a request to complete, and returns its encoded replies. `quorate_protocol::reply`
+    /// Waits for a request to complete, and returns its encoded replies. `quorate_frames::reply`
     /// describes their format, and the module `responses` has parsers.
     pub fn finish(&mut self, request_id: RequestId) -> Result<Vec<u8>, Error> {
         let deadline = self.deadline();

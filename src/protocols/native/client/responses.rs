@@ -1,10 +1,10 @@
 //! Parses replies into owned values.
 
-use quorate_protocol::found::ArchivedFound;
-pub use quorate_protocol::found::Kv;
-use quorate_protocol::ops::reply_flag as flags;
-use quorate_protocol::ops::{Op, RECORD_HEADER_BYTES, RangeResult, Record, Step, Txn};
-use quorate_protocol::reply::{Reply, Status};
+use quorate_frames::found::ArchivedFound;
+pub use quorate_frames::found::Kv;
+use quorate_frames::ops::reply_flag as flags;
+use quorate_frames::ops::{Op, RECORD_HEADER_BYTES, RangeResult, Record, Step, Txn};
+use quorate_frames::reply::{Reply, Status};
 
 use super::error::Error;
 

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_protocol::ops::{self, EventGroup, HistoryQuery, Record};
-use quorate_protocol::reply::Reply;
+use quorate_frames::ops::{self, EventGroup, HistoryQuery, Record};
+use quorate_frames::reply::Reply;
 
 use super::error::Error;
 use super::responses::Kv;

@@ -9,8 +9,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
-use quorate_protocol::ops::HistoryQuery;
-use quorate_protocol::wire::REQUEST_MAX;
+use quorate_frames::ops::HistoryQuery;
+use quorate_frames::wire::REQUEST_MAX;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::calls::Request;

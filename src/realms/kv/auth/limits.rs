@@ -1,7 +1,7 @@
 //! The size limits of users and roles. A command is checked against these limits before it changes
 //! anything.
 
-use quorate_state::TableKey;
+use quorate_tables::TableKey;
 
 use super::{Auth, AuthOp, AuthSnapshot, Permission, record_key, tag};
 use crate::level::LIMITS_LEVEL;

@@ -2,8 +2,8 @@
 
 use std::ops::Bound;
 
-use quorate_state::Key;
-use quorate_state::table::ScanRange;
+use quorate_tables::Key;
+use quorate_tables::table::ScanRange;
 
 use super::{INDEX_TAG, Tombstone, meta_key, records_in};
 use crate::kv::store::{KEYS, META, Store, table_key};

@@ -2,7 +2,7 @@
 //! without logging it.
 
 use quorate_base::{Nanos, Origin};
-use quorate_state::{Command, Envelope};
+use quorate_tables::{Command, Envelope};
 
 use super::{Model, Session};
 use crate::ApplyContext;

@@ -1,7 +1,7 @@
 //! Test helpers: a tree with one client, and encoders for requests.
 
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
-use quorate_state::{Command, Envelope, Table};
+use quorate_tables::{Command, Envelope, Table};
 
 use super::super::Tree;
 use super::super::acl::{self, AuthIdSet, Scheme};

@@ -2,7 +2,7 @@
 
 use quorate_observe::recent_log::{self, LogLine};
 use quorate_realms::catalog::QUERY_STATE;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 use tracing::Level;
 
 use super::*;

@@ -2,11 +2,11 @@
 
 use std::io::Write;
 
+use quorate_codecs::msgpack::Value;
+use quorate_codecs::tar;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_realms::catalog::QUERY_STATE;
 use quorate_realms::catalog::tables::TableId;
-use quorate_wire::msgpack::Value;
-use quorate_wire::tar;
 
 use super::*;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_base::Rng;
 use quorate_realms::core::RAISE_LEVEL;
 use quorate_realms::machine::LOCKS_LEVEL;
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 use serde_json::json;
 
 use super::lists::put_keys;

@@ -1,7 +1,7 @@
 //! Tests of patterns and registrations that once took the memory or the time of the whole node.
 
-use quorate_wire::http1::percent_encode;
-use quorate_wire::pattern;
+use quorate_codecs::http1::percent_encode;
+use quorate_codecs::pattern;
 use serde_json::json;
 
 use super::probes::wait_for_probes;

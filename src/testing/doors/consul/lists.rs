@@ -3,7 +3,7 @@
 
 use std::io::Read;
 
-use quorate_wire::chunks::{Chunk, take_chunk};
+use quorate_codecs::chunks::{Chunk, take_chunk};
 
 use super::*;
 

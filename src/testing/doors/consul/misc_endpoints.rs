@@ -1,6 +1,6 @@
 //! Tests of prepared queries, events, coordinates and the operator endpoints.
 
-use quorate_wire::pattern;
+use quorate_codecs::pattern;
 
 use super::*;
 

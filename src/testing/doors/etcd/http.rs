@@ -1,7 +1,7 @@
 //! Tests of plain HTTP/1.1 and HTTP/2 requests on the gRPC port.
 
-use quorate_wire::hpack;
-use quorate_wire::http2::{frame, parse_frame, put_frame_header};
+use quorate_codecs::hpack;
+use quorate_codecs::http2::{frame, parse_frame, put_frame_header};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests of requests at the largest sizes that the protocol allows.
 
-use quorate_wire::etcd::MemberAddRequest;
-use quorate_wire::protobuf::Message;
+use quorate_codecs::etcd::MemberAddRequest;
+use quorate_codecs::protobuf::Message;
 
 use super::*;
 

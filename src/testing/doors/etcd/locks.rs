@@ -1,8 +1,8 @@
 //! Tests of locks and elections, mostly with clients that disconnect or lack permissions.
 
+use quorate_codecs::protobuf::{bytes_field, number_in};
 use quorate_realms::kv::ops::{Op, Put, WRITE};
-use quorate_state::{Envelope, RealmId};
-use quorate_wire::protobuf::{bytes_field, number_in};
+use quorate_tables::{Envelope, RealmId};
 
 use super::http::post;
 use super::users::enable_auth;

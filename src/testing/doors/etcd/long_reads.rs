@@ -1,9 +1,9 @@
 //! Tests of range requests whose response takes several turns.
 
+use quorate_codecs::protobuf::{fields, number_in};
+use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
 use quorate_doors::RevokedViews;
 use quorate_realms::kv::ops::{Op, Put};
-use quorate_wire::protobuf::{fields, number_in};
-use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
 use super::http::post;

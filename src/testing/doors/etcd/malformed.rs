@@ -2,9 +2,9 @@
 //! be unaffected.
 
 use quorate_base::Rng;
+use quorate_codecs::http2::{frame, put_frame_header};
+use quorate_codecs::server::STREAMS_MAX;
 use quorate_doors::etcd::Config;
-use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::server::STREAMS_MAX;
 
 use super::*;
 

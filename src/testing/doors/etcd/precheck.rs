@@ -1,11 +1,11 @@
 //! Tests that denied requests of etcd and native clients do not enter the log while authentication
 //! is enabled.
 
+use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
 use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 use quorate_realms::Status;
 use quorate_realms::core::OpenSession;
 use quorate_realms::kv::ops::{Op, Put};
-use quorate_wire::protobuf::{bytes_field, number_in, put_field};
 
 use super::resource_usage::publish_auth_enabled;
 use super::users::enable_auth;

@@ -1,7 +1,7 @@
 //! Tests of the requests and responses of the KV, Watch and Lease services.
 
 use quorate_base::Nanos;
-use quorate_wire::protobuf::{bytes_field, fields, number_in};
+use quorate_codecs::protobuf::{bytes_field, fields, number_in};
 
 use super::*;
 

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use quorate_codecs::gzip::{Compressor, GzipStream};
+use quorate_codecs::hpack;
+use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_doors::ClusterView;
-use quorate_wire::gzip::{Compressor, GzipStream};
-use quorate_wire::hpack;
-use quorate_wire::http2::{frame, put_frame_header};
 
 use super::users::enable_auth;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests of the Maintenance service: status, alarms, downgrades and hashes.
 
-use quorate_wire::protobuf::{bytes_field, fields, number_in};
+use quorate_codecs::protobuf::{bytes_field, fields, number_in};
 
 use super::http::exchange;
 use super::*;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use quorate_codecs::hpack;
+use quorate_codecs::http2::{frame, put_frame_header};
+use quorate_codecs::protobuf::{bytes_field, fields, number_in};
 use quorate_doors::etcd::{Config, Jwt, JwtOptions};
-use quorate_wire::hpack;
-use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::{bytes_field, fields, number_in};
 
 use super::http::{exchange, post};
 use super::*;
@@ -138,7 +138,7 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let mut client = Client::new(&mut world, 1);
     let mut out = Vec::new();
     let mut block = Vec::new();
-    quorate_wire::http2::put_settings(&mut out, &[(4, 0)]);
+    quorate_codecs::http2::put_settings(&mut out, &[(4, 0)]);
     hpack::put_header(&mut block, (0, b":method"), b"POST");
     hpack::put_header(&mut block, (0, b":path"), b"/v3/kv/put");
     hpack::put_header(&mut block, (0, b"authorization"), &sign_token(b"secret", revision - 1));

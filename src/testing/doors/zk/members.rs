@@ -4,7 +4,7 @@ use quorate_base::{ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_doors::zk::Config;
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, kind, op};
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 
 use super::records::*;
 use super::requests::Client;

@@ -7,7 +7,7 @@ use quorate_realms::Machine;
 use quorate_realms::machine::LIMITS_LEVEL;
 use quorate_realms::tree::Tree;
 use quorate_realms::tree::ops::op;
-use quorate_state::snapshot::{EncodeStep, Loader};
+use quorate_tables::snapshot::{EncodeStep, Loader};
 
 use super::records::*;
 use super::requests::Client;

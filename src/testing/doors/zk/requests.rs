@@ -8,7 +8,7 @@ use quorate_pipeline::message::EdgeOut;
 use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_realms::tree::jute::{Reader, Stat};
 use quorate_realms::tree::ops::{code, kind, op};
-use quorate_state::Envelope;
+use quorate_tables::Envelope;
 
 use super::malformed::call_in_new_session;
 use super::records::*;

@@ -9,7 +9,7 @@ use quorate_doors::zk::{Config, PLAIN_LISTENER, ServerStats, Zk};
 use quorate_pipeline::message::EdgeOut;
 use quorate_realms::core;
 use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 
 use crate::world::World;
 

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use quorate_base::PAGE;
-use quorate_journal::snapshot::Trailer;
 use quorate_pipeline::peer::DirKey;
 use quorate_tls::Socket;
+use quorate_wal::snapshot::Trailer;
 use testkit::certificates::Authority;
 use testkit::http::{self, Response};
 use testkit::{Server, TempDir, TlsConfig};

@@ -19,7 +19,6 @@ use quorate_base::{
 use quorate_doors::etcd::{self, Etcd, JobQueue};
 use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
-use quorate_journal::{self as journal, ExpectedOwner, Params};
 use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -30,6 +29,7 @@ use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::machine::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
+use quorate_wal::{self as wal, ExpectedOwner, Params};
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
@@ -92,7 +92,7 @@ pub struct SimCluster {
     conns_by_id: BTreeMap<ConnId, Conn>,
 }
 
-fn journal_params() -> Params {
+fn wal_params() -> Params {
     Params {
         segment_bytes: 2 << 20,
         header_slots: 258,
@@ -152,14 +152,7 @@ impl SimCluster {
         let mut nodes = Vec::new();
         for member_id in member_ids {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
-            journal::format(
-                &mut disk,
-                id,
-                member_id,
-                members.clone(),
-                BootCount(1),
-                &journal_params(),
-            )?;
+            wal::format(&mut disk, id, member_id, members.clone(), BootCount(1), &wal_params())?;
             nodes.push(Node { disk, process: None, next_turn_at: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
@@ -189,19 +182,19 @@ impl SimCluster {
         let key = self.dir_key(id.0)?;
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
-        let opened_journal = journal::open(
+        let opened_wal = wal::open(
             disk,
-            &journal_params(),
+            &wal_params(),
             ExpectedOwner { cluster: None, node: Some(id) },
             random(),
         )?;
-        let origin = Origin::new(id, 0, opened_journal.hard_state.boot);
+        let origin = Origin::new(id, 0, opened_wal.hard_state.boot);
         let tuning = Tuning {
             seed: random(),
-            order: OrderLimits::from_params(&journal_params()),
+            order: OrderLimits::from_params(&wal_params()),
             ..Tuning::default()
         };
-        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_journal, disk, &tuning, 1)?;
+        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_wal, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());

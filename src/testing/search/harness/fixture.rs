@@ -9,12 +9,12 @@ use quorate_base::{
 use quorate_calls::{self as calls, Account, RandomClient};
 use quorate_doors::probe::Probe;
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
-use quorate_journal::{ExpectedOwner, Params};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_realms::kv::ops::{self, AuthOp, Grant, Op, Permission};
+use quorate_wal::{ExpectedOwner, Params};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
 pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
@@ -151,10 +151,10 @@ pub(crate) fn build_core(
         Role::Voter,
         "127.0.0.1:7400",
     )]);
-    quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params)
+    quorate_wal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params)
         .expect("an empty disk");
-    let opened_journal = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0)
-        .expect("a formatted disk");
+    let opened_wal =
+        quorate_wal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
     let order_limits =
         OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
     let mut tuning = Tuning {
@@ -173,7 +173,7 @@ pub(crate) fn build_core(
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
     let (core, channels, _) =
-        CoreStages::new(now, opened_journal, disk, &tuning, 2).expect("an empty log");
+        CoreStages::new(now, opened_wal, disk, &tuning, 2).expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 

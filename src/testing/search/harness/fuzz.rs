@@ -152,7 +152,7 @@ mod tests {
         for target in [Target::Native, Target::Zk, Target::Etcd, Target::Consul, Target::Peer] {
             let name = format!("tests/fuzz/corpus/{target:?}.gz").to_lowercase();
             let file =
-                std::fs::File::open(format!("{}/../../../{name}", env!("CARGO_MANIFEST_DIR")))
+                std::fs::File::open(format!("{}/../../../../{name}", env!("CARGO_MANIFEST_DIR")))
                     .unwrap();
             for (number, line) in
                 (1..).zip(BufReader::new(flate2::read::GzDecoder::new(file)).lines())

@@ -3,13 +3,13 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use quorate_calls::COUNTER_BASE;
+use quorate_codecs::client::GrpcClient;
+use quorate_codecs::etcd::{PutRequest, RequestOp, TxnRequest, rpc};
+use quorate_codecs::protobuf::Message;
 use quorate_doors::zk::wire::write_frame;
 use quorate_realms::tree::acl::OPEN;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
-use quorate_wire::client::GrpcClient;
-use quorate_wire::etcd::{PutRequest, RequestOp, TxnRequest, rpc};
-use quorate_wire::protobuf::Message;
 
 use crate::fixture::consul_put;
 use crate::{Event, Node, Protocol};

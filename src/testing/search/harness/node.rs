@@ -15,7 +15,7 @@ use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stages::LastTurns;
 use quorate_realms::machine::ADVERTISED_LEVEL;
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 
 use crate::fixture::{self, Protocol, Setup};
 use crate::heap;

@@ -2,13 +2,13 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_base::{Nanos, Rng};
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{
     CompactionRequest, DeleteRangeRequest, EventType, LeaseGrantRequest, LeaseGrantResponse,
     LeaseId, LeaseKeepAliveResponse, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest, WatchRequest, WatchResponse, header_revision, rpc,
 };
-use quorate_wire::protobuf::{Message, number_in};
+use quorate_codecs::protobuf::{Message, number_in};
 
 use super::oracle::{Change, Oracle};
 use super::{SOURCE, TARGET};

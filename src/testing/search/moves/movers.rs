@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 use quorate_base::Nanos;
+use quorate_codecs::etcd::WatchResponse;
+use quorate_codecs::http2::{frame, parse_frame};
+use quorate_codecs::protobuf::fields;
 use quorate_mover::{
     Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool,
 };
-use quorate_wire::etcd::WatchResponse;
-use quorate_wire::http2::{frame, parse_frame};
-use quorate_wire::protobuf::fields;
 use serde_json::Value;
 
 use super::TARGET;

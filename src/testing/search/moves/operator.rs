@@ -2,13 +2,13 @@
 //! the checks follow each of them.
 
 use anyhow::{Context, Error, Result, ensure};
-use quorate_mover::{MoveCommand, Overrides};
-use quorate_realms::kv::move_state::Phase;
-use quorate_sim::disk::DiskImage;
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     AlarmAction, AlarmRequest, AuthNameRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     EmptyRequest, LeaseId, RangeRequest, rpc,
 };
+use quorate_mover::{MoveCommand, Overrides};
+use quorate_realms::kv::move_state::Phase;
+use quorate_sim::disk::DiskImage;
 
 use super::requests::PASSWORD;
 use super::{Fault, Nanos, SOURCE, TARGET, TARGET_ID, World, clients, new_cluster};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{AuthenticateRequest, Rpc, rpc};
+use quorate_codecs::protobuf::Message;
 use quorate_mover::MoveCommand;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{AuthenticateRequest, Rpc, rpc};
-use quorate_wire::protobuf::Message;
 use serde_json::Value;
 
 use super::{Nanos, SOURCE, TARGET, TIMEOUT, World, clients};

@@ -4,8 +4,8 @@
 use quorate_base::Rng;
 use quorate_calls::responses::format_request;
 use quorate_doors::zk::wire::write_frame;
-use quorate_protocol::ops::HistoryQuery;
-use quorate_protocol::wire::{Hello, RequestKind, put_frame};
+use quorate_frames::ops::HistoryQuery;
+use quorate_frames::wire::{Hello, RequestKind, put_frame};
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
 use serde_json::{Value, json};

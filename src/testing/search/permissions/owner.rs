@@ -8,10 +8,10 @@ use anyhow::{Context, Result, anyhow};
 use quorate_calls::Account;
 use quorate_calls::responses::format_request;
 use quorate_calls::zk::put_login;
+use quorate_codecs::response::take_response;
 use quorate_doors::zk::wire::write_frame;
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::op;
-use quorate_wire::response::take_response;
 use serde_json::{Value, json};
 
 use super::MEMBERS;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use quorate_wire::protobuf::put_varint;
+use quorate_codecs::protobuf::put_varint;
 use regex::bytes::Regex;
 
 use super::roles::{self, Role, SECRET, TENANT_SECRET};

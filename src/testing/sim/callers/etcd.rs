@@ -14,17 +14,17 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use codec::decode;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_doors::etcd::encode_command;
-use quorate_mover::translate::{encode_request, range_request};
-use quorate_realms::kv::model::generator::OpGenerator;
-use quorate_realms::kv::ops::{Delete, Grant, Op, Range, Sort, Step, flag};
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{
     EmptyRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, LockRequest, LockResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, UnlockRequest, WatchCancelRequest,
     WatchRequest, WatchResponse, header_revision, rpc,
 };
-use quorate_wire::protobuf::{Message, bytes_field};
+use quorate_codecs::protobuf::{Message, bytes_field};
+use quorate_doors::etcd::encode_command;
+use quorate_mover::translate::{encode_request, range_request};
+use quorate_realms::kv::model::generator::OpGenerator;
+use quorate_realms::kv::ops::{Delete, Grant, Op, Range, Sort, Step, flag};
 use watch::Watch;
 
 use super::native_workload::HOT_KEYS_END;

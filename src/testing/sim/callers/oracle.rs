@@ -10,13 +10,13 @@ use std::rc::Rc;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::checksum::hash128;
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
-use quorate_journal::{Batch, flag};
 use quorate_realms::core;
 use quorate_realms::kv::model::{Model, ModelRecord, OpResult, decode};
 use quorate_realms::kv::ops::{self, GuardedPut, Op, PlainPut, Query, Range, Write};
 use quorate_realms::reply::{Reply, Status};
 use quorate_realms::{ApplyContext, tree};
-use quorate_state::{Command, RealmId};
+use quorate_tables::{Command, RealmId};
+use quorate_wal::{Batch, flag};
 use rkyv::rancor::Failure;
 
 /// The expected result of a write.

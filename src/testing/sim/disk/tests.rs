@@ -1,6 +1,6 @@
 use quorate_base::ports::BlockingDisk;
 use quorate_base::{Chain, ClusterId, Epoch};
-use quorate_journal::BatchBuilder;
+use quorate_wal::BatchBuilder;
 
 use super::*;
 

@@ -7,9 +7,9 @@ use std::ops::Bound;
 use anyhow::{Result, anyhow, bail};
 use quorate_base::checksum::hash64;
 use quorate_base::ports::File;
-use quorate_journal::pages::{Root, locate};
 use quorate_pipeline::node::CoreStages;
-use quorate_state::Table;
+use quorate_tables::Table;
+use quorate_wal::pages::{Root, locate};
 
 use super::{Oracles, is_intact};
 use crate::disk::VirtualDisk;
@@ -56,7 +56,7 @@ impl Oracles {
         if let Some((view, _)) = view.take_if(|(_, age)| *age > READ_VIEW_AGE) {
             let mut copy = Table::new();
             view.ascend(Bound::Unbounded).for_each(|(key, value)| {
-                _ = copy.put(quorate_state::TableKey::new(&key.to_vec()).unwrap(), value)
+                _ = copy.put(quorate_tables::TableKey::new(&key.to_vec()).unwrap(), value)
             });
             if copy.digest() != view.digest() {
                 bail!("43: a read view of node {node_id} has changed since it was created");
@@ -100,7 +100,7 @@ impl Oracles {
             }
         }
         let Some(root) = root_at(newest_base.index) else { return Ok(()) };
-        let load_result = quorate_storage::load(newest_base, &root, |file, offset, buf| {
+        let load_result = quorate_checkpoint::load(newest_base, &root, |file, offset, buf| {
             disk.extent_store.read_intact(file, offset, buf)
         });
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;

@@ -12,7 +12,7 @@ use quorate_realms::catalog::records::Entry;
 use quorate_realms::kv::ops::{self, Delete, HistoryQuery, Op, Put, Query, Range};
 use quorate_realms::reply::Reply;
 use quorate_realms::{QueryBudget, Status, catalog};
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
 
 use super::Script;
 use crate::machine::{IoEvent, Process};

@@ -4,11 +4,11 @@ use anyhow::{Result, ensure};
 use quorate_base::checksum::hash64;
 use quorate_base::ports::File;
 use quorate_base::{Nanos, NodeId};
-use quorate_journal::pages::{Root, locate};
 use quorate_pipeline::message::{AdminRequest, LossReport};
 use quorate_realms::Status;
-use quorate_state::RealmId;
-use quorate_state::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
+use quorate_tables::RealmId;
+use quorate_tables::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
+use quorate_wal::pages::{Root, locate};
 
 use super::Script;
 use super::client::key_bytes;
@@ -36,7 +36,8 @@ pub fn damage_checkpoint(
         while let Some(read) = scan.next_read() {
             let read_intact =
                 |file, offset, buf: &mut [u8]| disk.extent_store.read_intact(file, offset, buf);
-            let bytes = quorate_storage::read_blocking(&root, read.offset, read.len, read_intact);
+            let bytes =
+                quorate_checkpoint::read_blocking(&root, read.offset, read.len, read_intact);
             scan.on_read(&read, &bytes).expect("the extents are intact");
             offsets.push(read.offset);
         }

@@ -4,6 +4,7 @@
 
 use anyhow::{Result, ensure};
 use quorate_base::{NodeId, Rng, work};
+use quorate_checkpoint::CheckpointLimits;
 use quorate_realms::catalog::ops::Verb;
 use quorate_realms::catalog::records::Entry;
 use quorate_realms::kv::ops::{
@@ -11,8 +12,7 @@ use quorate_realms::kv::ops::{
 };
 use quorate_realms::tree::ops::{kind, op};
 use quorate_realms::{WorkLimits, catalog, tree, v2};
-use quorate_state::RealmId;
-use quorate_storage::CheckpointLimits;
+use quorate_tables::RealmId;
 
 use super::Script;
 use super::client::SESSION;

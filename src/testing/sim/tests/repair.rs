@@ -3,8 +3,8 @@
 use quorate_pipeline::message::{AdminRequest, LossReport, Proposals};
 use quorate_realms::kv::ops::{self, Op, Put};
 use quorate_realms::machine::FEATURE_LEVEL;
-use quorate_state::checkpoint::IndexedLeaf;
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::checkpoint::IndexedLeaf;
+use quorate_tables::{Envelope, RealmId};
 
 use super::*;
 use crate::storage::damage::damage_checkpoint;

@@ -2,7 +2,7 @@
 
 use quorate_base::ports::{BlockingDisk, DiskFault};
 use quorate_base::{Block, checksum};
-use quorate_journal::pages::{VERSION, locate};
+use quorate_wal::pages::{VERSION, locate};
 
 use super::*;
 
@@ -72,7 +72,7 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
     for damages_newest in [false, true] {
         let (mut world, base, newest_index) = world_with_two_snapshots(1);
         let disk = &mut world.machines[NODE_1].disk;
-        let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
+        let log = wal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
             .expect("the log is intact")
             .log;
         for index in
@@ -94,7 +94,7 @@ fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     let disk = &mut world.machines[NODE_1].disk;
     let [old_root, new_root] = [base, newest_index].map(|index| {
         let snapshot_info =
-            quorate_storage::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
+            quorate_checkpoint::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
         snapshot_info.expect("it is sealed").1.expect("it is a checkpoint")
     });
     for extent in new_root.extents.iter().filter(|extent| old_root.extent(extent.number).is_none())
@@ -146,7 +146,7 @@ impl<D: BlockingDisk> BlockingDisk for FlakyDisk<'_, D> {
 fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let (mut world, base, _) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
-    let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
+    let log = wal::examine(disk, &world.swarm.params, expected_owner(NODE_1))
         .expect("the log is intact")
         .log;
     let intact_file = File::Snapshot(base);
@@ -154,7 +154,7 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let copy = disk.contents()[&intact_file].clone();
     disk.contents_mut().insert(damaged_file, copy);
     disk.damage_root(damaged_file, 100, 3);
-    let scan_result = quorate_storage::snapshot_files::scan(
+    let scan_result = quorate_checkpoint::snapshot_files::scan(
         &mut FlakyDisk(disk, Some(intact_file)),
         CLUSTER,
         &log,

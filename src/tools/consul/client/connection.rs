@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_codecs::chunks::{Chunk, take_chunk};
+use quorate_codecs::http1::{put_body, put_status};
+use quorate_codecs::response::{HEAD_MAX, HEADERS_MAX, take_head};
 use quorate_tls::Socket;
-use quorate_wire::chunks::{Chunk, take_chunk};
-use quorate_wire::http1::{put_body, put_status};
-use quorate_wire::response::{HEAD_MAX, HEADERS_MAX, take_head};
 use rustix::net::RecvFlags;
 use rustls::ClientConfig;
 

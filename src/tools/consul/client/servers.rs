@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_codecs::http1::{put_body, put_header};
 use quorate_doors::consul::local::{AGENT_HEADER, NO_LEADER};
-use quorate_wire::http1::{put_body, put_header};
 use rustls::ClientConfig;
 
 use super::connection::{AbortCheck, BufferedResponse, Connection, is_closed};

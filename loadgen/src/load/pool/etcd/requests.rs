@@ -1,7 +1,7 @@
 //! etcd-specific requests: leases with client-chosen ids, watches that report keys and revisions,
 //! and streamed or paginated lists.
 
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     self as etcd, EventType, KeyValue, LeaseGrantRequest, LeaseId, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };

@@ -4,7 +4,7 @@ use quorate_base::ports::NetEvent;
 use quorate_doors::native::wire::{self, RequestKind};
 use quorate_realms::kv::ops::{self, AuthOp, Found, Query, Range};
 use quorate_realms::{ApplyContext, Effects, Machine};
-use quorate_state::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope, RealmId};
 
 use super::*;
 use crate::edge::harness::{Harness, conn, frame, put};

@@ -3,16 +3,16 @@
 
 use quorate_base::channel::{Rx, channel};
 use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
-use quorate_journal::message::HardState;
-use quorate_journal::{BatchBuilder, SlotState};
 use quorate_replica::{Options, RecoveredState, Replica, Timing};
+use quorate_wal::message::HardState;
+use quorate_wal::{BatchBuilder, SlotState};
 
 use super::*;
 use crate::order::{OrderChannels, OrderLimits};
 
 /// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns
 /// the receivers of the apply and store stages.
-fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
+fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<WalIn>) {
     let options = Options {
         node_id: NodeId(1),
         cluster: ClusterId(7),
@@ -68,7 +68,7 @@ fn log_read_ahead_is_bounded() {
     let mut stall_count = 0;
     while delivered.len() < log.len() {
         order.send_committed_batches(Nanos(1));
-        while let Some(StoreIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) =
+        while let Some(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) =
             store.try_recv()
         {
             fetches.push((from, bytes));

@@ -8,11 +8,11 @@ use super::*;
 fn the_commit_index_survives_a_restart() {
     let mut harness = Harness::format(Params::tiny());
     harness.append_many(3, 100);
-    harness.execute(StoreIn::Committed(Index(2)));
+    harness.execute(WalIn::Committed(Index(2)));
     let mut harness = harness.reopen().0;
     assert_eq!(harness.hard_state.commit, Index(2), "a state frame records it");
     // The commit index never exceeds the log on disk.
-    harness.tx.send(StoreIn::Committed(Index(9)));
+    harness.tx.send(WalIn::Committed(Index(9)));
     harness.append_durably(1, 100);
     let harness = harness.reopen().0;
     assert_eq!(harness.hard_state.commit, Index(4));

@@ -19,10 +19,9 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
     let in_flight = harness.disk.in_flight.len();
     append(&mut harness, 40);
     assert_eq!(harness.disk.in_flight.len(), in_flight);
-    harness.tx.send(StoreIn::SaveHardState(HardState {
-        promised: Epoch(2),
-        ..harness.hard_state.clone()
-    }));
+    harness
+        .tx
+        .send(WalIn::SaveHardState(HardState { promised: Epoch(2), ..harness.hard_state.clone() }));
     harness.turn();
     let is_superblock_write = |request: &DiskRequest| {
         matches!(request, DiskRequest::Write { file: File::Superblock, .. })

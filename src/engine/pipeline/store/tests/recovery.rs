@@ -5,9 +5,9 @@ mod damage;
 
 use damage::corrupt_page;
 use quorate_base::{BootCount, Build, ClusterId, Incarnation, MemberId, NodeId, PAGE, Rng};
-use quorate_journal::superblock::{COPIES, COPY_BYTES};
-use quorate_journal::test_disk::CrashModel;
-use quorate_journal::{OpenError, SlotState, examine, format, open};
+use quorate_wal::superblock::{COPIES, COPY_BYTES};
+use quorate_wal::test_disk::CrashModel;
+use quorate_wal::{OpenError, SlotState, examine, format, open};
 
 use super::*;
 
@@ -158,8 +158,8 @@ impl World {
     /// Truncates the store's log in a new epoch and, like the order stage, waits for the response.
     fn truncate_store(&mut self, harness: &mut Harness, after: Index) {
         self.epoch += 1;
-        harness.tx.send(StoreIn::Truncate { epoch: Epoch(self.epoch), after });
-        self.run_until(harness, |out| matches!(out, StoreOut::Truncated { .. }));
+        harness.tx.send(WalIn::Truncate { epoch: Epoch(self.epoch), after });
+        self.run_until(harness, |out| matches!(out, WalOut::Truncated { .. }));
     }
 
     /// Completes a random disk operation.
@@ -183,7 +183,7 @@ impl World {
                     self.hard_state.promised.0 += 1;
                     self.hard_state.boot = harness.hard_state.boot;
                     self.hard_state.commit = self.acked;
-                    harness.tx.send(StoreIn::SaveHardState(self.hard_state.clone()));
+                    harness.tx.send(WalIn::SaveHardState(self.hard_state.clone()));
                 }
                 10 if self.rng.chance(0.3) => self.truncate(harness),
                 11 if self.rng.chance(0.3) => self.recycle(harness),
@@ -215,9 +215,9 @@ impl World {
         self.hard_state.base = Base::from_header(self.batch_at(index).header());
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.hard_state.boot = harness.hard_state.boot;
-        harness.tx.send(StoreIn::SaveHardState(self.hard_state.clone()));
-        self.run_until(harness, |out| matches!(out, StoreOut::HardStateSaved(_)));
-        harness.tx.send(StoreIn::Recycle { below: index.next() });
+        harness.tx.send(WalIn::SaveHardState(self.hard_state.clone()));
+        self.run_until(harness, |out| matches!(out, WalOut::HardStateSaved(_)));
+        harness.tx.send(WalIn::Recycle { below: index.next() });
     }
 
     fn reset_log(&mut self, harness: &mut Harness) {
@@ -230,13 +230,13 @@ impl World {
             ..Base::default()
         };
         let config = Membership::with_voters(3);
-        harness.tx.send(StoreIn::ResetLog {
+        harness.tx.send(WalIn::ResetLog {
             epoch: base.epoch,
             base,
             config,
             config_index: Index(1),
         });
-        self.run_until(harness, |out| matches!(out, StoreOut::LogReset { .. }));
+        self.run_until(harness, |out| matches!(out, WalOut::LogReset { .. }));
         self.log.clear();
         self.start = base;
         self.acked = index;
@@ -246,7 +246,7 @@ impl World {
         harness.durable = index;
     }
 
-    fn run_until(&mut self, harness: &mut Harness, is_response: impl Fn(&StoreOut) -> bool) {
+    fn run_until(&mut self, harness: &mut Harness, is_response: impl Fn(&WalOut) -> bool) {
         harness.outputs.clear();
         harness.turn();
         while !harness.has_output(&is_response) {
@@ -282,7 +282,7 @@ impl World {
         }
         assert!(log.last_index() <= self.last(), "seed {seed}: more than was ever appended");
         if let Some(index) = corrupted_index.filter(|index| harness.find_damage().contains(index)) {
-            harness.execute(StoreIn::Repair { batch: self.batch_at(index).clone() });
+            harness.execute(WalIn::Repair { batch: self.batch_at(index).clone() });
         }
         // Truncate the unacknowledged tail from the first unknown slot, as if other members had
         // proved that slot absent.
@@ -331,7 +331,7 @@ fn acknowledged_batches_survive_power_loss() {
             };
             let mut rng = world.rng.fork();
             let promised = harness.outputs.iter().rev().find_map(|out| match out {
-                StoreOut::HardStateSaved(hard_state) => Some(hard_state.promised),
+                WalOut::HardStateSaved(hard_state) => Some(hard_state.promised),
                 _ => None,
             });
             let acked_entry =
@@ -418,13 +418,13 @@ fn truncated_batches_do_not_reappear() {
     let params = Params::tiny();
     let mut harness = Harness::format(params);
     let batches = harness.append_many(4, 300);
-    harness.tx.send(StoreIn::Truncate { epoch: Epoch(2), after: Index(2) });
+    harness.tx.send(WalIn::Truncate { epoch: Epoch(2), after: Index(2) });
     harness.continue_after(Index(2), batches[1].chain());
     let new_batch = harness.append(2, 300);
     harness.settle();
     let mut disk = harness.disk;
     // Also damage the truncated batch's frame, so that no frame shows that the batch was truncated.
-    let slot = quorate_journal::layout::STATE_SLOTS as usize + 3;
+    let slot = quorate_wal::layout::STATE_SLOTS as usize + 3;
     disk.files.get_mut(&File::Segment(0)).unwrap()[slot * PAGE + 9] ^= 1;
     let (harness, report) = Harness::open(disk, &params);
     assert_eq!((harness.store.log().last_index(), report.unknown_slots.len()), (Index(3), 0));
@@ -492,7 +492,7 @@ fn bad_directories_are_reported_and_left_unchanged() {
     // A newer release has written the superblock or a segment.
     for (file, offset) in [(File::Superblock, 0), (File::Segment(0), 2 * PAGE)] {
         let mut newer_disk = disk.clone();
-        let len = if file == File::Superblock { quorate_journal::COPY_BYTES } else { PAGE };
+        let len = if file == File::Superblock { quorate_wal::COPY_BYTES } else { PAGE };
         let block = &mut newer_disk.files.get_mut(&file).unwrap()[offset..offset + len];
         block[8] = 9;
         update_checksum(block);

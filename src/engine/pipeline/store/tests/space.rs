@@ -64,7 +64,7 @@ fn append_during_checkpoint(initial_batches: usize) {
     let mut stalled_rounds = 0;
     let mut longest_stall = 0;
     let total_bytes = EXTENT_COUNT * params.extent_bytes();
-    harness.tx.send(StoreIn::Pacing(CheckpointPacing::Begin {
+    harness.tx.send(WalIn::Pacing(CheckpointPacing::Begin {
         attempt_id: 1,
         total_bytes,
         log_allowance_bytes: None,
@@ -77,10 +77,10 @@ fn append_during_checkpoint(initial_batches: usize) {
         // The checkpoint needs two rounds for each extent.
         harness
             .tx
-            .send(StoreIn::Pacing(CheckpointPacing::Written(round / 2 * params.extent_bytes())));
+            .send(WalIn::Pacing(CheckpointPacing::Written(round / 2 * params.extent_bytes())));
         if let Some(last) = batches.last().filter(|_| round == 2) {
             harness.tx.send(save_base(&harness, last));
-            harness.tx.send(StoreIn::Recycle { below: last.index().next() });
+            harness.tx.send(WalIn::Recycle { below: last.index().next() });
         }
         harness.turn();
         let durable = harness.durable;
@@ -93,9 +93,10 @@ fn append_during_checkpoint(initial_batches: usize) {
     }
     assert!(!is_full);
     assert!(
-        harness.outputs.iter().any(
-            |out| matches!(out, StoreOut::CheckpointDue { bytes, .. } if *bytes >= total_bytes)
-        )
+        harness
+            .outputs
+            .iter()
+            .any(|out| matches!(out, WalOut::CheckpointDue { bytes, .. } if *bytes >= total_bytes))
     );
     assert!(longest_stall <= 8, "no batch was written for {longest_stall} rounds");
     assert!(harness.durable.0 > 80, "the log's free space is used: {}", harness.durable);
@@ -107,6 +108,6 @@ fn a_lost_header_below_the_base_does_not_stop_recycling() {
     let batches = harness.append_durably(14, 100);
     harness.store.log.entries[3].slot.header = None; // This is the last batch of the first segment.
     harness.execute(save_base(&harness, &batches[12]));
-    harness.execute(StoreIn::Recycle { below: Index(14) });
+    harness.execute(WalIn::Recycle { below: Index(14) });
     assert_eq!(harness.store.log().first_index(), Index(13));
 }

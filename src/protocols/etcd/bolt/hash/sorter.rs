@@ -5,7 +5,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
-use quorate_wire::protobuf::{put_varint, take_varint};
+use quorate_codecs::protobuf::{put_varint, take_varint};
 
 const RUN_LEN_MAX: usize = 16 << 10;
 

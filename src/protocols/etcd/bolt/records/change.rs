@@ -1,7 +1,7 @@
 //! The bucket `key`, which holds all changes of keys that compaction has not removed.
 
-use quorate_wire::etcd::KeyValue;
-use quorate_wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
+use quorate_codecs::etcd::KeyValue;
+use quorate_codecs::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
 
 use crate::InvalidRecord;
 

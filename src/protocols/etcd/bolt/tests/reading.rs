@@ -1,7 +1,7 @@
-use quorate_wire::etcd::{
+use quorate_codecs::etcd::{
     AlarmMember, AlarmType, Lease, Permission, PermissionType, Role, User, UserAddOptions,
 };
-use quorate_wire::protobuf::Message;
+use quorate_codecs::protobuf::Message;
 
 use super::records::*;
 use super::*;

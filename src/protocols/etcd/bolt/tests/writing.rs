@@ -1,5 +1,5 @@
 use quorate_base::Rng;
-use quorate_wire::etcd::{Lease, Permission, PermissionType, Role, User};
+use quorate_codecs::etcd::{Lease, Permission, PermissionType, Role, User};
 
 use super::records::*;
 use super::tree::PAGE_BYTES;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_protocol::wire::{Hello, RequestKind};
+use quorate_frames::wire::{Hello, RequestKind};
 
 use super::health::Situation;
 use super::search::{Found, Goal, Search};

@@ -1,8 +1,8 @@
 //! Range reads whose results are lent from the receive buffer.
 
-use quorate_protocol::found::{ArchivedFound, Found, FoundRef};
-use quorate_protocol::ops::{self, Query, Range, RangeParams};
-use quorate_protocol::wire::{self, RequestKind};
+use quorate_frames::found::{ArchivedFound, Found, FoundRef};
+use quorate_frames::ops::{self, Query, Range, RangeParams};
+use quorate_frames::wire::{self, RequestKind};
 
 use super::{Pipe, RequestId, Retry};
 use crate::Error;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::wire::Hello;
+use quorate_frames::wire::Hello;
 
 use crate::connection::Connection;
 use crate::{Config, Error};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_protocol::ops::HistoryQuery;
-use quorate_protocol::wire::{ErrorCode, RequestKind};
+use quorate_frames::ops::HistoryQuery;
+use quorate_frames::wire::{ErrorCode, RequestKind};
 
 use super::{Pipe, RequestId, Retry};
 use crate::config::deadline_after;

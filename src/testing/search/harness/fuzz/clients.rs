@@ -4,7 +4,7 @@
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
 use quorate_realms::register;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::frames::ID_PLACEHOLDER;
 use super::server::{RECURSOR, Server};

@@ -10,7 +10,6 @@ use quorate_base::ports::{CloseReason, Listener, NetEvent};
 use quorate_base::{
     BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role,
 };
-use quorate_journal::{ExpectedOwner, Params};
 use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{AdminRequest, EdgeIn, Proposals};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
@@ -18,7 +17,8 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
 use quorate_realms::register;
 use quorate_replica::Replica;
-use quorate_state::{Envelope, RealmId};
+use quorate_tables::{Envelope, RealmId};
+use quorate_wal::{ExpectedOwner, Params};
 
 use crate::fixture::CLUSTER;
 use crate::ports::MemoryPorts;
@@ -46,7 +46,7 @@ pub fn member(index: usize) -> Member {
     Member { key, ..Member::new(id, incarnation, Role::Voter, address(index).to_string()) }
 }
 
-fn journal_params() -> Params {
+fn wal_params() -> Params {
     Params { segment_bytes: 128 << 10, header_slots: 12, ..Params::tiny() }
 }
 
@@ -63,15 +63,14 @@ pub struct Process {
 
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
-        let opened_journal =
-            quorate_journal::open(&mut ports, &journal_params(), ExpectedOwner::default(), 0)
-                .expect("an intact disk");
+        let opened_wal = quorate_wal::open(&mut ports, &wal_params(), ExpectedOwner::default(), 0)
+            .expect("an intact disk");
         // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to
         // fetch the whole state.
         let order = OrderLimits {
             retained_batches: 0,
             retained_bytes: 0,
-            ..OrderLimits::from_params(&journal_params())
+            ..OrderLimits::from_params(&wal_params())
         };
         let tuning = Tuning {
             order,
@@ -81,8 +80,7 @@ impl Process {
             ..Tuning::default()
         };
         let (mut core, mut channels, admin) =
-            CoreStages::new(ports.now, opened_journal, &mut ports, &tuning, 1)
-                .expect("an intact log");
+            CoreStages::new(ports.now, opened_wal, &mut ports, &tuning, 1).expect("an intact log");
         let (requests, page_requests) = channel(1);
         core.set_signing_key(Some(KEYS[index].clone()), [index as u8; 32]);
         core.peers.set_secrets(SECRETS.clone());
@@ -182,13 +180,13 @@ impl Cluster {
             let mut ports = MemoryPorts::default();
             ports.now = now;
             ports.closed_conns = Some(Vec::new());
-            quorate_journal::format(
+            quorate_wal::format(
                 &mut ports,
                 CLUSTER,
                 member_id(index),
                 members.clone(),
                 BootCount(0),
-                &journal_params(),
+                &wal_params(),
             )
             .expect("an empty disk");
             Process::start(index, ports)

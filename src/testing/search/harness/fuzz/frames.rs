@@ -3,15 +3,15 @@
 
 use quorate_base::Rng;
 use quorate_calls::{Dictionary, etcd};
+use quorate_codecs::etcd::PutRequest;
+use quorate_codecs::gzip::{Compressor, GzipStream};
+use quorate_codecs::http2::{frame, put_frame_header};
+use quorate_codecs::protobuf::put_fields;
+use quorate_codecs::{hpack, tar};
 use quorate_doors::etcd::methods::METHODS;
 use quorate_doors::zk;
-use quorate_protocol::ops::{Op, Put, Write};
-use quorate_protocol::wire::{HEADER_BYTES, RequestKind, put_frame};
-use quorate_wire::etcd::PutRequest;
-use quorate_wire::gzip::{Compressor, GzipStream};
-use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::put_fields;
-use quorate_wire::{hpack, tar};
+use quorate_frames::ops::{Op, Put, Write};
+use quorate_frames::wire::{HEADER_BYTES, RequestKind, put_frame};
 use ring::digest::{SHA256, digest};
 
 use super::split_once;

@@ -16,7 +16,7 @@ use quorate_pipeline::message::AdminRequest;
 use quorate_pipeline::peer::{Authenticator, CHALLENGE_PREFIX, PeerQuery};
 use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_replica::{Hello, Msg};
-use quorate_state::Command;
+use quorate_tables::Command;
 
 use super::cluster::{CALLEE, CALLER, Cluster, KEYS, Process, SECRETS, member_id};
 use super::messages::{self, encode, frame};

@@ -18,7 +18,7 @@ use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
 use quorate_realms::kv::ops::{self, AuthOp};
 use quorate_realms::tree::Settings;
 use quorate_realms::tree::acl::Scheme;
-use quorate_state::RealmId;
+use quorate_tables::RealmId;
 
 use super::{Options, Target};
 use crate::fixture::{

@@ -1,7 +1,7 @@
 //! HTTP/1.1 for the simulated Consul clients, without pipelining.
 
 use anyhow::{Result, anyhow};
-use quorate_wire::response::take_response;
+use quorate_codecs::response::take_response;
 
 const BODY_MAX: usize = 64 << 20;
 

@@ -5,14 +5,14 @@
 use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_mover::translate::encode_request;
-use quorate_realms::kv::ops::{Grant, Op};
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{
     CampaignRequest, LeaderKey, LeaseId, LeaseKeepAliveResponse, LockRequest, ProclaimRequest,
     UnlockRequest, header_revision, rpc,
 };
-use quorate_wire::protobuf::Message;
+use quorate_codecs::protobuf::Message;
+use quorate_mover::translate::encode_request;
+use quorate_realms::kv::ops::{Grant, Op};
 
 use super::codec::decode;
 use super::observer::{ELECTION_NAME, candidates_at, leader_at};

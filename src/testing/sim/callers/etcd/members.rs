@@ -2,8 +2,8 @@
 //! executes each call.
 
 use quorate_base::{NodeId, Rng};
+use quorate_codecs::etcd::{MemberId, MemberUpdateRequest, MoveLeaderRequest, rpc};
 use quorate_doors::etcd::member_id;
-use quorate_wire::etcd::{MemberId, MemberUpdateRequest, MoveLeaderRequest, rpc};
 
 use crate::machine::CLUSTER;
 use crate::net::address;

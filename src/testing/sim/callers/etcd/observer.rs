@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::Nanos;
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{LeaderRequest, LeaderResponse};
+use quorate_codecs::protobuf::Message;
 use quorate_realms::kv::model::{Model, ModelRecord};
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{LeaderRequest, LeaderResponse};
-use quorate_wire::protobuf::Message;
 
 use super::codec::{decode, to_record};
 use super::{UNAVAILABLE, UNKNOWN};

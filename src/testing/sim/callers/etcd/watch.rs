@@ -2,9 +2,11 @@
 //! received completely.
 
 use anyhow::{Result, bail, ensure};
+use quorate_codecs::etcd::{
+    EventType, FilterType, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use quorate_realms::kv::model::{Model, ModelRecord};
 use quorate_realms::kv::ops;
-use quorate_wire::etcd::{EventType, FilterType, WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::codec::to_record;
 use crate::callers::oracle::{ModelOracle, abbreviate};

@@ -4,14 +4,14 @@
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Index, NodeId};
+use quorate_codecs::client::{GrpcClient, GrpcEvent};
+use quorate_codecs::etcd::{RangeRequest, RangeResponse, rpc};
+use quorate_codecs::protobuf::Message;
+use quorate_codecs::response::take_response;
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
 use quorate_realms::catalog::QUERY_STATE;
 use quorate_realms::kv::ops::{Query, Range};
-use quorate_wire::client::{GrpcClient, GrpcEvent};
-use quorate_wire::etcd::{RangeRequest, RangeResponse, rpc};
-use quorate_wire::protobuf::Message;
-use quorate_wire::response::take_response;
 use serde_json::Value;
 
 use crate::callers::FIRST_HOST;

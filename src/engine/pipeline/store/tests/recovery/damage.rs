@@ -137,8 +137,8 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
                 missing_indexes.swap_remove(rng.below(missing_indexes.len() as u64) as usize);
             // A different batch of the same index is not accepted.
             let wrong_batch = batch(index, Chain(9), 1, 10);
-            harness.tx.send(StoreIn::Repair { batch: wrong_batch });
-            harness.execute(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
+            harness.tx.send(WalIn::Repair { batch: wrong_batch });
+            harness.execute(WalIn::Repair { batch: batches[index.0 as usize - 1].clone() });
         }
         assert_eq!(harness.durable, Index(20), "seed {seed}");
         let (mut reopened, report) = harness.reopen();
@@ -178,7 +178,7 @@ fn lost_page_ranges_can_be_repaired() {
         while !missing_indexes.is_empty() {
             let index =
                 missing_indexes.swap_remove(rng.below(missing_indexes.len() as u64) as usize);
-            harness.execute(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
+            harness.execute(WalIn::Repair { batch: batches[index.0 as usize - 1].clone() });
         }
         assert_eq!(harness.durable, Index(40), "seed {seed}");
         harness.continue_after(Index(40), batches[39].chain());
