@@ -34,11 +34,13 @@ pub enum Kind {
 /// text of its metric.
 #[macro_export]
 macro_rules! counters {
-    ($(#[$doc:meta])* $name:ident { $(#[doc = $help:literal] $field:ident: $kind:ident,)* }) => {
+    ($(#[$doc:meta])* $name:ident {
+        $($(#[doc = $help:literal])+ $field:ident: $kind:ident,)*
+    }) => {
         $(#[$doc])*
         #[derive(Debug, Default)]
         pub struct $name {
-            $(#[doc = $help] pub $field: $crate::Counter,)*
+            $($(#[doc = $help])+ pub $field: $crate::Counter,)*
         }
 
         impl $name {
@@ -46,7 +48,7 @@ macro_rules! counters {
             pub fn all(&self) -> impl Iterator<Item = $crate::Metric> {
                 [$($crate::Metric {
                     name: stringify!($field),
-                    help: $help.trim_ascii(),
+                    help: concat!($($help),+).trim_ascii(),
                     kind: $crate::Kind::$kind,
                     value: self.$field.read(),
                 },)*].into_iter()
