@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records a fresh ZooKeeper's responses to a fixed conversation: capture.py HOST:PORT > src/doors/zk/golden/talk.txt
+"""Records a fresh ZooKeeper's responses to a fixed conversation: capture.py HOST:PORT > src/protocols/zookeeper/door/golden/talk.txt
 
 `>` marks requests and `<` responses, in hexadecimal. Data that the server generates (session ids, passwords,
 times) is written as `..`.

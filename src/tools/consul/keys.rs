@@ -277,14 +277,14 @@ mod tests {
     /// The documentation must name every key that has an effect.
     #[test]
     fn the_documentation_lists_the_supported_keys() {
-        let text = include_str!("../../doors/consul/README.md");
+        let text = include_str!("../../protocols/consul/README.md");
         for key in
             KEYS.iter().filter(|key| matches!(key.effect, Effect::Set(_) | Effect::Rejected(_)))
         {
             let name = if key.path.is_empty() { format!("-{}", key.flag) } else { key.path.into() };
             assert!(
                 text.contains(&format!("`{name}`")),
-                "src/doors/consul/README.md does not name {name}"
+                "src/protocols/consul/README.md does not name {name}"
             );
         }
     }

@@ -287,13 +287,13 @@ mod tests {
     /// The documentation must name every flag that has an effect.
     #[test]
     fn the_documentation_lists_the_mapped_flags() {
-        let text = include_str!("../../doors/etcd/README.md");
+        let text = include_str!("../../protocols/etcd/README.md");
         for flag in
             FLAGS.iter().filter(|flag| matches!(flag.effect, Effect::Set(_) | Effect::Rejected(_)))
         {
             assert!(
                 text.contains(&format!("`{}`", flag.name)),
-                "src/doors/etcd/README.md does not name {}",
+                "src/protocols/etcd/README.md does not name {}",
                 flag.name
             );
         }

@@ -6,7 +6,7 @@ use quorate_doors::zk::Config;
 
 use super::setup::world_with;
 
-const TRANSCRIPT: &str = include_str!("../../../doors/zk/golden/talk.txt");
+const TRANSCRIPT: &str = include_str!("../../../protocols/zookeeper/door/golden/talk.txt");
 
 /// Parses a line of hex digits. The wildcard `..` becomes `None` and matches any byte.
 fn parse_hex_pattern(hex: &str) -> Vec<Option<u8>> {
