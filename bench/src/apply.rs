@@ -5,12 +5,12 @@
 use anyhow::{Context, Result};
 use quorate_base::{Index, Nanos, Origin, Rng};
 use quorate_pipeline::apply::COMMANDS_PER_TURN;
-use quorate_realms::kv::ops::{Op, Put, Write};
-use quorate_realms::machine::{ApplyResult, Machine};
-use quorate_realms::{ApplyContext, Effects, kv};
 use quorate_runtime as runtime;
 use quorate_tables::snapshot::{EncodeStep, SnapshotEncoder};
-use quorate_tables::{Command, Envelope, RealmId};
+use quorate_kv::ops::{Op, Put, Write};
+use quorate_api::{ApplyResult, Machine, ApplyContext, Effects};
+use quorate_tables::{Command, Envelope};
+use quorate_kv::{Kv, self as kv};
 
 use crate::cpu_time;
 
@@ -72,7 +72,7 @@ pub struct ApplyHarness<'a> {
 
 impl ApplyHarness<'_> {
     pub fn new(args: &Args) -> ApplyHarness<'_> {
-        let mut machine = Machine::new();
+        let mut machine = Machine::new(&quorate_doors::realms());
         machine.on_become_leader(Nanos(0));
         ApplyHarness {
             args,
@@ -118,7 +118,7 @@ impl ApplyHarness<'_> {
         let put = Put { key: key_name(key), value: vec![b'x'; self.args.value], ..Put::default() };
         let payload = Write { ops: vec![Op::Put(put)] }.encode();
         let envelope = Envelope {
-            realm: RealmId::Kv as u8,
+            realm: Kv::ID,
             kind: kv::ops::WRITE,
             origin: Origin(1),
             sequence: self.sequence,

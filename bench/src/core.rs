@@ -17,11 +17,11 @@ use quorate_pipeline::edge::EdgeChannels;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
-use quorate_realms::register;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
-use quorate_tables::{Envelope, RealmId};
 use quorate_wal::{ExpectedOwner, Params, format, open};
+use quorate_tables::Envelope;
+use quorate_api::register::{Registers, self};
 
 use crate::cpu_time;
 
@@ -75,7 +75,7 @@ impl BenchNode {
         for _ in 0..free_slots {
             self.sent_count += 1;
             let envelope = Envelope {
-                realm: RealmId::Register as u8,
+                realm: Registers::ID,
                 kind: register::WRITE,
                 origin: self.origin,
                 sequence: self.sent_count,

@@ -14,9 +14,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use crossbeam::queue::ArrayQueue;
 use quorate_base::Rng;
-use quorate_realms::Realm;
 use quorate_runtime as runtime;
 use quorate_tables::Table;
+use quorate_api::Realm;
+use quorate_kv::Kv;
 
 use crate::apply::{self, ApplyHarness};
 use crate::cpu_time;
@@ -105,7 +106,7 @@ fn write(args: &Args, harness: &mut ApplyHarness<'_>, shared: &Shared) -> Result
             if has_reads {
                 // The first table of the realm holds the current version of each key.
                 let view = Arc::new(View {
-                    keys: harness.machine.kv().tables()[0].view(),
+                    keys: harness.machine.realm::<Kv>().tables()[0].view(),
                     is_closed: false.into(),
                 });
                 shared.newest_view.force_push(Arc::downgrade(open_view.insert(view)));

@@ -22,10 +22,12 @@ use std::sync::{Arc, Mutex};
 
 use ephemerals::{EphemeralScan, EphemeralScanner};
 use quorate_codecs::http1::percent_decode;
-use quorate_realms::{self as realms, kv};
 use serde_json::{Value, json};
 pub use sessions::SessionRef;
 pub use top::TopN;
+use quorate_kv::{Kv, self as kv};
+use quorate_zookeeper::realm::Tree;
+use quorate_consul::realm::{QUERY_STATE, Catalog};
 
 use super::NodeState;
 
@@ -76,17 +78,17 @@ impl Browser {
     /// so it must be fast.
     pub fn observe(&self, state: &NodeState<'_>) {
         let machine = state.machine;
-        self.alarms.observe(machine.kv());
+        self.alarms.observe(machine.realm::<Kv>());
         let last_request_id = self.last_request_id.load(Ordering::Acquire);
-        if self.scanner.poll(machine.tree())
+        if self.scanner.poll(machine.realm::<Tree>())
             && let Ok(mut latest_view) = self.latest_view.try_lock()
             && latest_view.0 != last_request_id
             && !machine.is_partially_applied()
         {
-            let catalog = machine.catalog_view(&[realms::catalog::QUERY_STATE]);
-            let tree = Arc::new(machine.tree().admin_view());
+            let catalog = machine.realm::<Catalog>().view(&[QUERY_STATE]);
+            let tree = Arc::new(machine.realm::<Tree>().admin_view());
             let ephemerals = self.scanner.take();
-            let view = StateView { tree, keys: machine.kv().read_view(), catalog, ephemerals };
+            let view = StateView { tree, keys: machine.realm::<Kv>().read_view(), catalog, ephemerals };
             *latest_view = (last_request_id, Some(view));
         }
     }

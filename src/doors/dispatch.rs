@@ -94,7 +94,7 @@ macro_rules! dispatch {
                 }
             }
 
-            pub fn holds_revoked_view(&mut self, session: &mut AnySession, views: &quorate_door::RevokedViews) -> bool {
+            pub fn holds_revoked_view(&mut self, session: &mut AnySession, views: &quorate_api::door::RevokedViews) -> bool {
                 match session {
                     $(AnySession::$Door(session) => expect_door(&mut self.$name).holds_revoked_view(session, views),)*
                 }

@@ -7,9 +7,9 @@ use quorate_base::keys;
 use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Origin};
-use quorate_realms::kv::ops::{self, Op, Put, Query, Range, RangeResult};
-use quorate_realms::reply::{Reply, Status};
-use quorate_tables::RealmId;
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Op, Put, Query, Range, RangeResult, self};
 
 use super::{
     Consistency, Consumed, Cx, Door, HasDoorId, Host, ListenAddresses, ListenerSpec, NodeSettings,
@@ -24,7 +24,7 @@ impl HasDoorId for Session {
 
 const LINE_MAX: usize = 1024;
 const VALUE_MAX: usize = 1 << 20;
-const PUT: WriteHeader = WriteHeader::new(RealmId::Kv, ops::WRITE);
+const PUT: WriteHeader = WriteHeader::new(Kv::ID, ops::WRITE);
 
 #[derive(Default)]
 pub struct Memcached;
@@ -111,7 +111,7 @@ impl Door for Memcached {
                 Some(Request::Get(key)) if (1..=ops::KEY_MAX).contains(&key.len()) => {
                     let query =
                         Query::Range(Range { key: key.into(), ..Range::default() }).encode();
-                    cx.read(RealmId::Kv, Consistency::Linearizable, 0, |out| {
+                    cx.read(Kv::ID, Consistency::Linearizable, 0, |out| {
                         out.extend_from_slice(&query)
                     });
                 }
@@ -121,7 +121,7 @@ impl Door for Memcached {
     }
 
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, _: u64, outcome: Outcome<'_>) {
-        match outcome.reply() {
+        match outcome.reply().and_then(Reply::parse) {
             Some(Reply { status: Status::Ok, .. }) => respond(session, cx, b"STORED\r\n"),
             Some(reply) => {
                 respond(session, cx, format!("SERVER_ERROR {}\r\n", reply.status).as_bytes())
@@ -193,8 +193,8 @@ impl super::Server for Server {
 #[cfg(test)]
 mod tests {
     use quorate_base::{BootCount, Index, Nanos, NodeId};
-    use quorate_realms::{ApplyContext, Effects, Machine};
     use quorate_tables::Command;
+    use quorate_api::{ApplyContext, Effects, Machine};
 
     use super::*;
     use crate::{Doors, Link, PendingRequests};
@@ -218,7 +218,7 @@ mod tests {
             PendingRequests::new(Origin::new(NodeId(1), 0, BootCount(1)), Default::default());
         let conn = ConnId { slot: 0, generation: 1 };
         let mut link = Link::default();
-        let mut machine = Machine::new();
+        let mut machine = Machine::new(&crate::realms());
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         let session = &mut doors.open(&mut cx, LISTENER, address, None).unwrap();
         assert_eq!(
@@ -228,7 +228,7 @@ mod tests {
         );
         doors.on_bytes(session, &mut cx, b"drop a\r\nset a 0 0 5\r\nhello\r\n");
 
-        let (_, _, commands) = pending.take_commands(Vec::new());
+        let commands = pending.writes.take_unsent().commands;
         let context = ApplyContext { index: Index(1), level: 1, ..ApplyContext::default() };
         let mut effects = Effects::new(true);
         let _ = machine
@@ -244,7 +244,7 @@ mod tests {
         doors.on_bytes(session, &mut cx, b"get a\r\n");
 
         let mut reply = Vec::new();
-        machine.read(RealmId::Kv as u8, &pending.linearizable_reads.bytes, &mut reply);
+        machine.read(Kv::ID, &pending.reads.unsent(Consistency::Linearizable).bytes, &mut reply);
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         doors.on_read_result(session, &mut cx, 0, ReadResult::Reply(&reply));
         assert_eq!(cx.out(), b"ERROR\r\nSTORED\r\nVALUE a 0 5\r\nhello\r\nEND\r\n");

@@ -6,8 +6,8 @@ mod zookeeper;
 
 use anyhow::Result;
 use quorate_base::Index;
-use quorate_realms::Machine;
 use quorate_runtime::config::Config;
+use quorate_api::Machine;
 
 use crate::tools::config_file;
 use crate::tools::snapshot_chunks::SnapshotChunks;

@@ -30,7 +30,7 @@ struct Confirmation {
 #[derive(clap::Args)]
 struct PauseLimit {
     /// Roll the step back if it has paused writes for this long.
-    #[arg(long, value_name = "MS", default_value_t = quorate_mover::MoveCommand::PAUSE_MAX.as_millis())]
+    #[arg(long, value_name = "MS", default_value_t = quorate_etcd::mover::MoveCommand::PAUSE_MAX.as_millis())]
     max_pause_ms: u64,
 }
 

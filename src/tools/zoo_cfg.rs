@@ -17,9 +17,9 @@ use anyhow::{Context, Result, anyhow};
 use ensemble::Ensemble;
 use quorate_doors::native;
 use quorate_doors::zk::LocalSessionMode;
-use quorate_realms::tree::servers::ServerSpec;
 use quorate_runtime::config::{self, ClientAuth, Config};
 use quorate_tls as tls;
+use quorate_zookeeper::realm::servers::ServerSpec;
 
 use crate::tools::config_file::{self, ConfigArgs};
 

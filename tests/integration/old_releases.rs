@@ -10,9 +10,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_client::{Client, Grant, Put, Range, Session};
-use quorate_realms::machine::FEATURE_LEVEL;
 use testkit::zk::ZkClient;
 use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
+use quorate_api::level::FEATURE_LEVEL;
 
 /// The number of keys in an archived directory. `write_archived_data` writes each key twice, with a
 /// snapshot between the two rounds.

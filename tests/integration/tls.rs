@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId};
 use quorate_client::{Client, Config, Pipe, Tls};
-use quorate_realms::tree::ops::op;
 use quorate_replica::{Hello, PeerState};
 use quorate_tls::Socket;
 use testkit::certificates::{Authority, Credentials};
@@ -22,6 +21,7 @@ use testkit::{
     Node, Server, TIMEOUT, TlsConfig, assert_contains, http, path_str, put_op, quorate, run,
     run_failing, temp_dir, wait_for,
 };
+use quorate_zookeeper::realm::ops::op;
 
 /// Configures a single node with a certificate from `authority`. Returns the node and its
 /// certificate.

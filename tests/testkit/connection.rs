@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use quorate_client::{Client, Config};
 use quorate_codecs::response::take_response;
-use quorate_realms::tree::ops::{code, op};
 use quorate_tls::Socket;
+use quorate_zookeeper::realm::ops::{code, op};
 
 use crate::TlsConfig;
 use crate::etcd::EtcdClient;

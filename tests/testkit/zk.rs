@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_realms::tree::acl::OPEN;
-use quorate_realms::tree::jute::Write as _;
-use quorate_realms::tree::ops::op;
 use quorate_tls::Socket;
+use quorate_zookeeper::realm::acl::OPEN;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::op;
 
 use crate::TlsConfig;
 

@@ -5,12 +5,12 @@ use std::io::{Read, Write};
 use std::sync::LazyLock;
 
 use quorate_base::Rng;
-use quorate_codecs::filter::{FieldType, Fields, Filter};
-use quorate_codecs::hcl;
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, RequestReader};
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
-use quorate_realms::catalog::restore::CatalogImporter;
 use serde_json::Value;
+use quorate_consul::codecs::filter::{FieldType, Fields, Filter};
+use quorate_consul::codecs::hcl;
+use quorate_consul::realm::restore::CatalogImporter;
 
 use super::{corrupt, edge_case_u64};
 

@@ -11,8 +11,8 @@ use quorate_doors::native::wire::{
     self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome,
 };
 use quorate_pipeline::stage_group::{Ports, StageGroup};
-use quorate_realms::kv::ops::Record;
-use quorate_realms::reply::{self, Status};
+use quorate_kv::ops::Record;
+use quorate_frames::reply::{Status, self};
 
 use super::LEADER;
 use super::links::{self, Links, MessageKind};

@@ -2,8 +2,8 @@
 
 use std::sync::Mutex;
 
-use quorate_realms::kv::Kv;
-use quorate_realms::kv::ops::{Alarm, alarm};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Alarm, alarm};
 
 /// The active alarms, and the realm's size and quota in bytes as of the last change to the alarms.
 #[derive(Default)]

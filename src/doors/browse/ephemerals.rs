@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use quorate_realms::tree::{Tree, paths};
+use quorate_zookeeper::realm::{Tree, paths};
 
 use super::top::TopN;
 

@@ -1,13 +1,13 @@
 //! Sessions and leases that an operator can close. The server closes them with the same command
 //! that their client would send.
 
-use quorate_realms::catalog::ops::Op as CatalogOp;
-use quorate_realms::catalog::permissions::Caller;
-use quorate_realms::catalog::records::Id;
-use quorate_realms::catalog::{self, format_uuid};
-use quorate_realms::kv::ops::{self, Op};
-use quorate_realms::tree;
-use quorate_tables::RealmId;
+use quorate_consul::realm::ops::Op as CatalogOp;
+use quorate_consul::realm::permissions::Caller;
+use quorate_consul::realm::records::Id;
+use quorate_kv::Kv;
+use quorate_consul::realm::{Catalog, format_uuid, self as catalog};
+use quorate_zookeeper::realm::{Tree, self as tree};
+use quorate_kv::ops::{Op, self};
 
 use super::StateView;
 use crate::WriteHeader;
@@ -41,14 +41,14 @@ impl SessionRef {
             SessionRef::ZkSession(session) => (
                 WriteHeader {
                     session,
-                    ..WriteHeader::new(RealmId::Tree, tree::ops::kind::CLOSE_SESSION)
+                    ..WriteHeader::new(Tree::ID, tree::ops::kind::CLOSE_SESSION)
                 },
                 Vec::new(),
             ),
             SessionRef::Lease(lease) => {
                 let header = WriteHeader {
                     principal: ops::INTERNAL_USER,
-                    ..WriteHeader::new(RealmId::Kv, ops::WRITE)
+                    ..WriteHeader::new(Kv::ID, ops::WRITE)
                 };
                 (header, Op::Revoke { lease }.encode())
             }
@@ -56,7 +56,7 @@ impl SessionRef {
                 let mut payload = vec![0];
                 Caller::write(None, &mut payload);
                 CatalogOp::DestroySession(id).write(&mut payload);
-                (WriteHeader::new(RealmId::Catalog, catalog::ops::WRITE), payload)
+                (WriteHeader::new(Catalog::ID, catalog::ops::WRITE), payload)
             }
         }
     }

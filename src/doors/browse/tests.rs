@@ -1,33 +1,35 @@
 use quorate_base::Nanos;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::ops::{Op as CatalogOp, Verb, WRITE};
-use quorate_realms::catalog::permissions::Caller;
-use quorate_realms::catalog::records;
-use quorate_realms::kv::ops::{self, AuthOp, Op, Put};
-use quorate_realms::tree::acl::{self, AuthIdSet};
-use quorate_realms::tree::jute::Write as _;
-use quorate_realms::tree::ops::{kind, op};
-use quorate_realms::{ApplyContext, ApplyResult, Effects, Machine, core};
 use quorate_tables::{Command, Envelope, RealmId};
+use quorate_consul::realm::acl::AclKind;
+use quorate_consul::realm::ops::{Op as CatalogOp, Verb, WRITE};
+use quorate_consul::realm::permissions::Caller;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::{kind, op};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, core};
+use quorate_kv::Kv;
+use quorate_consul::realm::{Catalog, records};
+use quorate_zookeeper::realm::Tree;
+use quorate_kv::ops::{AuthOp, Op, Put, self};
+use quorate_zookeeper::realm::acl::{AuthIdSet, self};
 
 use super::*;
 use crate::ClusterView;
 
 /// Creates a state machine at the oldest feature level that this release supports.
 fn new_machine() -> Machine {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&crate::realms());
     apply_as(
         &mut machine,
-        RealmId::Core,
+        RealmId::CORE,
         core::RAISE_LEVEL,
         0,
-        &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes(),
+        &quorate_api::level::OLDEST_LEVEL.to_le_bytes(),
     );
     machine
 }
 
 fn apply_kv(machine: &mut Machine, op: Op) {
-    apply_as(machine, RealmId::Kv, ops::WRITE, 0, &op.encode());
+    apply_as(machine, Kv::ID, ops::WRITE, 0, &op.encode());
 }
 
 /// Applies one catalog command, which registers the node `n1` and then runs the operations that
@@ -38,7 +40,7 @@ fn apply_catalog(machine: &mut Machine, write: impl FnOnce(&mut Vec<u8>)) {
     let node = records::Node { name: "n1", address: "10.0.0.1", ..Default::default() };
     CatalogOp::Node(Verb::Set, node).write(&mut payload);
     write(&mut payload);
-    apply_as(machine, RealmId::Catalog, WRITE, 0, &payload);
+    apply_as(machine, Catalog::ID, WRITE, 0, &payload);
 }
 
 /// Applies a command on behalf of a session and returns the reply.
@@ -154,7 +156,7 @@ fn create_znode(machine: &mut Machine, session: u64, path: &str, flags: i32) {
     payload.put_bytes(b"");
     payload.extend_from_slice(acl::OPEN);
     payload.put_i32(flags);
-    let reply = apply_as(machine, RealmId::Tree, op::CREATE as u8, session, &payload);
+    let reply = apply_as(machine, Tree::ID, op::CREATE as u8, session, &payload);
     assert_eq!(reply[8..12], [0; 4], "cannot create {path}");
 }
 
@@ -178,7 +180,7 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
     let browser = Browser::default();
     let mut open_session = || {
         let timeout = 9_000i32.to_be_bytes();
-        let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
+        let reply = apply_as(&mut machine, Tree::ID, kind::OPEN_SESSION, 0, &timeout);
         u64::from_be_bytes(reply[12..20].try_into().unwrap())
     };
     let [idle_session, first_session, second_session] =
@@ -240,7 +242,7 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
 
 #[test]
 fn the_readable_history_of_a_key_is_paginated() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&crate::realms());
     let browser = Browser::default();
     for value in (0..ROWS_MAX + 20).map(|index| index.to_string().into()) {
         apply_kv(&mut machine, Op::Put(Put { key: b"k".to_vec(), value, ..Put::default() }));
@@ -296,7 +298,7 @@ fn passwords_and_tokens_are_never_shown() {
         AuthOp::UserGrant { name: root(), role: root() },
         AuthOp::Enable { secret: *b"SECRET-KEY-THAT-SIGNS-ALL-TOKENS" },
     ] {
-        apply_as(&mut machine, RealmId::Kv, ops::AUTH, 0, &op.encode());
+        apply_as(&mut machine, Kv::ID, ops::AUTH, 0, &op.encode());
     }
     for page in ["znode", "znodes", "keys", "sessions", "leases", "locks", "services", "entries"] {
         let text = render_page(&browser, &machine, page, "").to_string();

@@ -14,7 +14,7 @@
 //!   each consistency level, but not across levels. A local read never observes a later write from
 //!   the same edge. It waits for an earlier write only if that write is passed to `Cx::read_after`,
 //!   and its result then arrives between that write's outcome and the next. A session that must
-//!   keep FIFO order, as in ZooKeeper, can therefore issue reads and writes as they arrive.
+//!   keep FIFO order can therefore issue reads and writes as they arrive.
 //! - **Permissions**: before a door logs a write, it checks the client's permission with a
 //!   linearizable read. It skips this check if the connection has already shown that it may write.
 //!   See `Cx::precheck`.
@@ -31,36 +31,32 @@
 mod addresses;
 mod budget;
 mod cluster_view;
-pub mod exchange;
-pub mod jwt;
+mod context;
 mod link;
 mod pending;
-mod precheck;
 pub mod probe;
 mod revoked;
 pub mod secret;
 mod server;
 mod usage;
-pub mod watch;
 mod window;
 
+use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use addresses::ConnectionCounts;
 pub use budget::{Budget, Charge};
-pub use cluster_view::{ClusterView, LiveStatus};
+pub use cluster_view::ClusterView;
+pub use context::{Cx, HasDoorId, INTERNAL_SLOT};
 pub use link::Link;
-pub use pending::{Consumed, Cx, PendingRequests, ReadItem, RequestLimits, WriteHeader};
-pub use pending::{INTERNAL_SLOT, QueryBatch, Requester};
+pub use pending::reads::{Consistency, QueryBatch, ReadItem, Requester};
+pub use pending::writes::{CommandBatch, PendingWrite, WriteHeader};
+pub use pending::{PendingRequests, RequestLimits};
 use quorate_base::ports::{Datagrams, Listener};
-use quorate_base::{ChangeOutcome, ConnId, Identity, Index, Nanos, SharedBytes};
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::ops::FoundRef;
-use quorate_realms::reply::Reply;
-use quorate_realms::{catalog, tree};
+use quorate_base::{ChangeOutcome, ConnId, Identity, Index, Nanos};
 use quorate_tables::RealmId;
-pub use revoked::{RevokedViews, WeakView};
+pub use revoked::RevokedViews;
 pub use server::{
     Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Page, Server, Totals, Traffic,
     Worker,
@@ -68,19 +64,17 @@ pub use server::{
 pub use usage::Usage;
 pub use window::ReadWindow;
 
+use crate::realm::current_view::BorrowedReply;
+use crate::realm::query::View;
+
+/// A door produces no more events or long responses for a connection that has more unsent bytes
+/// than this.
+pub const UNSENT_BYTES_MAX: usize = 128 << 10;
+
 /// The maximum number of pending list requests (such as key ranges) per connection. At this limit
 /// the door stops reading from the connection, because each such request can take a millisecond and
 /// produce a large response that the client may not read.
 pub const PENDING_LISTS_MAX: usize = 4;
-
-/// How fresh a read must be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consistency {
-    /// This node's applied state, which may lag.
-    Local,
-    /// A state that includes every write that any node acknowledged before the read was issued.
-    Linearizable,
-}
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,32 +87,48 @@ pub enum Outcome<'a> {
 }
 
 impl<'a> Outcome<'a> {
-    /// Decodes the realm's reply. Returns `None` if the outcome is unknown or the reply is
-    /// malformed.
-    pub fn reply(self) -> Option<Reply<'a>> {
-        let Outcome::Done { mut reply, .. } = self else { return None };
-        Reply::decode(&mut reply)
+    /// The realm's reply, or `None` if the outcome is unknown.
+    pub fn reply(self) -> Option<&'a [u8]> {
+        match self {
+            Outcome::Done { reply, .. } => Some(reply),
+            Outcome::Unknown => None,
+        }
     }
 }
 
 /// The result of a read.
 #[derive(Clone, Copy)]
 pub enum ReadResult<'a> {
+    /// The realm's reply.
     Reply(&'a [u8]),
-    /// The result of a successful `Cx::read_range`, with the page that holds its value if it was
-    /// not copied.
-    Found(&'a FoundRef<'a>, Option<&'a SharedBytes>),
-    /// A view of all keys, which the door can read over several turns. See `ops::READ_VIEW`.
-    KvView(&'a Arc<ReadView>),
-    /// A view of the tree, together with a query that takes more than one turn. The door runs the
-    /// query on the view.
-    TreeView(&'a Arc<tree::ReadView>, &'a [u8]),
-    /// A view of the catalog. Every catalog query has this result.
-    CatalogView(&'a Arc<catalog::State>),
+    /// The realm has answered with a view, which the door can read over several turns. The bytes
+    /// are what the realm has written with it.
+    View(&'a View, &'a [u8]),
+    /// The result of `Cx::read_in_place`, if a `CurrentView` has lent it.
+    Borrowed(&'a dyn BorrowedReply),
+    /// The result of `Cx::read_in_place`, if the realm has written its usual reply.
+    Copied(&'a [u8]),
     /// The result of a membership change or a leadership transfer.
     MemberChange(ChangeOutcome),
     /// No quorum confirmed this linearizable read in time. The read is safe to retry.
     Unconfirmed,
+}
+
+impl ReadResult<'_> {
+    /// Returns the view, if the result has one of this type.
+    pub fn view<T: Any + Send + Sync>(self) -> Option<Arc<T>> {
+        match self {
+            ReadResult::View(view, _) => view.downcast(),
+            _ => None,
+        }
+    }
+}
+
+/// How many bytes `Door::on_bytes` consumed, and why it stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Consumed {
+    pub bytes: usize,
+    pub stop: StopReason,
 }
 
 /// Why `on_bytes` stopped consuming input.
@@ -329,8 +339,8 @@ pub trait Door {
         ClientInfo::default()
     }
 
-    /// Returns the number of watches on the `kv` realm, and the number of leases that clients keep
-    /// alive through this door.
+    /// Returns the number of watches, and the number of leases that clients keep alive through this
+    /// door.
     fn gauges(&self) -> (usize, usize) {
         (0, 0)
     }
@@ -345,8 +355,3 @@ pub trait Door {
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Self::Session>) {}
 }
 
-/// Implemented by the session type of each door.
-pub trait HasDoorId {
-    /// The door's id, which must be unique among all doors.
-    const DOOR_ID: u32;
-}

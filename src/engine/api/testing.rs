@@ -1,18 +1,18 @@
-//! Helpers that the tests of all realms share.
+//! Helpers for the tests of realms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_base::Nanos;
+use quorate_base::{Index, Nanos};
 use quorate_tables::checkpoint::{
     self, CheckpointIndex, CheckpointWriter, ColdLeaves, CorruptionError, LeafLoader, LeafReader,
     PartId, SavedTables, StateParts, SummaryFn,
 };
+use quorate_tables::snapshot::{EncodeStep, Loader};
 use quorate_tables::table::Builder;
-use quorate_tables::{Command, Envelope, History, PrefetchSet, Table};
+use quorate_tables::{Command, Envelope, History, PrefetchSet, RealmId, Table};
 
-use crate::reply::Reply;
-use crate::{ApplyContext, Effects, Progress, Realm};
+use crate::{ApplyContext, ApplyResult, Effects, HaltError, LeaderTasks, Machine, Progress, Realm};
 
 const EXTENT_BYTES: u64 = 4096;
 
@@ -34,13 +34,46 @@ pub fn apply_all_turns(
     (effects, turns)
 }
 
-/// Decodes the first reply in `bytes`.
-pub fn decode_reply(mut bytes: &[u8]) -> Reply<'_> {
-    Reply::decode(&mut bytes).unwrap()
+pub fn envelope(realm: RealmId, kind: u8) -> Envelope {
+    Envelope { realm, kind, ..Envelope::default() }
+}
+
+/// Applies one command and returns its reply.
+pub fn apply(
+    machine: &mut Machine,
+    envelope: Envelope,
+    payload: &[u8],
+) -> Result<(ApplyResult, Vec<u8>), HaltError> {
+    let mut effects = Effects::new(true);
+    let result = machine.apply(
+        &ApplyContext::default(),
+        &Command { envelope, payload },
+        true,
+        &mut effects,
+    )?;
+    Ok((result, effects.reply))
+}
+
+/// Saves a snapshot of the machine and loads the snapshot into a new machine.
+pub fn reload(machine: &mut Machine) -> Machine {
+    let digest = machine.digest();
+    let mut encoder = machine.freeze(Index(1));
+    let mut loader = Loader::new(Index(1));
+    loop {
+        match encoder.advance(1_000) {
+            EncodeStep::More => {}
+            EncodeStep::Chunk(block) => drop(loader.feed(block.padded()).unwrap()),
+            EncodeStep::End => break,
+        }
+    }
+    let mut loaded_machine = Machine::new(machine.specs());
+    loaded_machine.install(loader.finish().unwrap()).unwrap();
+    assert_eq!(loaded_machine.digest(), digest);
+    loaded_machine
 }
 
 /// Returns up to 1,024 commands that are due at `now_ms`, as (kind, payload).
-pub fn due_commands(realm: &mut impl Realm, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
+pub fn due_commands(realm: &mut impl LeaderTasks, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
     let mut commands = Vec::new();
     realm.poll_due_commands(Nanos::from_millis(now_ms), 1024, &mut commands);
     commands

@@ -32,7 +32,8 @@ impl WorkLimits {
         }
     }
 
-    pub(crate) fn tombstone_threshold(self) -> u64 {
+    /// A deletion of more keys than this writes a range tombstone.
+    pub fn tombstone_threshold(self) -> u64 {
         self.cap(self.tombstone_keys).into()
     }
 
@@ -41,8 +42,8 @@ impl WorkLimits {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<WorkLimits> {
-        let [atomic_records_max, tombstone_keys] =
-            bytes.as_chunks().0.first_chunk()?.map(u32::from_le_bytes);
+        let (words, _) = bytes.as_chunks();
+        let [atomic_records_max, tombstone_keys] = words.first_chunk()?.map(u32::from_le_bytes);
         Some(WorkLimits { atomic_records_max, tombstone_keys })
     }
 }

@@ -21,6 +21,7 @@ pub mod permissions;
 pub mod ports;
 mod rng;
 mod send_buffer;
+pub mod tar;
 pub mod work;
 
 pub use block::{Block, BlockMut, PAGE};

@@ -1,6 +1,8 @@
 //! Headers of tar archives (POSIX ustar) that hold regular files.
 
-use super::DecodeError;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid tar header")]
+pub struct InvalidHeader;
 
 /// An archive consists of blocks of this size.
 pub const BLOCK_BYTES: usize = 512;
@@ -38,7 +40,7 @@ pub fn put_header(out: &mut Vec<u8>, name: &str, size: u64) {
 }
 
 /// Reads a file's name and size from its header block. Returns `None` at the end of the archive.
-pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, DecodeError> {
+pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, InvalidHeader> {
     if header.iter().all(|byte| *byte == 0) {
         return Ok(None);
     }
@@ -46,11 +48,11 @@ pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, 
         let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
         String::from_utf8_lossy(&field[..end]).trim().to_string()
     };
-    let invalid_header = || DecodeError("invalid tar header".into());
+    
     let size = match header[124] {
         0x80 => u64::from_be_bytes(header[128..136].try_into().expect("8 bytes")),
         _ => {
-            u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| invalid_header())?
+            u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| InvalidHeader)?
         }
     };
     // The checksum is computed as if its own field held eight spaces.
@@ -58,7 +60,7 @@ pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, 
     let field_sum: u32 = header[148..156].iter().map(|byte| u32::from(*byte)).sum();
     let is_valid = u32::from_str_radix(&field_text(&header[148..156]), 8)
         .is_ok_and(|stored_sum| stored_sum == byte_sum - field_sum + 8 * 32);
-    if is_valid { Ok(Some((field_text(&header[..100]), size))) } else { Err(invalid_header()) }
+    if is_valid { Ok(Some((field_text(&header[..100]), size))) } else { Err(InvalidHeader) }
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index, checksum};
-use quorate_realms::machine::{Machine, OLDEST_LEVEL};
 use quorate_tables::checkpoint::{
     CheckpointIndex, CorruptionError, DeltaReceiver, ReceiveStep, SnapshotConverter,
 };
@@ -15,6 +14,8 @@ use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::message::Base;
 use quorate_wal::pages::{Extent, Root, locate, slots_per_file};
 use quorate_wal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
+use quorate_api::Machine;
+use quorate_api::level::OLDEST_LEVEL;
 
 /// The size of one read from a snapshot file.
 const READ_BYTES: u64 = 1 << 20;
@@ -72,7 +73,7 @@ impl Conversion {
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Ok(Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(index.0, Machine::new().tables_at(feature_level)),
+            converter: SnapshotConverter::new(index.0, Machine::new(&quorate_doors::realms()).tables_at(feature_level)),
             writer: ExtentWriter { receiver, root, page_files, next_slot },
         })
     }

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 
 use quorate_base::ports::{DiskFault, File};
-use quorate_realms::InconsistentState;
-use quorate_realms::machine::Machine;
 use quorate_tables::checkpoint::{
     CheckpointIndex, CheckpointOpener, CorruptionError, LeafMode, LeafReader, OpenedCheckpoint,
     ReadRequest, ReadTask,
@@ -12,6 +10,7 @@ use quorate_tables::checkpoint::{
 use quorate_tables::snapshot::LoadedPart;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
+use quorate_api::{InconsistentState, Machine};
 
 use crate::CheckpointConfig;
 use crate::blocking_reads::read_blocking;
@@ -144,7 +143,7 @@ pub(crate) fn build_state(
             LoadedPart::History(history) => history.attach(checkpoint.saved_blocks(leaf_reader)),
         }
     }
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&quorate_doors::realms());
     machine.install(parts)?;
     Ok((LoadedState { base, machine, saved_tables }, checkpoint))
 }

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use quorate_base::{Index, NodeId};
-use quorate_realms::Machine;
 use quorate_tables::PrefetchSet;
 use quorate_tables::checkpoint::{
     ChangedLeaves, CheckpointStart, ColdLeaves, FoundLeaves, IndexedLeaf, LeafReader, LoadedLeaves,
@@ -18,6 +17,7 @@ use quorate_tables::history::SavedBlocks;
 use quorate_tables::table::{DirtyStats, LeafRequest};
 use quorate_wal::message::{Base, CheckpointPacing};
 use quorate_wal::pages::Root;
+use quorate_api::Machine;
 
 use crate::LoadError;
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use quorate_base::PAGE;
 use quorate_base::ports::PageReader;
-use quorate_realms::Machine;
 use quorate_tables::checkpoint::{
     CorruptionError, IndexScan, IndexedLeaf, LeafMode, LeafReader, ReadRequest, ReadTask,
 };
 use quorate_tables::loss::LostRange;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
+use quorate_api::Machine;
 
 use crate::loader::{build_state, open};
 use crate::{LoadError, read_blocking};

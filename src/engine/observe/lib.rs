@@ -3,11 +3,12 @@
 //! Start with [`Counter`], which one thread updates and any thread reads. [`Latency`] and
 //! [`Buckets`] are histograms, and [`MetricsWriter`] renders metrics in the format of Prometheus.
 //! [`Traces`] keeps the timings of recent and slow batches. [`Throttle`] limits repeated log lines,
-//! and [`audit`] writes the audit log.
+//! and [`audit`] writes the audit log. [`date`] formats timestamps.
 
 pub mod audit;
 mod buckets;
 mod counter;
+pub mod date;
 mod io_pacer;
 mod latency;
 pub mod recent_log;

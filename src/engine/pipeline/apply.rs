@@ -1,163 +1,104 @@
 //! The apply stage. It applies committed batches to the state, sends outcomes and changes to the
-//! edges, and serves reads. It also runs the storage stage's short operations on leaves. Each turn
-//! does a bounded amount of each task.
+//! edges, and serves reads. It also runs the checkpoint stage's short operations on leaves. Each
+//! turn does a bounded amount of each task.
+//!
+//! Start with [`Apply::turn`]. This file decides in which order the parts run. Each part owns the
+//! state of one task, and reaches the machine and the other stages through the `Context`.
+//!
+//! | module | task |
+//! |---|---|
+//! | `batches` | the committed batches, and the position of the next command |
+//! | `outcomes` | runs a command, and collects its reply and its changes |
+//! | `reads`, `deferred_reads` | decide when each read runs |
+//! | `queries` | executes the reads of one message |
+//! | `read_views` | revokes the views that keep too many old pages |
+//! | `leader`, `keep_alives`, `lease_requests` | the cluster time and the realms' timers |
+//! | `checkpoints` | measures the state, and hands its changed leaves over |
+//! | `paging`, `eviction` | load and evict leaves |
+//! | `losses` | reports and drops the ranges that no member can read |
+//! | `context`, `edges`, `links` | what the parts share |
 
-mod alarms;
+mod batches;
 mod checkpoints;
-mod inspect;
+mod context;
+mod deferred_reads;
+mod edges;
+mod eviction;
 mod keep_alives;
+mod leader;
 mod lease_requests;
+mod links;
 mod losses;
 mod outcomes;
 mod paging;
+mod queries;
 mod read_views;
-pub mod reads;
-mod state_requests;
+mod reads;
+mod stats;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
-mod timers;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use checkpoints::Checkpoints;
-use keep_alives::DeferredKeepAlives;
+use context::Context;
+use eviction::Eviction;
+use leader::Leader;
+pub use links::ApplyChannels;
 use losses::Losses;
+use outcomes::OutcomeCollector;
 use paging::{Paging, Waiter};
-use quorate_base::channel::{self, Rx, Tx};
+pub use queries::READ_RECORDS_PER_TURN;
+use quorate_api::{ApplyContext, ApplyResult, Machine};
 use quorate_base::ports::Turn;
-use quorate_base::{BootCount, Epoch, Index, Nanos, NodeId, Origin, work};
+use quorate_base::{BootCount, Index, Nanos, NodeId, Origin, channel, work};
 use quorate_checkpoint::CheckpointConfig;
-use quorate_checkpoint::message::{StateEvent, StateRequest};
-use quorate_realms::kv::ops::Alarm;
-use quorate_realms::machine::Machine;
-use quorate_realms::{ApplyContext, Effects};
-use quorate_tables::{Command, Envelope};
+use quorate_checkpoint::message::{LoadedState, StateEvent, StateRequest};
+use quorate_tables::Command;
+use quorate_tables::checkpoint::{IndexedLeaf, SavedTables};
 use quorate_wal::message::Base;
 use quorate_wal::{Batch, flag};
-use reads::ReadState;
+use reads::ReadScheduler;
+use stats::Stats;
 
-use crate::deferred_reads::DeferredReads;
-use crate::gate::Gate;
-use crate::message::{
-    ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot,
-};
+use crate::account::AbandonedReads;
+use crate::message::{ApplyError, ApplyIn, ApplyOut, ClusterView};
 
 /// The maximum number of commands that one turn applies, about half a millisecond of small writes.
 /// An expensive command counts as several.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
-/// The number of slots that must stay free in each outgoing channel before the stage starts more
-/// work. These slots are for the messages that the work produces, so that the stage never has to
-/// stop halfway.
-const RESERVED_SLOTS: usize = 4;
 /// A batch of at least this many bytes counts as large. A batch of this size takes about twenty
 /// microseconds to apply.
 const LARGE_BATCH_BYTES: usize = 8 << 10;
-/// A command counts as one extra command towards `COMMANDS_PER_TURN` each time its changes grow by
-/// this many bytes. This accounts for expensive commands, such as ending a session with many
-/// ephemeral nodes.
-const CHANGE_BYTES_PER_COMMAND: usize = 128;
-
-#[derive(Debug)]
-pub struct ApplyChannels {
-    pub order: (Tx<ApplyOut>, Rx<ApplyIn>),
-    pub storage: (Tx<StateEvent>, Rx<StateRequest>),
-    /// One pair of channels per edge, indexed by edge id.
-    pub edges: Vec<(Tx<EdgeOut>, Rx<Reads>)>,
-}
+const STATE_REQUESTS_PER_TURN: usize = 16;
 
 pub struct Apply {
-    machine: Gate,
-    node_id: NodeId,
-    boot: BootCount,
-    channels: ApplyChannels,
-    /// Committed batches that are not fully applied yet, oldest first.
-    queue: VecDeque<Batch>,
-    /// How far the first batch of the queue is applied.
-    cursor: Cursor,
-    /// The total work so far, in the unit of `quorate_base::work`.
-    work: usize,
-    longest_command_turns: usize,
-    applied: Index,
-    /// The log position of the last applied batch.
-    last_applied: Base,
-    /// The time of this turn.
-    now: Nanos,
-    /// For each edge, the local reads that wait for an earlier write to be applied.
-    deferred_reads: Vec<DeferredReads>,
+    cx: Context,
+    outcomes: OutcomeCollector,
+    reads: ReadScheduler,
+    leader: Leader,
+    checkpoints: Checkpoints,
+    paging: Paging,
+    eviction: Eviction,
+    losses: Losses,
+    stats: Stats,
+    /// The number of batches between two comparisons of the replicas' digests.
+    digest_interval: u64,
     /// Whether outcomes were just sent in the middle of a batch. If so, the edge channels must be
     /// checked for free slots again.
     has_sent_early: bool,
-    /// Linearizable reads that wait for their read index to be applied, keyed by that index.
-    waiting_reads: BTreeMap<Index, Vec<Reads>>,
-    is_leader: bool,
-    /// The epoch that this node is about to lead. Once its first batch is applied, all earlier
-    /// commits are applied too.
-    leading_epoch: Option<Epoch>,
-    /// The cluster time, which drives the timers of sessions and leases.
-    ticks: Nanos,
-    /// On the leader, a local time and the cluster time at that moment. `ticks` is next computed
-    /// from this pair at `tick_at`.
-    clock: Option<(Nanos, Nanos)>,
-    tick_at: Nanos,
-    /// Whether the storage stage is loading a checkpoint that will replace the state.
-    is_paused: bool,
-    checkpoint_config: CheckpointConfig,
-    checkpoints: Checkpoints,
-    paging: Paging,
-    losses: Losses,
-    /// Backups that wait for the end of a batch.
-    pending_backups: Vec<ResultSlot>,
-    effects: Effects,
-    /// The outcomes not yet sent, per edge.
-    outcomes: Vec<Outcomes>,
-    changes: Changes,
-    /// For each edge, the last sequence number applied since the previous report to the order
-    /// stage.
-    applied_sequences: Vec<(u8, u64)>,
-    /// The edges that must be told that a checkpoint replaced the state, each with the first
-    /// sequence number that may still get an outcome.
-    pending_resets: Vec<(u8, u64)>,
-    deferred_keep_alives: DeferredKeepAlives,
-    lease_requests: lease_requests::LeaseQueue,
-    /// Whether this turn has sent the order stage a message that needs prompt handling.
-    has_notified_order: bool,
-    /// The feature level last reported to the order stage.
-    feature_level: u16,
-    /// On the leader, the number of timer commands that are proposed but not yet applied.
-    pending_timer_commands: usize,
-    reads: ReadState,
-    /// The number of records that reads may visit per turn.
-    read_records_per_turn: usize,
-    /// Whether the state is missing, because no checkpoint has been loaded yet or the state was
-    /// dropped.
-    is_stateless: bool,
-    digest_interval: u64,
-    /// Whether the current batch contains an origin's first command. That command indicates a newly
-    /// started node, and triggers a digest comparison.
-    has_first_command: bool,
-    is_halted: bool,
-    /// The active alarms of the kv realm that this process has already logged.
-    alarms: Vec<Alarm>,
-    /// The time, size and envelope of the largest command in this round of the event loop.
-    largest_command: (Nanos, usize, Envelope),
-    /// This node's view of the cluster, which the doors report together with the state.
-    cluster_view: Arc<ClusterView>,
-    /// If set, records each batch as it starts being applied, so that the simulator can compare the
-    /// state with the log.
-    recorded_batches: Option<Vec<Batch>>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Cursor {
-    /// The offset of the next command in the batch's body.
-    offset: usize,
-    /// Whether the command at `offset` has started and needs another turn.
-    is_in_progress: bool,
-    turn_count: usize,
-    /// The records that the commands before this offset need have been prefetched into the CPU
-    /// cache.
-    prefetch_offset: usize,
+/// How far a command has come in this turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommandStep {
+    /// The command did not run, because it waits for leaves or for reads.
+    Blocked,
+    /// The command has run, and needs another turn.
+    Pending,
+    Done,
 }
 
 impl Apply {
@@ -172,301 +113,297 @@ impl Apply {
         digest_interval: u64,
         channels: ApplyChannels,
     ) -> Apply {
+        let edge_count = channels.edges.len();
         Apply {
-            outcomes: channels.edges.iter().map(|_| Outcomes::default()).collect(),
-            deferred_reads: channels.edges.iter().map(|_| DeferredReads::default()).collect(),
-            reads: ReadState::new(channels.edges.len()),
-            machine: Gate::new(machine),
-            node_id,
-            boot,
-            channels,
-            queue: VecDeque::new(),
-            cursor: Cursor::default(),
-            work: 0,
-            longest_command_turns: 0,
-            applied: base.index,
-            last_applied: base,
-            now: Nanos(0),
-            has_sent_early: false,
-            waiting_reads: BTreeMap::new(),
-            is_leader: false,
-            leading_epoch: None,
-            ticks: base.ticks,
-            clock: None,
-            tick_at: Nanos(0),
-            is_paused: false,
-            checkpoint_config: CheckpointConfig::default(),
+            cx: Context::new(machine, base, channels),
+            outcomes: OutcomeCollector::new(node_id, boot, edge_count),
+            reads: ReadScheduler::new(edge_count),
+            leader: Leader::new(base.ticks),
             checkpoints: Checkpoints::default(),
             paging: Paging::default(),
+            eviction: Eviction::default(),
             losses: Losses::default(),
-            pending_backups: Vec::new(),
-            effects: Effects::default(),
-            changes: Changes::default(),
-            applied_sequences: Vec::new(),
-            pending_resets: Vec::new(),
-            deferred_keep_alives: DeferredKeepAlives::default(),
-            lease_requests: Default::default(),
-            has_notified_order: false,
-            feature_level: 1,
-            pending_timer_commands: 0,
-            read_records_per_turn: reads::READ_RECORDS_PER_TURN,
-            is_stateless: base.index.0 > 0,
+            stats: Stats::default(),
             digest_interval,
-            has_first_command: false,
-            is_halted: false,
-            alarms: Vec::new(),
-            largest_command: (Nanos(0), 0, Envelope::default()),
-            cluster_view: Arc::default(),
-            recorded_batches: None,
+            has_sent_early: false,
         }
     }
 
+    /// Configures checkpoints. Call this before the first turn.
+    pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
+        let interrupted = config.reader.as_ref().and_then(|reader| reader.interrupted_command());
+        self.losses.set_interrupted_command(interrupted);
+        self.cx.config = config;
+    }
+
+    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than
+    /// `threshold_bytes`, and more than a quarter of the state's size, then writes a checkpoint.
+    /// Otherwise a node that crashes repeatedly would replay the same log at each startup.
+    pub fn set_replay_target(&mut self, last_index: Index, threshold_bytes: u64) {
+        self.checkpoints.set_replay_target(last_index, threshold_bytes);
+    }
+
+    /// Delays local reads until `index` is applied.
+    pub fn set_min_read_index(&mut self, index: Index) {
+        self.cx.batches.set_recovery_index(index);
+    }
+
+    /// Lets this stage skip the reads of closed connections. There is one entry for each edge.
+    pub fn set_abandoned_reads(&mut self, abandoned_reads: Vec<Arc<AbandonedReads>>) {
+        self.reads.queries_mut().set_abandoned_reads(abandoned_reads);
+    }
+
+    /// Sets the number of records that reads may visit per turn.
+    pub fn set_read_budget(&mut self, records_per_turn: usize) {
+        self.reads.queries_mut().set_records_per_turn(records_per_turn);
+    }
+
     pub fn machine(&self) -> &Machine {
-        &self.machine
+        &self.cx.machine
     }
 
     pub fn cluster_view(&self) -> &ClusterView {
-        &self.cluster_view
+        &self.cx.cluster_view
     }
 
     pub fn applied(&self) -> Index {
-        self.applied
+        self.cx.batches.applied()
     }
 
     /// The digest of the state at `applied`; `None` while a batch is only partly applied, or the
     /// state is missing.
     pub fn digest(&mut self) -> Option<u128> {
-        (self.is_between_batches() && !self.is_paused && !self.is_stateless)
-            .then(|| self.machine.digest())
-    }
-
-    fn is_between_batches(&self) -> bool {
-        self.cursor.offset == 0 && !self.cursor.is_in_progress
+        let cx = &mut self.cx;
+        let is_complete = cx.batches.is_between_batches() && !cx.is_paused && !cx.is_stateless;
+        is_complete.then(|| cx.machine.digest())
     }
 
     /// Whether any channel has input. Reads that wait for the state or for a leaf do not count.
     pub fn has_pending_messages(&self) -> bool {
-        !self.channels.order.1.is_empty()
-            || !self.channels.storage.1.is_empty() && !self.is_halted
-            || (self.is_serving()
-                && self.can_serve_local_reads()
-                && !self.awaits_leaves(Waiter::Query)
-                && self.channels.edges.iter().any(|(_, reads)| !reads.is_empty()))
+        let cx = &self.cx;
+        let takes_reads =
+            || cx.is_serving() && cx.batches.is_recovered() && !self.paging.blocks(Waiter::Query);
+
+        cx.order.has_messages()
+            || cx.checkpoint.has_requests() && !cx.is_halted()
+            || takes_reads() && cx.edges.has_reads()
     }
 
     /// Whether there is anything to do in the next turn.
     pub fn has_work(&self) -> bool {
         self.has_pending_messages()
-            || !self.queue.is_empty()
+            || !self.cx.batches.is_empty()
             || self.has_servable_reads()
-            || self.channels.order.0.can_flush()
-    }
-
-    /// Whether the stage may apply commands and serve reads, which requires a state that is not
-    /// being replaced.
-    fn is_serving(&self) -> bool {
-        !self.is_paused && !self.is_stateless && !self.is_halted && self.pending_resets.is_empty()
+            || self.cx.order.can_flush()
     }
 
     /// Whether a queued batch is so large that applying it takes longer than handing pending I/O
     /// requests to the kernel.
     pub fn has_large_batch(&mut self) -> bool {
-        if self.is_halted {
+        if self.cx.is_halted() {
             return false;
         }
-        self.drain_order_messages();
-        self.is_serving() && self.queue.iter().any(|batch| batch.body().len() >= LARGE_BATCH_BYTES)
+
+        self.receive_from_order();
+        let is_large = |batch: &Batch| batch.body().len() >= LARGE_BATCH_BYTES;
+        self.cx.is_serving() && self.cx.batches.iter().any(is_large)
     }
 
+    // A turn.
+
     pub fn turn(&mut self, now: Nanos) -> Turn {
-        self.now = now;
-        let is_flushed = self.channels.order.0.flush();
-        if self.is_halted {
+        self.cx.now = now;
+        let is_flushed = self.cx.order.flush();
+        if self.cx.is_halted() {
             let deadline = if is_flushed { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
             return Turn { has_more_work: false, deadline };
         }
-        if self.largest_command.0 != now {
-            self.largest_command = (now, 0, Envelope::default());
-        }
-        self.drain_order_messages();
+
+        self.stats.begin_round(now);
+        self.receive_from_order();
         self.execute_state_requests();
-        self.tick(now);
-        self.notify_state_reset();
-        let could_serve_reads = self.can_serve_local_reads();
-        let mut next_timer_check_at = Nanos::MAX;
-        if self.is_serving() {
-            self.revoke_views();
-            self.begin_reads();
-            // Serve local reads first. A read that was sent before a write must not see that write,
-            // and no read may see a half-applied command.
-            if self.machine.is_partially_applied() {
-                self.apply_batches();
-            } else if self.serve_local_reads() {
-                self.apply_batches();
-                self.end_reads();
-            }
-            self.report_expired();
-            self.serve_lease_requests();
-            if self.queue.is_empty() {
-                self.log_alarms();
-            }
-            if !self.machine.is_partially_applied() {
-                self.serve_linearizable_reads();
-            }
-            self.account_read_work();
-            next_timer_check_at = self.propose_timer_commands();
-        }
-        self.publish_live_status();
-        self.freeze_for_backups();
-        self.report_losses();
-        let next_release_at = self.release_history();
-        let next_collection_at = self.poll_checkpoints();
-        let has_table_work =
-            (next_collection_at <= now) | self.poll_paging() | self.has_deferred_requests();
-        // The storage stage's requests close the views too, so the views would not last if more
+        self.leader.tick(now);
+        self.cx.edges.send_resets();
+
+        let was_recovered = self.cx.batches.is_recovered();
+        let next_timer_check_at = if self.cx.is_serving() { self.serve() } else { Nanos::MAX };
+        self.cx.publish_live_status();
+
+        let upkeep = self.maintain_tables();
+        // The checkpoint stage's requests close the views too, so the views would not last if more
         // requests wait.
-        if self.channels.storage.1.is_empty() {
-            self.open_views();
+        if !self.cx.checkpoint.has_requests() {
+            self.cx.open_views_if_idle();
         }
-        let has_ready_reads = !could_serve_reads && self.can_serve_local_reads();
+
+        let has_ready_reads = !was_recovered && self.cx.batches.is_recovered();
         let can_progress =
-            self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
-        let has_more_work = std::mem::take(&mut self.has_notified_order)
-            || can_progress && !self.is_halted
-            || has_table_work;
-        let is_flushed = self.channels.order.0.flush() & self.channels.storage.0.flush();
-        let is_waiting =
-            !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
-        let is_waiting =
-            is_waiting && self.is_serving() || !is_flushed || self.checkpoints.is_progress_unsent;
-        let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        Turn {
-            has_more_work,
-            deadline: deadline
-                .min(next_timer_check_at)
-                .min(next_collection_at)
-                .min(next_release_at),
+            self.can_continue() || self.cx.edges.has_unsent_resets() || has_ready_reads;
+        let has_more_work = self.cx.order.take_urgency()
+            || can_progress && !self.cx.is_halted()
+            || upkeep.has_more_work;
+
+        let retry_at = self.flush_channels();
+        Turn { has_more_work, deadline: retry_at.min(next_timer_check_at).min(upkeep.deadline) }
+    }
+
+    /// Serves reads, applies commands and runs the leader's tasks. Returns the time at which to
+    /// check the timers again.
+    fn serve(&mut self) -> Nanos {
+        self.reads.queries_mut().begin_turn(&mut self.cx);
+
+        // Serve local reads first. A read that was sent before a write must not see that write, and
+        // no read may see a half-applied command.
+        if self.cx.machine.is_partially_applied() {
+            self.apply_batches();
+        } else if self.reads.serve_local(&mut self.cx, &mut self.paging) {
+            self.apply_batches();
+            self.reads.end_round();
         }
+
+        self.leader.report_expired(&mut self.cx);
+        self.stats.add_work(self.leader.serve_lease_requests(&mut self.cx));
+        if self.cx.batches.is_empty() {
+            self.cx.machine.unshared_mut().on_idle();
+        }
+
+        if !self.cx.machine.is_partially_applied() {
+            self.reads.serve_linearizable(&mut self.cx, &mut self.paging);
+        }
+        self.stats.add_work(self.reads.queries().turn_work());
+
+        self.leader.propose_timer_commands(&mut self.cx, self.losses.current())
+    }
+
+    /// Does this turn's work for backups, lost ranges, checkpoints and paging.
+    fn maintain_tables(&mut self) -> Turn {
+        self.checkpoints.freeze_for_backups(&mut self.cx);
+        self.losses.report(&mut self.cx, &self.paging);
+        let next_release_at = read_views::release_realm_views(&mut self.cx);
+        let next_collection_at = self.checkpoints.poll(&mut self.cx);
+        let has_paging_work = self.poll_paging();
+
+        let can_resume_requests =
+            self.cx.checkpoint.has_deferred_requests() && !self.cx.machine.may_roll_back();
+        Turn {
+            has_more_work: next_collection_at <= self.cx.now || has_paging_work || can_resume_requests,
+            deadline: next_collection_at.min(next_release_at),
+        }
+    }
+
+    /// Sends this turn's requests for leaves, and looks for leaves to evict. Returns true if more
+    /// work is ready.
+    fn poll_paging(&mut self) -> bool {
+        let Apply { cx, reads, checkpoints, paging, eviction, .. } = self;
+        if paging.is_active() {
+            cx.machine.unshared_mut().clear_read_cache();
+        }
+
+        let views = reads.queries().issued_views();
+        let has_more_work = paging.prefetch_next_batch(cx)
+            | eviction.evict_history(cx, paging, views)
+            | eviction.find_cold_leaves(cx, paging, views, checkpoints.saved_tables());
+
+        paging.send_requests(cx);
+        self.update_paging_status();
+        has_more_work
+    }
+
+    fn update_paging_status(&mut self) {
+        self.paging.update_activity(&self.cx.machine, self.checkpoints.is_memory_low());
+        self.eviction.publish_metrics(&self.cx);
     }
 
     /// Whether another turn could apply a command or serve a read without new input.
     fn can_continue(&self) -> bool {
-        let can_apply = !self.queue.is_empty()
-            && !self.awaits_leaves(Waiter::Command)
+        let can_apply = !self.cx.batches.is_empty()
+            && !self.paging.blocks(Waiter::Command)
             && !self.is_write_stalled()
-            && !self.losses.is_holding;
+            && !self.losses.is_holding();
+
         // A partly applied command runs before all reads. Between commands, a query that waits for
         // a leaf blocks both commands and reads.
-        let has_runnable_work = match self.machine.is_partially_applied() {
-            true => can_apply,
-            false => (can_apply || self.has_servable_reads()) && !self.awaits_leaves(Waiter::Query),
+        let has_runnable_work = if self.cx.machine.is_partially_applied() {
+            can_apply
+        } else {
+            (can_apply || self.has_servable_reads()) && !self.paging.blocks(Waiter::Query)
         };
-        has_runnable_work && self.is_serving() && self.has_output_capacity()
+        has_runnable_work && self.cx.is_serving() && self.cx.has_output_capacity()
     }
 
-    /// Tells the edges that a checkpoint has replaced the state. This happens before any new
-    /// outcomes are sent. Retries later if an edge's channel is full.
-    fn notify_state_reset(&mut self) {
-        let edges = &mut self.channels.edges;
-        self.pending_resets.retain(|&(edge_index, below)| {
-            let (tx, _) = &mut edges[usize::from(edge_index)];
-            let is_full = tx.free_slots() == 0;
-            if !is_full {
-                tx.send(EdgeOut::OutcomesUnknown { below_sequence: below });
-            }
-            is_full
-        });
+    /// Whether the last turn left any reads that are ready to be served.
+    fn has_servable_reads(&self) -> bool {
+        self.reads.has_servable(self.applied()) || self.paging.has_resumed_reads()
     }
 
-    fn drain_order_messages(&mut self) {
-        while let Some(message) = self.channels.order.1.try_recv() {
+    /// Whether the next batch must wait for the checkpoint stage.
+    fn is_write_stalled(&self) -> bool {
+        self.checkpoints.stalls_writes(&self.cx, self.losses.has_drops())
+            || self.eviction.awaits_disk_space()
+    }
+
+    /// Sends the queued messages. Returns the time at which to try again, if anything still waits.
+    fn flush_channels(&mut self) -> Nanos {
+        let is_flushed = self.cx.order.flush() & self.cx.checkpoint.flush();
+        let has_requests =
+            !self.cx.batches.is_empty() || self.reads.blocks_commands() || self.has_servable_reads();
+
+        let is_waiting = has_requests && self.cx.is_serving()
+            || !is_flushed
+            || self.checkpoints.has_unsent_progress();
+        if is_waiting { self.cx.now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX }
+    }
+
+    fn receive_from_order(&mut self) {
+        let Apply { cx, reads, leader, checkpoints, losses, .. } = self;
+        while let Some(message) = cx.order.try_recv() {
             match message {
-                ApplyIn::Committed(batches) => self.queue.extend(batches),
-                ApplyIn::MinReadIndex(index) => self.set_min_read_index(index),
-                ApplyIn::ReadAt { index, reads } => {
-                    self.waiting_reads.entry(index).or_default().extend(reads)
-                }
-                ApplyIn::ClusterView(cluster_view) => {
-                    if cluster_view.members != self.cluster_view.members {
-                        self.machine.set_members(cluster_view.members.clone());
-                    }
-                    self.cluster_view = cluster_view;
-                }
-                ApplyIn::Leading(epoch) => {
-                    self.clock = None;
-                    self.leading_epoch = epoch;
-                    self.is_leader = false;
-                    self.pending_timer_commands = 0;
-                    self.deferred_keep_alives = DeferredKeepAlives::default();
-                    self.lease_requests = Default::default();
-                    if epoch.is_some() {
-                        // Reset the cluster time. The value that this node kept from an earlier
-                        // epoch may be ahead of the log's.
-                        self.ticks = Nanos(0);
-                    }
-                }
-                ApplyIn::Clock { local_time, ticks } => {
-                    self.clock = Some((local_time, ticks));
-                    self.tick_at = local_time;
-                }
-                ApplyIn::QuorumCapacity(bytes) => self.machine.unshared_mut().set_size_limit(bytes),
-                ApplyIn::KeepAlives(keep_alives) => self.on_keep_alives(keep_alives),
-                ApplyIn::LeaseRequest(request) => self.lease_requests.push(request),
-                ApplyIn::Drop(command) => self.losses.drops.push(command),
-                ApplyIn::Freeze(result_slot) => self.pending_backups.push(result_slot),
+                ApplyIn::Committed(batches) => cx.batches.extend(batches),
+                ApplyIn::MinReadIndex(index) => cx.batches.set_recovery_index(index),
+                ApplyIn::ReadAt { index, reads: confirmed } => reads.on_confirmed(index, confirmed),
+                ApplyIn::ClusterView(cluster_view) => cx.set_cluster_view(cluster_view),
+                ApplyIn::Leading(epoch) => leader.on_leading(epoch),
+                ApplyIn::Clock { local_time, ticks } => leader.set_clock(local_time, ticks),
+                ApplyIn::QuorumCapacity(bytes) => cx.machine.unshared_mut().set_size_limit(bytes),
+                ApplyIn::KeepAlives(keep_alives) => leader.on_keep_alives(cx, keep_alives),
+                ApplyIn::LeaseRequest(request) => leader.on_lease_request(request),
+                ApplyIn::Drop(command) => losses.on_drop(cx, command),
+                ApplyIn::Freeze(result_slot) => checkpoints.request_backup(result_slot),
             }
         }
     }
 
     // Commands.
 
-    /// Whether the channels to the edges and to the order stage have capacity for a batch's output.
-    fn has_output_capacity(&self) -> bool {
-        self.channels.order.0.free_slots() > RESERVED_SLOTS
-            && self.channels.edges.iter().all(|(tx, _)| tx.free_slots() > RESERVED_SLOTS)
-    }
-
     fn apply_batches(&mut self) {
         let mut remaining_commands = COMMANDS_PER_TURN;
-        let applied_before = self.applied;
+        let applied_before = self.applied();
+
         while remaining_commands > 0
-            && self.has_output_capacity()
-            && !self.is_write_stalled()
-            && self.pending_resets.is_empty()
+            && let Some(batch) = self.next_batch()
         {
-            let next_batch =
-                self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
-            let Some(batch) = next_batch.cloned() else { break };
-            assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");
             match self.apply_batch(&batch, &mut remaining_commands) {
-                Ok(true) => {
-                    self.queue.pop_front();
-                    self.cursor = Cursor::default();
-                    self.applied = batch.index();
-                    self.finish_batch(&batch);
-                }
-                Ok(false) => {}
-                Err(error) => return self.halt(error),
+                Ok(true) => self.finish_batch(&batch),
+                // The batch continues in a later turn.
+                Ok(false) => remaining_commands = 0,
+                Err(error) => return self.cx.halt(error),
             }
-            self.send_outcomes(batch.index());
+            self.outcomes.send(&mut self.cx, batch.index());
         }
-        self.work += (COMMANDS_PER_TURN - remaining_commands) * work::COMMAND_COST;
-        if self.applied > applied_before {
-            self.report_applied();
+
+        self.stats.add_work((COMMANDS_PER_TURN - remaining_commands) * work::COMMAND_COST);
+        if self.applied() > applied_before {
+            self.outcomes.report_applied(&mut self.cx);
         }
     }
 
-    /// Reports the applied index, and the sequence numbers applied since the last report, to the
-    /// order stage.
-    fn report_applied(&mut self) {
-        let index = self.applied;
-        let state_size = self.machine.update_size_estimate();
-        let applied_sequences = std::mem::take(&mut self.applied_sequences);
-        self.channels.order.0.send_or_queue(ApplyOut::Applied {
-            index,
-            applied_sequences,
-            state_size,
-        });
+    /// The batch to start or to continue, if nothing holds it back.
+    fn next_batch(&self) -> Option<Batch> {
+        let can_apply = self.cx.has_output_capacity()
+            && !self.is_write_stalled()
+            && !self.cx.edges.has_unsent_resets();
+        let batch = self.cx.batches.front().filter(|_| can_apply)?;
+        (batch.index() <= self.reads.apply_limit()).then(|| batch.clone())
     }
 
     /// Applies the commands of `batch` from the cursor on, and subtracts their cost from
@@ -484,114 +421,334 @@ impl Apply {
             ticks: header.ticks,
             ..ApplyContext::default()
         };
-        self.ticks = self.ticks.max(header.ticks);
-        if let Some(recorded) =
-            self.recorded_batches.as_mut().filter(|_| self.cursor.prefetch_offset == 0)
-        {
-            recorded.push(batch.clone());
-        }
+        self.cx.batches.begin(batch);
+        self.leader.advance_to(header.ticks);
+
         let body = batch.body();
-        while self.cursor.offset < body.len() {
-            if std::mem::take(&mut self.has_sent_early)
-                && (!self.has_output_capacity() || self.has_blocking_reads())
+        while self.cx.batches.offset() < body.len() {
+            if self.must_pause_for_edges() || *remaining_commands == 0 {
+                return Ok(false);
+            }
+            if self.losses.affects_commands()
+                && !self.losses.may_apply_next(&mut self.cx, &mut self.checkpoints)?
             {
-                *remaining_commands = 0;
-            }
-            if *remaining_commands == 0 {
                 return Ok(false);
             }
-            *remaining_commands -= 1;
-            if self.losses.affects_commands() && !self.may_apply_next()? {
-                *remaining_commands = 0;
-                return Ok(false);
-            }
-            let mut rest = &body[self.cursor.offset..];
-            if self.cursor.offset >= self.cursor.prefetch_offset {
-                self.cursor.prefetch_offset =
-                    self.cursor.offset + self.machine.prefetch(rest).max(1);
-            }
+
+            let mut rest = &body[self.cx.batches.offset()..];
+            self.cx.batches.prefetch_with(|| self.cx.machine.prefetch(rest));
             let command = Command::decode(&mut rest)
                 .ok_or(ApplyError::InvalidCommand { index: header.index, epoch: header.epoch })?;
-            let is_complete = self
-                .with_leaves(&command, |apply| apply.apply_command(&ctx, &command))
-                .transpose()?;
-            if is_complete != Some(true) {
-                self.cursor.is_in_progress |= is_complete.is_some();
-                *remaining_commands = 0;
+            if self.load_and_apply(&ctx, &command)? != CommandStep::Done {
                 return Ok(false);
             }
-            let extra_cost = self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND
-                + self.effects.work / work::COMMAND_COST;
-            *remaining_commands = remaining_commands
-                .saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
-            if self.cursor.is_in_progress {
-                // End the turn, so that the reads that waited for this command can run.
-                *remaining_commands = 0;
-            }
-            if command.envelope.origin == Origin::default() {
-                self.pending_timer_commands = self.pending_timer_commands.saturating_sub(1);
-            }
-            self.cursor = Cursor {
-                offset: body.len() - rest.len(),
-                is_in_progress: false,
-                turn_count: 0,
-                ..self.cursor
+
+            *remaining_commands = if self.cx.batches.is_within_command() {
+                0 // End the turn, so that the reads that waited for this command can run.
+            } else {
+                remaining_commands.saturating_sub(self.outcomes.last_command_cost())
             };
+            if command.envelope.origin == Origin::default() {
+                self.leader.on_own_command_applied();
+            }
+            self.cx.batches.advance_to(body.len() - rest.len());
         }
         Ok(true)
     }
 
-    /// Notifies the order stage if the feature level has changed.
-    fn announce_level(&mut self) {
-        let feature_level = self.machine.core().level();
-        if std::mem::replace(&mut self.feature_level, feature_level) != feature_level {
-            self.notify_order(ApplyOut::FeatureLevel(feature_level));
+    /// Whether the messages that were sent in the middle of this batch leave no room for more, or
+    /// have left reads that must precede the next command.
+    #[inline]
+    fn must_pause_for_edges(&mut self) -> bool {
+        std::mem::take(&mut self.has_sent_early)
+            && (!self.cx.has_output_capacity() || self.reads.blocks_commands())
+    }
+
+    /// Applies a command if all leaves that it needs are in memory.
+    #[inline]
+    fn load_and_apply(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+    ) -> Result<CommandStep, ApplyError> {
+        if !self.paging.is_active() {
+            return self.apply_command(ctx, command);
+        }
+
+        // If the command meets a damaged leaf, the next process must know its position.
+        let position = self.cx.batches.position();
+        self.cx.config.volume.command_index.set(position.index.0);
+        self.cx.config.volume.command_offset.set(position.offset);
+        let step = self.apply_paged_command(ctx, command);
+        self.cx.config.volume.command_index.set(0);
+        step
+    }
+
+    fn apply_paged_command(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+    ) -> Result<CommandStep, ApplyError> {
+        let Some(leaves) = self.paging.prepare_command(&self.cx, command) else {
+            return Ok(CommandStep::Blocked);
+        };
+
+        let loads_before = self.cx.machine.read_cache_len();
+        let step = self.apply_command(ctx, command);
+
+        // Count commands that read a leaf which `request_leaves` did not predict. If
+        // `has_sent_early` is set, the queries that waited for this command have also run and may
+        // have caused that read, so it is not counted.
+        if leaves.is_exact && !self.has_sent_early && self.cx.machine.read_cache_len() > loads_before {
+            self.cx.config.volume.checkpoints.prefetch_misses.add(1);
+        }
+        step
+    }
+
+    /// Runs one turn of a command. Once it is done, serves the reads that have waited for it.
+    fn apply_command(
+        &mut self,
+        ctx: &ApplyContext,
+        command: &Command<'_>,
+    ) -> Result<CommandStep, ApplyError> {
+        if !self.cx.batches.is_within_command() {
+            self.prepare_views(ctx.index, command);
+        }
+
+        let result = self.outcomes.run(self.cx.machine.unshared_mut(), ctx, command)?;
+        if result == ApplyResult::Pending {
+            let turn_count = self.cx.batches.pause_command();
+            self.stats.on_long_command(turn_count + 1);
+            return Ok(CommandStep::Pending);
+        }
+
+        self.cx.machine.close_views();
+        self.stats.on_command(command, self.outcomes.last_command_bytes());
+        // A dropped command is a duplicate of one that has already produced its outcome.
+        let is_new = result == ApplyResult::Done;
+        let Some(edge_id) = self.outcomes.collect(command, is_new) else {
+            return Ok(CommandStep::Done);
+        };
+
+        if self.reads.on_write_applied(edge_id, command.envelope.sequence) {
+            self.outcomes.send(&mut self.cx, ctx.index);
+            self.reads.serve_deferred(&mut self.cx, &mut self.paging, edge_id);
+            self.has_sent_early = true;
+        }
+        Ok(CommandStep::Done)
+    }
+
+    /// Closes the views of the edges before a command begins. But a long command blocks the reads
+    /// of this stage, so all edges get views from which to serve local reads meanwhile.
+    #[inline]
+    fn prepare_views(&mut self, index: Index, command: &Command<'_>) {
+        if self.cx.machine.may_take_long(command) && self.cx.has_output_capacity() {
+            self.outcomes.send(&mut self.cx, index);
+            self.cx.open_views_for_all();
+            self.has_sent_early = true;
+        } else {
+            self.cx.machine.close_views();
         }
     }
 
     fn finish_batch(&mut self, batch: &Batch) {
-        self.machine.end_batch();
-        self.announce_level();
-        if batch.has_flag(flag::EPOCH_START)
-            && self.leading_epoch == Some(batch.header().epoch)
-            && !self.is_leader
-        {
-            self.is_leader = true;
-            self.machine.on_become_leader(self.ticks);
+        let cx = &mut self.cx;
+        cx.batches.finish();
+        cx.machine.end_batch();
+        cx.order.announce_level(cx.machine.core().level());
+
+        if batch.has_flag(flag::EPOCH_START) {
+            self.leader.on_epoch_start(cx, batch.header().epoch);
         }
         if batch.has_flag(flag::DROP) {
             // The dropped records have caused no events.
-            self.pending_resets
-                .extend((0..self.channels.edges.len() as u8).map(|edge_id| (edge_id, 0)));
+            cx.edges.ids().for_each(|edge_id| cx.edges.reset(edge_id, 0));
         }
+
         let index = batch.index();
-        let is_digest_due = std::mem::take(&mut self.has_first_command)
-            || index.0.is_multiple_of(self.digest_interval);
-        if is_digest_due && self.machine.lost_history().is_none() {
-            self.channels
-                .order
-                .0
-                .send_or_queue(ApplyOut::Digest { index, digest: self.machine.digest() });
+        let is_digest_due =
+            self.outcomes.take_first_command() || index.0.is_multiple_of(self.digest_interval);
+        if is_digest_due && cx.machine.lost_history().is_none() {
+            cx.order.report(ApplyOut::Digest { index, digest: cx.machine.digest() });
         }
-        self.last_applied = Base::from_header(batch.header());
-        self.checkpoint_after(batch);
-        self.freeze_for_backups();
+
+        self.checkpoints.on_batch(cx, batch);
+        self.checkpoints.freeze_for_backups(cx);
     }
 
-    /// Sends the order stage an urgent message and requests another turn. The order stage has
-    /// already run in this round, and there may be no other event to wake the loop. Progress
-    /// reports can wait, so they do not use this method.
-    fn notify_order(&mut self, event: ApplyOut) {
-        self.has_notified_order = true;
-        self.channels.order.0.send_or_queue(event);
+    // Requests of the checkpoint stage. They operate on a few leaves, or replace the whole state.
+
+    fn execute_state_requests(&mut self) {
+        for _ in 0..STATE_REQUESTS_PER_TURN {
+            let may_roll_back = self.cx.machine.may_roll_back();
+            match self.cx.checkpoint.next_request(may_roll_back) {
+                Some(request) if may_roll_back && !request.can_overtake() => {
+                    self.cx.checkpoint.defer(request)
+                }
+                Some(request) => self.execute_state_request(request),
+                None => return,
+            }
+        }
     }
 
-    fn halt(&mut self, error: ApplyError) {
-        self.is_halted = true;
-        self.machine.close_views();
-        self.notify_order(ApplyOut::Halt(error));
+    fn execute_state_request(&mut self, request: StateRequest) {
+        let Apply { cx, checkpoints, paging, eviction, .. } = self;
+        match request {
+            StateRequest::Pause(base) => self.pause(base),
+            StateRequest::Replace(loaded) => self.replace_state(loaded),
+            StateRequest::Resume => cx.is_paused = false,
+            StateRequest::BeginCheckpoint { newer_than } => checkpoints.begin_after(cx, newer_than),
+            StateRequest::Continue => checkpoints.on_continue(),
+            StateRequest::DirtyLimit(bytes) => checkpoints.set_dirty_limit(bytes),
+            StateRequest::Pin(leaves) => {
+                let found = checkpoints.saved_tables().pin(&mut *cx.machine, &leaves);
+                cx.checkpoint.send(StateEvent::Pinned(found));
+            }
+            StateRequest::Commit(reader, blocks) => {
+                blocks.into_iter().for_each(|blocks| cx.machine.history_mut().attach(blocks));
+                checkpoints.saved_tables().commit(&mut *cx.machine, reader);
+                eviction.resume();
+            }
+            StateRequest::Install { leaves, offsets } => {
+                // A long command keeps the views open.
+                if !cx.batches.is_within_command() {
+                    cx.machine.close_views();
+                }
+                leaves.install(cx.machine.unshared_mut());
+                paging.on_loaded(&offsets);
+                eviction.resume();
+            }
+            StateRequest::Evict(cold) => {
+                paging.touch_awaited_leaves(cx, self.reads.queries().next_read());
+                eviction.evict(cx, paging, checkpoints.saved_tables(), &cold);
+            }
+            StateRequest::MarkForRewrite(leaves) => checkpoints.mark_for_rewrite(cx, &leaves),
+            StateRequest::RepairOverdue(offset) => paging.on_repair_overdue(cx, offset),
+            StateRequest::HistoryBlockLost(entry) => losses::on_history_block_lost(cx, entry),
+            StateRequest::Restart => cx.restart_or_halt(),
+            StateRequest::Lost(leaves) => self.set_lost_leaves(Some(leaves)),
+            StateRequest::Find(id, request) => {
+                let has_no_state = cx.is_stateless || cx.is_paused && cx.batches.applied().0 == 0;
+                let found = if has_no_state {
+                    Default::default()
+                } else {
+                    request.find_in_state(cx.machine.unshared_mut())
+                };
+                cx.checkpoint.send(StateEvent::Found(id, found));
+            }
+        }
+    }
+
+    /// Stops serving until the checkpoint at `base` is loaded. The state is kept if it is at least
+    /// as new. This happens when the node needs the checkpoint only because it has lost a batch of
+    /// its log.
+    fn pause(&mut self, base: Base) {
+        let cx = &mut self.cx;
+        let applied = cx.batches.applied();
+        if !cx.is_stateless && base.index <= applied {
+            cx.order.notify(ApplyOut::Loaded { base, applied, is_replaced: false });
+            return cx.checkpoint.send(StateEvent::Kept);
+        }
+
+        cx.is_paused = true;
+        cx.checkpoint.send(StateEvent::Paused { has_state: !cx.is_stateless });
+    }
+
+    /// Replaces the state with a checkpoint, or drops the state if `loaded` is `None`.
+    fn replace_state(&mut self, loaded: Option<Box<LoadedState>>) {
+        self.cx.is_stateless = loaded.is_none();
+        match loaded.map(|loaded| *loaded) {
+            Some(LoadedState { base, machine, saved_tables }) => {
+                self.set_state(machine, saved_tables);
+                self.resume_at(base);
+            }
+            None => self.set_state(Machine::new(self.cx.machine.specs()), SavedTables::default()),
+        }
+
+        // This follows `Loaded`, so the order stage learns of this load before the next transfer
+        // begins.
+        self.cx.checkpoint.send(StateEvent::Replaced);
+    }
+
+    /// Installs `machine`, and cancels all work on the old state.
+    fn set_state(&mut self, mut machine: Machine, saved_tables: SavedTables) {
+        // Batches for the old state may still be in the channel. The order stage sends no more
+        // until the load has ended.
+        self.receive_from_order();
+        self.cx.batches.clear();
+
+        machine.succeed(&self.cx.machine);
+        *self.cx.machine = machine;
+
+        self.reads.queries_mut().on_state_replaced();
+        self.checkpoints.on_state_replaced(&self.cx, saved_tables);
+        self.paging.on_state_replaced();
+        self.eviction.on_state_replaced();
+        self.update_paging_status();
+        self.set_lost_leaves(None);
+    }
+
+    /// Serves from a state that was loaded from the checkpoint at `base`.
+    fn resume_at(&mut self, base: Base) {
+        let cx = &mut self.cx;
+        let level = cx.machine.core().level();
+        if let Err(error) = cx.machine.check_level(level) {
+            return cx.halt(error.into());
+        }
+
+        cx.is_paused = false;
+        cx.batches.skip_to(base);
+        cx.order.announce_level(level);
+        self.leader.advance_to(base.ticks);
+        cx.machine.on_become_leader(self.leader.ticks());
+
+        // The checkpoint includes the effects of every command that the local edges had in the log
+        // up to its index.
+        for edge_id in cx.edges.ids() {
+            let last_sequence = self.outcomes.skip_applied(&cx.machine, edge_id);
+            self.reads.on_write_applied(edge_id, last_sequence);
+            cx.edges.reset(edge_id, last_sequence + 1);
+        }
+
+        cx.order.notify(ApplyOut::Loaded { base, applied: base.index, is_replaced: true });
+        // Report now: the order stage keeps commands until they are reported as applied, and the
+        // next batch may not arrive for a long time.
+        self.outcomes.report_applied(cx);
+    }
+
+    fn set_lost_leaves(&mut self, leaves: Option<Vec<IndexedLeaf>>) {
+        self.paging.set_lost_offsets(leaves.iter().flatten().map(IndexedLeaf::offset).collect());
+        self.losses.set_leaves(leaves);
+        self.losses.report(&mut self.cx, &self.paging);
+    }
+
+    // Diagnostics.
+
+    /// The total work that this stage has done, in the unit of `quorate_base::work`.
+    pub fn total_work(&self) -> usize {
+        self.stats.total_work()
+    }
+
+    /// The most work that a command of several turns has taken, in the same unit.
+    pub fn longest_command_work(&self) -> usize {
+        self.stats.longest_command_work()
+    }
+
+    /// Describes the largest command of this round, to help diagnose a slow round.
+    pub fn describe_largest_command(&self) -> String {
+        self.stats.describe_largest_command()
+    }
+
+    /// Describes the work in progress.
+    pub fn describe_progress(&self) -> String {
+        format!(
+            "applied {}, {} batches queued, stateless {}, paused {}, stalled {}, halted {}",
+            self.applied(),
+            self.cx.batches.iter().len(),
+            self.cx.is_stateless,
+            self.cx.is_paused,
+            self.is_write_stalled(),
+            self.cx.is_halted()
+        )
     }
 }
-
-#[cfg(test)]
-mod tests;

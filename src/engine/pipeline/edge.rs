@@ -24,18 +24,15 @@ pub use counters::Counters;
 pub use limits::ConnectionLimits;
 use quorate_base::ports::{Net, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos, Origin};
-use quorate_doors::{
-    Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult,
-    RequestLimits, Requester,
-};
 use quorate_observe::{Latency, SharedHistogram};
-use quorate_realms::kv::ops::FoundRef;
 use quorate_tables::RealmId;
 use reads::ReadQueue;
+use quorate_base::channel::{self, Rx, Tx};
+use quorate_api::Realms;
+use quorate_doors::{CommandBatch, PendingWrite, Consistency, Doors, INTERNAL_SLOT, NAMES, Outcome, QueryBatch, ReadItem, ReadResult, RequestLimits, Requester};
 
 use crate::account::{AbandonedReads, MemoryAccount};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
-use quorate_base::channel::{self, Rx, Tx};
 
 /// The channels of one edge. The apply stage sends outcomes, read responses and changes on a single
 /// channel, so a watch event never arrives after a response that shows the change.
@@ -128,6 +125,7 @@ impl Edge {
         request_limits: RequestLimits,
         limits: ConnectionLimits,
         doors: Doors,
+        realms: &Realms,
         channels: EdgeChannels,
     ) -> Edge {
         Edge {
@@ -135,7 +133,7 @@ impl Edge {
             channels,
             doors,
             connections: Connections::new(origin, request_limits, limits),
-            reads: ReadQueue::default(),
+            reads: ReadQueue::new(realms),
             is_backpressured: false,
             has_events: false,
             messages_received: 0,
@@ -191,7 +189,7 @@ impl Edge {
     /// The total number of commands and queries issued, connections accepted, and messages received
     /// from other stages. It stays constant while clients send only heartbeats.
     pub fn activity_count(&self) -> u64 {
-        self.connections.pending.issued_count
+        self.connections.pending.issued_count()
             + self.connections.counters.accepted.read()
             + self.messages_received
     }
@@ -203,7 +201,7 @@ impl Edge {
 
     /// Whether any client is waiting for a response.
     pub fn has_pending_requests(&self) -> bool {
-        self.connections.pending.pending_writes().0 + self.connections.pending.read_count() > 0
+        self.connections.pending.writes.count() + self.connections.pending.reads.count() > 0
     }
 
     /// Describes the client that caused the most work in this round of the event loop, to help
@@ -219,7 +217,7 @@ impl Edge {
 
     /// The origin of all commands from this edge.
     pub fn origin(&self) -> Origin {
-        self.connections.pending.origin()
+        self.connections.pending.writes.origin()
     }
 
     /// Whether this edge owns the connection.
@@ -367,9 +365,7 @@ impl Edge {
             EdgeOut::Revoked(views) => self.connections.memory.revoked_views = Some(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
-                    if let Some(realm) = RealmId::from_byte(realm) {
-                        self.doors.on_expired(realm, id, &mut self.connections);
-                    }
+                    self.doors.on_expired(RealmId(realm), id, &mut self.connections);
                 }
             }
             EdgeOut::OutcomesUnknown { below_sequence } => {
@@ -414,8 +410,7 @@ impl Edge {
                 return false;
             }
             let changes = &outcomes.changes.bytes[start_offset(items, *index)..end as usize];
-            if let Some(realm) = RealmId::from_byte(realm)
-                && !self.doors.on_changes(outcomes.index, realm, changes, &mut self.connections)
+            if !self.doors.on_changes(outcomes.index, realm, changes, &mut self.connections)
             {
                 return false;
             }
@@ -431,7 +426,7 @@ impl Edge {
             }
             let reply = &outcomes.replies[start_offset(&outcomes.items, *index)..end as usize];
             *index += 1;
-            if sequence < self.connections.pending.oldest_sequence() {
+            if sequence < self.connections.pending.writes.oldest_sequence() {
                 continue; // A duplicate after a leader change. The client already has its response.
             }
             // The apply stage applies an edge's commands without gaps. If an outcome is missing,
@@ -446,10 +441,10 @@ impl Edge {
 
     /// Completes all pending writes below this sequence number with an unknown outcome.
     fn fail_writes_below(&mut self, sequence: u64) {
-        while self.connections.pending.oldest_sequence() < sequence
-            && self.connections.pending.pending_writes().0 > 0
+        while self.connections.pending.writes.oldest_sequence() < sequence
+            && self.connections.pending.writes.count() > 0
         {
-            self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
+            self.complete_write(self.connections.pending.writes.oldest_sequence(), Outcome::Unknown);
         }
     }
 
@@ -458,7 +453,7 @@ impl Edge {
             Outcome::Done { .. } => self.connections.counters.writes.add(1),
             Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
         }
-        let (conn, token, started_at) = self.connections.pending.complete_write(sequence);
+        let PendingWrite { conn, token, started_at, .. } = self.connections.pending.writes.complete(sequence);
         self.record_latency(conn, WRITE_OP_INDEX, started_at);
         let doors = &mut self.doors;
         if conn.slot == INTERNAL_SLOT {
@@ -479,57 +474,64 @@ impl Edge {
                 return false;
             }
             let bytes = &responses.bytes[start_offset(&responses.items, *index)..end as usize];
-            *index += 1;
-            let kv_view = responses.kv_views.iter().find(|(view_tag, _)| *view_tag == tag);
-            let tree_view = responses.tree_views.iter().find(|(view_tag, _)| *view_tag == tag);
-            let result = match (kv_view, tree_view, &responses.catalog) {
-                (Some((_, view)), ..) => ReadResult::KvView(view),
-                (_, Some((_, view)), _) => ReadResult::TreeView(view, bytes),
-                (.., Some(catalog)) if bytes.is_empty() => ReadResult::CatalogView(catalog),
-                _ => ReadResult::Reply(bytes),
+            let result = match responses.view(*index) {
+                Some(view) => ReadResult::View(view, bytes),
+                None => ReadResult::Reply(bytes),
             };
+            *index += 1;
             self.complete_read(tag, result);
         }
         true
     }
 
-    fn complete_read(&mut self, tag: u64, response: ReadResult<'_>) {
+    /// Ends a pending read, and gives its result to the door.
+    fn complete_read(&mut self, tag: u64, result: ReadResult<'_>) {
         let bytes_before = self.connections.pending.size_bytes();
-        let Some(requester) = self.connections.pending.complete_read(tag) else { return };
-        let Requester { conn, token, started_at, consistency, .. } = requester;
-        if requester.is_forwarded
-            && let Some(order) = self.connections.read_order(conn)
-        {
-            order.forwarded_count -= 1;
-        }
-        let (reply_bytes, found) = match response {
-            ReadResult::Reply(reply) if requester.wants_found => {
-                (reply.len(), FoundRef::from_reply(reply))
-            }
-            ReadResult::Reply(reply) => (reply.len(), None),
-            ReadResult::Found(found, _) => (found.archive_len(), None),
-            _ => (0, None),
+        let Some(requester) = self.connections.pending.reads.complete(tag) else { return };
+        let query_bytes = bytes_before - self.connections.pending.size_bytes();
+        self.account_for_read(tag, &requester, query_bytes, result);
+
+        let Requester { conn, token, is_in_place, .. } = requester;
+        let response = match result {
+            ReadResult::Reply(reply) if is_in_place => ReadResult::Copied(reply),
+            result => result,
         };
-        let response = found.as_ref().map_or(response, |found| ReadResult::Found(found, None));
-        self.connections.end_read(
-            conn,
-            tag,
-            bytes_before - self.connections.pending.size_bytes(),
-            reply_bytes,
-        );
-        if matches!(response, ReadResult::Unconfirmed) {
-            self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
-        }
-        let op =
-            if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
-        self.record_latency(conn, op, started_at);
-        self.connections.counters.reads.add(1);
+
         let doors = &mut self.doors;
         if conn.slot == INTERNAL_SLOT {
             return doors.on_internal_read(conn.generation, token, response, &mut self.connections);
         }
         self.connections
             .with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
+    }
+
+    /// Updates the connection's limits and the metrics for a read that has ended.
+    #[inline]
+    fn account_for_read(
+        &mut self,
+        tag: u64,
+        requester: &Requester,
+        query_bytes: usize,
+        result: ReadResult<'_>,
+    ) {
+        let Requester { conn, started_at, consistency, is_forwarded, .. } = *requester;
+        if is_forwarded && let Some(order) = self.connections.read_order(conn) {
+            order.forwarded_count -= 1;
+        }
+
+        let reply_bytes = match result {
+            ReadResult::Reply(reply) => reply.len(),
+            ReadResult::Borrowed(reply) => reply.size_bytes(),
+            _ => 0,
+        };
+        self.connections.end_read(conn, tag, query_bytes, reply_bytes);
+        if matches!(result, ReadResult::Unconfirmed) {
+            self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
+        }
+
+        let op = if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
+        self.record_latency(conn, op, started_at);
+        self.connections.counters.reads.add(1);
     }
 
     /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the
@@ -550,45 +552,45 @@ impl Edge {
         }
         // The apply stage takes no reads while it loads a checkpoint. That must not hold back the
         // keep-alives.
-        if pending.command_count > 0
+        if pending.writes.has_unsent()
             && !self.reads.has_unsent_local_read
             && self.reads.write_deadline.is_none()
         {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            let spare_buffer = Vec::with_capacity(pending.commands.len());
-            let (first_sequence, count, commands) = pending.take_commands(spare_buffer);
-            let proposals = Proposals { origin: pending.origin(), first_sequence, count, commands };
+            let CommandBatch { first_sequence, count, commands } = pending.writes.take_unsent();
+            let proposals = Proposals { origin: pending.writes.origin(), first_sequence, count, commands };
             self.channels.to_order.send(EdgeIn::Proposals(proposals));
         }
-        if pending.wants_defragment && self.channels.to_order.free_slots() > 0 {
-            pending.wants_defragment = false;
+        if self.channels.to_order.free_slots() > 0 && pending.for_order.take_defragment() {
             self.channels.to_order.send(EdgeIn::Defragment);
         }
-        if !pending.lease_requests.is_empty() {
+        if pending.for_order.has_lease_requests() {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
             self.channels
                 .to_order
-                .send(EdgeIn::LeaseRequests(std::mem::take(&mut pending.lease_requests)));
+                .send(EdgeIn::LeaseRequests(pending.for_order.take_lease_requests()));
         }
-        while let Some((tag, change)) = pending.member_changes.pop() {
-            if self.channels.to_order.free_slots() == 0 {
-                return pending.member_changes.push((tag, change));
-            }
-            self.channels.to_order.send(EdgeIn::MemberChange { tag, change });
-        }
-        if !pending.linearizable_reads.items.is_empty() || !pending.keep_alives.is_empty() {
+        while pending.for_order.has_member_changes() {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            let QueryBatch { items, bytes } = &mut pending.linearizable_reads;
+            let (tag, change) = pending.for_order.pop_member_change().expect("checked above");
+            self.channels.to_order.send(EdgeIn::MemberChange { tag, change });
+        }
+        let QueryBatch { items, bytes } = pending.reads.unsent(Consistency::Linearizable);
+        if !items.is_empty() || pending.for_order.has_keep_alives() {
+            if self.channels.to_order.free_slots() == 0 {
+                return;
+            }
+            
             let reads = take_reads(items, bytes, self.edge_id, true);
             self.channels.to_order.send(EdgeIn::Reads {
                 reads,
-                keep_alives: std::mem::take(&mut pending.keep_alives),
+                keep_alives: pending.for_order.take_keep_alives(),
             });
         }
         self.is_backpressured = !self.reads.forwarded.items.is_empty();

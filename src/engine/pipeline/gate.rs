@@ -2,8 +2,8 @@
 //!
 //! A write must copy each page that a view shares, so a view that stayed open would make writes
 //! several times slower. The apply stage therefore opens a view only when it is idle, and closes it
-//! before the next change. An open view always shows the result of all finished commands. A long
-//! command of the tree keeps the views open until it ends, and pays for the copies.
+//! before the next change. An open view always shows the result of all finished commands. A
+//! command that may take long keeps the views open until it ends, and pays for the copies.
 //!
 //! The gate owns one view for each edge, and the edge has a weak reference to it. The gate closes a
 //! view by dropping it, and never waits. If the edge is reading at that moment, its view lives
@@ -13,7 +13,8 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::{Index, Nanos};
-use quorate_realms::{CurrentView, Machine};
+use quorate_api::{CurrentViews, Machine};
+use quorate_doors::kv::Kv;
 
 /// After an edge has asked for views, it gets them for this long.
 pub const SUBSCRIPTION_TIME: Nanos = Nanos(20_000_000);
@@ -23,7 +24,7 @@ pub const SUBSCRIPTION_TIME: Nanos = Nanos(20_000_000);
 pub struct Gate {
     machine: Machine,
     /// The open views, each with the id of its edge. Only that edge takes the lock.
-    open_views: Vec<(usize, Arc<Mutex<CurrentView>>)>,
+    open_views: Vec<(usize, Arc<Mutex<CurrentViews>>)>,
 }
 
 /// An edge's reference to a view. The default is a closed view.
@@ -31,7 +32,7 @@ pub struct Gate {
 pub struct ViewHandle {
     /// The last batch that the view includes.
     pub index: Index,
-    view: Weak<Mutex<CurrentView>>,
+    view: Weak<Mutex<CurrentViews>>,
 }
 
 impl Gate {
@@ -44,7 +45,8 @@ impl Gate {
         if self.open_views.iter().any(|(owner_id, _)| *owner_id == edge_id) {
             return None;
         }
-        let view = Arc::new(Mutex::new(CurrentView::new(&self.machine)));
+
+        let view = Arc::new(Mutex::new(self.machine.current_views()));
         let handle = ViewHandle { index, view: Arc::downgrade(&view) };
         self.open_views.push((edge_id, view));
         Some(handle)
@@ -85,7 +87,7 @@ impl DerefMut for Gate {
 impl ViewHandle {
     /// Returns the view if it is open. Drop the result before the next call, or a closed view would
     /// appear to be open.
-    pub fn acquire(&self) -> Option<Arc<Mutex<CurrentView>>> {
+    pub fn acquire(&self) -> Option<Arc<Mutex<CurrentViews>>> {
         self.view.upgrade()
     }
 }
@@ -95,10 +97,10 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::sync::mpsc::{self, TryRecvError};
 
-    use quorate_realms::kv::ops::{self, RangeParams, RangeResult};
-    use quorate_realms::reply::Reply;
-    use quorate_realms::{ApplyContext, Effects, QueryBudget};
-    use quorate_tables::{Command, Envelope, RealmId};
+    use quorate_doors::kv::ops::{RangeParams, RangeResult, self};
+    use quorate_doors::frames::reply::Reply;
+    use quorate_api::{ApplyContext, Effects, QueryBudget};
+    use quorate_tables::{Command, Envelope};
 
     use super::*;
 
@@ -106,22 +108,21 @@ mod tests {
         let mut payload = Vec::new();
         ops::write_put(&mut payload, b"k", &value.to_le_bytes(), 0, 0);
         let envelope =
-            Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() };
+            Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &payload };
         let _ = machine
             .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
             .unwrap();
     }
 
-    fn get(view: &CurrentView) -> u64 {
+    fn get(view: &CurrentViews) -> u64 {
         let mut query = Vec::new();
         let mut buffer = Vec::new();
         ops::write_range(&mut query, b"k", b"", &RangeParams::default());
-        let mut reply = view
-            .read(RealmId::Kv as u8, 0, &query, &mut QueryBudget::default(), &mut buffer)
-            .unwrap();
+        let view = view.get(Kv::ID).unwrap();
+        assert!(view.read(&quorate_api::Query::new(&query), &mut QueryBudget::default(), &mut buffer));
         let record =
-            RangeResult::parse(Reply::decode(&mut reply).unwrap().body).unwrap().first().unwrap();
+            RangeResult::parse(Reply::parse(&buffer).unwrap().body).unwrap().first().unwrap();
         u64::from_le_bytes(record.value.try_into().unwrap())
     }
 
@@ -151,7 +152,7 @@ mod tests {
                     }
                 }
             });
-            let mut gate = Gate::new(Machine::new());
+            let mut gate = Gate::new(Machine::new(&quorate_doors::realms()));
             for value in 1..if cfg!(miri) { 30 } else { 300 } {
                 put(&mut gate, value);
                 acknowledged.store(value, Ordering::Release);

@@ -22,7 +22,7 @@
 
 pub mod account;
 pub mod apply;
-mod deferred_reads;
+
 pub mod edge;
 pub mod gate;
 pub mod layout;

@@ -9,16 +9,14 @@ use quorate_base::{
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_observe::{Trace, TraceQuery};
-pub use quorate_realms::Member;
-use quorate_realms::catalog;
-use quorate_realms::kv::ReadView;
-use quorate_realms::loss::{CommandPosition, DropCommand, Loss, LostRange};
-use quorate_realms::machine::HaltError;
-use quorate_realms::tree;
 use quorate_tables::snapshot::{SizeCalculator, SnapshotEncoder};
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 use quorate_wal::Batch;
 use quorate_wal::message::Base;
+pub use quorate_api::Member;
+use quorate_api::loss::{CommandPosition, DropCommand, Loss, LostRange};
+use quorate_api::{View, HaltError};
+use quorate_tables::RealmId;
 
 use crate::gate::ViewHandle;
 
@@ -137,7 +135,7 @@ impl Reads {
 
     /// Calls `prefetch` with the realm and the queries of the next few reads from `start` on, if
     /// they share a realm.
-    pub fn prefetch_group(&self, start: usize, prefetch: impl FnOnce(u8, &[&[u8]])) {
+    pub fn prefetch_group(&self, start: usize, prefetch: impl FnOnce(RealmId, &[&[u8]])) {
         let group = &self.items[start..self.items.len().min(start + PREFETCH_KEYS_MAX)];
         if group.len() > 1 && group.iter().all(|item| item.realm == group[0].realm) {
             let mut queries = [&[][..]; PREFETCH_KEYS_MAX];
@@ -212,7 +210,7 @@ pub struct Outcomes {
 
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
-    pub items: Vec<(u8, u32)>,
+    pub items: Vec<(RealmId, u32)>,
     pub bytes: Vec<u8>,
 }
 
@@ -223,14 +221,29 @@ pub struct ReadResponses {
     pub index: Index,
     pub items: Vec<(u64, u32)>,
     pub bytes: Vec<u8>,
-    /// The (tag, read view) of the kv queries that are answered with a view instead of bytes, in
-    /// the order of `items`.
-    pub kv_views: Vec<(u64, Arc<ReadView>)>,
-    /// The (tag, read view) of long reads of the tree realm. The edge executes these reads itself,
-    /// and `bytes` holds their queries.
-    pub tree_views: Vec<(u64, Arc<tree::ReadView>)>,
-    /// The shared response to all catalog queries. Those items have no bytes.
-    pub catalog: Option<Arc<catalog::State>>,
+    /// The views that belong to some of the responses, each with its position in `items`.
+    views: Vec<(usize, View)>,
+}
+
+impl ReadResponses {
+    /// Ends a response at the end of `bytes`.
+    #[inline]
+    pub fn finish(&mut self, tag: u64) {
+        self.items.push((tag, self.bytes.len() as u32));
+    }
+
+    pub fn finish_with_view(&mut self, tag: u64, view: View) {
+        self.views.push((self.items.len(), view));
+        self.finish(tag);
+    }
+
+    /// The view of the response at this position in `items`, if it has one.
+    #[inline]
+    pub fn view(&self, position: usize) -> Option<&View> {
+        let index = self.views.binary_search_by_key(&position, |(position, _)| *position).ok()?;
+        let (_, view) = &self.views[index];
+        Some(view)
+    }
 }
 
 impl EdgeOut {

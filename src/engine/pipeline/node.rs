@@ -10,10 +10,11 @@ use quorate_base::{Index, MemberId, Nanos};
 use quorate_checkpoint::message::StateRequest;
 use quorate_checkpoint::snapshot_files::{self, SnapshotFiles};
 use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, Storage, StorageChannels};
-use quorate_realms::kv::PageSizes;
-use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
 use quorate_wal::{OpenError, OpenedWal, flag};
+use quorate_doors::kv::PageSizes;
+use quorate_api::level::ADVERTISED_LEVEL;
+use quorate_api::Machine;
 
 use crate::account::{self, MemoryAccount};
 use crate::apply::{Apply, ApplyChannels};
@@ -252,7 +253,7 @@ impl CoreStages {
             storage: (apply_to_storage, apply_from_storage),
             edges: apply_edges,
         };
-        let mut machine = Machine::new();
+        let mut machine = Machine::new(&quorate_doors::realms());
         machine.set_max_level(tuning.max_level);
         machine.kv_mut().set_auto_compact_limit(tuning.kv_auto_compaction);
         machine.kv_mut().page_sizes = tuning.kv_page_sizes;

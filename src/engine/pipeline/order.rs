@@ -34,11 +34,11 @@ use quorate_base::{Index, MemberId, Nanos, NodeId};
 use quorate_checkpoint::message::{CheckpointIn, CheckpointOut};
 use quorate_checkpoint::volume::VolumeStats;
 use quorate_observe::Throttle;
-use quorate_realms::machine::STORAGE_LEVEL;
 use quorate_replica::{Effect, Msg, Replica};
 use quorate_wal::Params;
 use quorate_wal::message::{Base, WalIn, WalOut};
 use quorate_wal::pages::Root;
+use quorate_api::level::STORAGE_LEVEL;
 
 use self::announced::AnnouncedState;
 use self::apply_feed::ApplyFeed;
@@ -108,7 +108,7 @@ pub struct OrderLimits {
     /// The size of the log while the state is small.
     pub log_params: Params,
     /// The limits that this node proposes when it becomes the leader.
-    pub work_limits: Option<quorate_realms::WorkLimits>,
+    pub work_limits: Option<quorate_api::WorkLimits>,
 }
 
 impl Default for OrderLimits {

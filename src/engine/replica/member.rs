@@ -13,7 +13,7 @@ pub fn config_batch(config: &Membership) -> BatchBuilder {
     config.encode(&mut payload);
     let mut command = Vec::new();
     let envelope =
-        Envelope { realm: RealmId::Core as u8, kind: CONFIG_KIND, ..Envelope::default() };
+        Envelope { realm: RealmId::CORE, kind: CONFIG_KIND, ..Envelope::default() };
     envelope.write(&payload, &mut command);
     let mut builder = BatchBuilder::default();
     builder.push(&command, 1);
@@ -25,6 +25,6 @@ pub fn config_batch(config: &Membership) -> BatchBuilder {
 pub fn decode_config(batch: &Batch) -> Membership {
     let command =
         Command::decode_all(batch.body()).next().expect("a configuration batch holds a command");
-    assert_eq!((command.envelope.realm, command.envelope.kind), (RealmId::Core as u8, CONFIG_KIND));
+    assert_eq!((command.envelope.realm, command.envelope.kind), (RealmId::CORE, CONFIG_KIND));
     Membership::decode(&mut &command.payload[..]).expect("the leader wrote a valid configuration")
 }

@@ -92,7 +92,7 @@ pub struct Backend {
     pub mailbox: RefCell<Option<Mailbox>>,
     pub connections: ConnectionLister,
     /// The mover's mailbox, or `None` if the node is not configured for a move.
-    pub mover: Option<Arc<quorate_mover::Mailbox>>,
+    pub mover: Option<Arc<quorate_etcd::mover::Mailbox>>,
     /// Whether to notify the service manager and write a log line once this node is ready.
     pub notify_ready: bool,
     /// Whether the process exits once this node has been removed from the cluster.

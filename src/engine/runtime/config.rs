@@ -18,8 +18,8 @@ use quorate_base::{ANYBODY, ClusterId, Member, Nanos, NodeId, Permission, Permis
 use quorate_doors::{self as doors, NodeSettings, TlsMode, listener};
 pub use quorate_pipeline::layout::Topology;
 use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
-use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_tls as tls;
+use quorate_api::level::OLDEST_LEVEL;
 
 /// The I/O runtime of the event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
@@ -323,7 +323,7 @@ impl Args {
         let servers = self.move_servers.as_deref().unwrap_or_default();
         let user_file = self.move_user.clone();
         let tls = self.move_tls_ca.clone().map(|ca| (ca, client_cert));
-        let source = quorate_mover::Config::new(
+        let source = quorate_etcd::mover::Config::new(
             self.move_from.as_deref(),
             servers,
             tls.is_some(),
@@ -589,7 +589,7 @@ fn parse_cluster_id(text: &str) -> Result<ClusterId, ConfigError> {
 /// The validated configuration of a move.
 #[derive(Clone, Debug)]
 pub struct MoveConfig {
-    pub source: quorate_mover::Config,
+    pub source: quorate_etcd::mover::Config,
     pub user_file: Option<PathBuf>,
     /// The paths of the CA certificate and of the optional client certificate and key.
     pub tls: Option<(PathBuf, Option<(PathBuf, PathBuf)>)>,

@@ -78,7 +78,7 @@ fn format_with_checkpoint(
         &mut disk,
         index,
         params.extent_bytes(),
-        quorate_realms::machine::FEATURE_LEVEL,
+        quorate_api::level::FEATURE_LEVEL,
     )?;
     let base = feed(&mut conversion, &mut disk, cluster).map_err(convert_error)?;
     conversion.finish(&mut disk, cluster, File::Snapshot(index), base).map_err(convert_error)?;

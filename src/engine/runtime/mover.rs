@@ -16,11 +16,11 @@ use quorate_base::keys::{ConfigError, config_error};
 use quorate_base::{Nanos, host_of};
 use quorate_checkpoint::DiskReservation;
 use quorate_checkpoint::volume::VolumeStats;
-use quorate_doors::exchange::MoverChannels;
-use quorate_mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
+use quorate_etcd::exchange::MoverChannels;
+use quorate_etcd::mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 
 use crate::blocking_disk::TEMP_FILE_BYTES;
 use crate::config::MoveConfig;
@@ -137,7 +137,7 @@ impl TempFile {
     }
 }
 
-impl quorate_bolt::Source for TempFile {
+impl quorate_etcd::bolt::Source for TempFile {
     fn length(&self) -> u64 {
         self.1
     }
@@ -159,7 +159,7 @@ struct LimitedFile {
     reservation: DiskReservation,
 }
 
-impl quorate_bolt::Source for LimitedFile {
+impl quorate_etcd::bolt::Source for LimitedFile {
     fn length(&self) -> u64 {
         self.file.length()
     }

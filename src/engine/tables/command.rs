@@ -26,20 +26,10 @@ const FLAG_SESSION: u32 = 1 << 29;
 const FLAG_REQUEST: u32 = 1 << 28;
 const LENGTH_MASK: u32 = FLAG_REQUEST - 1;
 
-/// The state machine that a command is for. Realms share nothing but the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[repr(u8)]
-pub enum RealmId {
-    /// The state that all realms have in common, such as sessions, origins and configurations.
-    Core = 0,
-    Kv = 1,
-    Tree = 2,
-    Catalog = 3,
-    /// The key space of etcd's v2 API.
-    V2 = 4,
-    /// A few registers, for the simulator.
-    Register = 15,
-}
+/// The state machine that a command is for. Logs and checkpoints store the id, so it must never
+/// change. The ids from 0 to 15 are reserved for quorate's own realms.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RealmId(pub u8);
 
 /// The header that the server puts before each command's payload.
 /// ```text
@@ -50,8 +40,7 @@ pub enum RealmId {
 /// need only 24 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// The raw realm number. `RealmId::from_byte` validates it.
-    pub realm: u8,
+    pub realm: RealmId,
     /// The operation, in the realm's own numbering.
     pub kind: u8,
     /// The feature level a replica needs to understand this command.
@@ -79,16 +68,25 @@ pub struct Command<'a> {
 }
 
 impl RealmId {
-    pub fn from_byte(byte: u8) -> Option<RealmId> {
-        Some(match byte {
-            0 => RealmId::Core,
-            1 => RealmId::Kv,
-            2 => RealmId::Tree,
-            3 => RealmId::Catalog,
-            4 => RealmId::V2,
-            15 => RealmId::Register,
-            _ => return None,
-        })
+    /// The state that all realms have in common, such as sessions, origins and configurations.
+    pub const CORE: RealmId = RealmId(0);
+
+    /// The realm's position in a table that has an entry for each id.
+    #[inline]
+    pub fn index(self) -> usize {
+        self.0.into()
+    }
+}
+
+impl std::fmt::Display for RealmId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::fmt::Debug for RealmId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
     }
 }
 
@@ -122,7 +120,7 @@ impl Envelope {
             }
         }
         header[0..4].copy_from_slice(&flags.to_le_bytes());
-        header[4] = self.realm;
+        header[4] = self.realm.0;
         header[5] = self.kind;
         header[6..8].copy_from_slice(&self.feature.to_le_bytes());
         out.extend_from_slice(&header[..end]);
@@ -164,7 +162,7 @@ impl Envelope {
         };
         let principal = take_field(FLAG_PRINCIPAL).unwrap_or(0);
         let envelope = Envelope {
-            realm: header[4],
+            realm: RealmId(header[4]),
             kind: header[5],
             feature: u16::from_le_bytes([header[6], header[7]]),
             principal: principal as u32,
@@ -229,7 +227,7 @@ mod tests {
         for nonzero_fields in 0..16u64 {
             let field_bit = |bit: u32| nonzero_fields >> bit & 1;
             let envelope = Envelope {
-                realm: 1,
+                realm: RealmId(1),
                 kind: 4,
                 feature: 2,
                 principal: 5 * field_bit(0) as u32,
@@ -264,7 +262,7 @@ mod tests {
         assert_eq!(
             envelope,
             Envelope {
-                realm: 1,
+                realm: RealmId(1),
                 kind: 4,
                 feature: 2,
                 principal: 5,

@@ -1,4 +1,4 @@
-//! The building blocks of the replicated state machines in `quorate-realms`.
+//! The building blocks of the replicated state machines, which are called realms.
 //!
 //! Start with [`Table`], an ordered map whose [`FrozenTable`] views stay readable while the table
 //! changes. A [`History`] keeps superseded records. A [`Command`] is one operation in the log: an

@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 
+use crate::RealmId;
 use crate::location::PartId;
 use crate::table::{KEY_MAX, OnDamage};
 use crate::varint;
@@ -31,6 +32,21 @@ impl KeyRange {
     }
 }
 
+/// How messages show the keys of a realm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyStyle {
+    /// What the realm's users call its records, in the plural.
+    pub noun: &'static str,
+    /// The byte that is shown in place of a zero byte, such as the separator of a path.
+    pub zero_byte: u8,
+}
+
+impl Default for KeyStyle {
+    fn default() -> KeyStyle {
+        KeyStyle { noun: "keys", zero_byte: 0 }
+    }
+}
+
 /// A leaf that no member can read, or a history with such a block.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LostRange {
@@ -40,9 +56,15 @@ pub struct LostRange {
     /// The leaf's checksum, which identifies it on all members.
     pub checksum: u64,
     pub record_count: u64,
+    /// Only `Display` uses this field, and `encode` omits it.
+    pub style: KeyStyle,
 }
 
 impl LostRange {
+    pub fn realm(&self) -> RealmId {
+        RealmId(self.table[0])
+    }
+
     pub fn is_history(&self) -> bool {
         self.table[1] == crate::snapshot::HISTORY_TABLE
     }
@@ -71,6 +93,7 @@ impl LostRange {
             first_key: take_key()?,
             checksum,
             record_count,
+            style: KeyStyle::default(),
         })
     }
 }
@@ -81,26 +104,20 @@ impl std::fmt::Display for LostRange {
         if self.is_history() {
             return f.write_str("the old versions of the keys (not their current values)");
         }
-        let is_tree = self.table[0] == crate::RealmId::Tree as u8;
+        let KeyStyle { noun, zero_byte } = self.style;
         let quote = |key: &[u8]| {
-            // A znode's key has a zero byte in place of the last slash.
             let bytes = key
                 .iter()
                 .take(SHOWN_BYTES_MAX)
-                .map(|&byte| if is_tree && byte == 0 { b'/' } else { byte });
+                .map(|&byte| if byte == 0 { zero_byte } else { byte });
             format!(
                 "\"{}\"{}",
                 Vec::from_iter(bytes).escape_ascii(),
                 if key.len() > SHOWN_BYTES_MAX { "..." } else { "" }
             )
         };
-        let name = match crate::RealmId::from_byte(self.table[0]) {
-            Some(crate::RealmId::Tree) => "znodes",
-            Some(crate::RealmId::Catalog) => "Consul keys",
-            _ => "keys",
-        };
         let end = if self.keys.end.is_empty() { "the end".into() } else { quote(&self.keys.end) };
-        write!(f, "the {name} in [{}, {end})", quote(&self.keys.start))
+        write!(f, "the {noun} in [{}, {end})", quote(&self.keys.start))
     }
 }
 

@@ -8,30 +8,24 @@
 //! |---|---|
 //! | HTTP/1.1 | [`http1`] (server side), [`response`] (client side), [`chunks`], [`websocket`], [`gzip`] |
 //! | HTTP/2 and gRPC | [`server`], [`client`], [`http2`] (frames), [`hpack`] (headers) |
-//! | timestamps | [`date`] |
 //! | protocol buffers | [`etcd`] (the messages), [`schema`], [`protobuf`] (field by field), [`json`] (the JSON mapping) |
-//! | Consul's formats | [`hcl`], [`filter`], [`pattern`], [`msgpack`], [`tar`] |
+//! | tokens | `jwt`, with the feature of that name |
 
 pub mod chunks;
 pub mod client;
-pub mod date;
 pub mod etcd;
-pub mod filter;
 pub mod gzip;
-pub mod hcl;
 pub mod hpack;
 mod hpack_tables;
 pub mod http1;
 pub mod http2;
 pub mod json;
-pub mod msgpack;
-pub mod pattern;
+#[cfg(feature = "jwt")]
+pub mod jwt;
 pub mod protobuf;
 pub mod response;
-mod scanner;
 pub mod schema;
 pub mod server;
-pub mod tar;
 pub mod websocket;
 
 /// The input violates its protocol or format.

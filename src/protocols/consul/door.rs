@@ -1,10 +1,8 @@
-//! The Consul door: Consul's HTTP API and DNS interface, served from the catalog realm. This crate
-//! does no I/O.
+//! The Consul door: Consul's HTTP API, served from the catalog realm.
 //!
 //! Start with [`Consul`], which implements `Door` for one edge, and with [`routes::ROUTES`], which
-//! lists every endpoint with its handler. [`Server`] holds the node's settings, and [`dns`] is a
-//! second door on the same catalog. The `README.md` in this directory explains how to add an
-//! endpoint and lists the differences from Consul.
+//! lists every endpoint with its handler. [`Server`] holds the node's settings. The crate's
+//! `README.md` explains how to add an endpoint.
 //!
 //! # The path of a request
 //!
@@ -24,7 +22,7 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | doors | `server`, `door`, `dns`; `local`: the registrations of a client agent |
+//! | door | `server`, `consul`; `local`: the registrations of a client agent |
 //! | connections | `session` |
 //! | work shared by an edge | `edge`, `blocking_queries`, `long_response`, `renewals`, `refreshes`, `probes` (health checks) |
 //! | route table | `routes` |
@@ -43,14 +41,13 @@ mod auth_methods;
 mod blocking_queries;
 mod catalog;
 mod claims;
-mod config;
+pub(crate) mod config;
+mod consul;
 mod context;
-mod coordinates;
+pub(crate) mod coordinates;
 mod cursor;
 pub mod datacenters;
 mod definitions;
-pub mod dns;
-mod door;
 mod edge;
 mod error;
 mod events;
@@ -60,7 +57,7 @@ mod health;
 mod host;
 mod identities;
 mod inbox;
-mod instance_health;
+pub(crate) mod instance_health;
 mod json;
 mod kv;
 mod lists;
@@ -69,18 +66,18 @@ mod log_tail;
 mod login;
 mod long_response;
 mod operator;
-mod ops;
+pub(crate) mod ops;
 pub mod permissions;
 mod policies;
 mod pool;
 mod prelude;
-mod prepared;
+pub(crate) mod prepared;
 mod probes;
 mod progress;
 mod queries;
 mod query_permissions;
 mod query_templates;
-mod records;
+pub(crate) mod records;
 mod refreshes;
 mod renewals;
 mod reply;
@@ -88,7 +85,7 @@ mod request;
 pub mod routes;
 mod schema;
 pub mod secrets;
-mod server;
+pub(crate) mod server;
 mod session;
 mod sessions;
 mod status;
@@ -97,7 +94,7 @@ mod txn;
 mod unsupported;
 
 pub use config::{Config, ProcessHooks, VERSION};
-pub use door::Consul;
+pub use consul::Consul;
 pub use host::default_node_name;
 pub use server::{Args, LISTENER, Server, TLS_LISTENER};
 pub use session::Session;

@@ -36,7 +36,7 @@ mod limits;
 mod nodes;
 pub mod ops;
 pub mod owners;
-pub(crate) mod paging;
+mod paging;
 pub mod permissions;
 mod queries;
 mod read_ops;
@@ -60,14 +60,15 @@ pub use errors::{ACL_NOT_FOUND, format_uuid};
 use execution::Execution;
 use quorate_base::Nanos;
 use quorate_tables::checkpoint::SummaryFn;
-use quorate_tables::{Command, PrefetchSet, Table, Timers};
 pub use read_ops::execute_read;
 use records::Session;
 pub use state::State;
 use tables::TableId;
-
-use super::reply::{self, Status};
-use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
+use quorate_frames::reply::{Status, self};
+use quorate_api::{LeaderTasks, Paging, Query, QueryStep, RealmSpec, View, ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_api::loss::{KeyStyle, Loss, LostRange};
+use quorate_tables::{RealmId, Command, PrefetchSet, Table, Timers};
 
 /// The id of the check that reports whether a node's host is reachable.
 pub const SERF_CHECK_ID: &str = "serfHealth";
@@ -97,6 +98,21 @@ pub struct Catalog {
 }
 
 impl Catalog {
+    pub const ID: RealmId = RealmId(3);
+
+    /// Describes the realm to the engine.
+    pub fn spec() -> RealmSpec {
+        RealmSpec {
+            rejection_count: |command| ops::no_space_reply_count(command.envelope.kind, command.payload),
+            can_expire: |kind| kind == ops::WRITE,
+            is_blocked_by: paging::is_blocked_by,
+            key_style: KeyStyle { noun: "Consul keys", ..KeyStyle::default() },
+            first_level: 2,
+            first_paging_level: STORAGE_LEVEL,
+            ..RealmSpec::new(Catalog::ID, "catalog", Catalog::default)
+        }
+    }
+
     /// Returns a view of the state for a reader. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`. The
     /// changes of an unfinished command are never visible in the view.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
@@ -161,27 +177,10 @@ impl Realm for Catalog {
         Progress::Done
     }
 
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        let mut prefetcher = self.state.table(TableId::Keys).prefetcher(prefetch);
-        paging::named_keys(command)
-            .filter(|_| !self.execution.is_running)
-            .for_each(|key| prefetcher.add_key(key));
-        false
-    }
-
-    fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        (table == TableId::Keys as usize).then_some(|_, _| None)
-    }
-
-    fn on_dropped(&mut self, ranges: &[crate::loss::LostRange]) {
-        self.remove_locks(ranges);
-    }
-
-    /// Rejects every query, because the door reads the state directly through `view`.
-    fn read_step(&self, _query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+    /// Answers every query with a view, because the doors read the state directly.
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, _out: &mut Vec<u8>) -> QueryStep {
         budget.spend(1, 0);
-        reply::write_status(out, Status::Malformed, self.state.index);
-        Progress::Done
+        QueryStep::View(View::new(self.view(query.bytes)))
     }
 
     fn tables(&self) -> &[Table] {
@@ -226,6 +225,20 @@ impl Realm for Catalog {
         Ok(())
     }
 
+    fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
+        Some(self)
+    }
+
+    fn paging(&self) -> Option<&dyn Paging> {
+        Some(self)
+    }
+
+    fn paging_mut(&mut self) -> Option<&mut dyn Paging> {
+        Some(self)
+    }
+}
+
+impl LeaderTasks for Catalog {
     /// Restarts the heartbeat timer `id` of a TTL check or a server. Sessions are renewed by
     /// commands instead.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
@@ -262,5 +275,38 @@ impl Realm for Catalog {
 
     fn next_deadline(&self) -> Nanos {
         self.timers.next_deadline().min(self.heartbeats.next_deadline()).min(self.next_key_expiry())
+    }
+}
+
+impl Paging for Catalog {
+    fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
+        (table == TableId::Keys as usize).then_some(|_, _| None)
+    }
+
+    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        let mut prefetcher = self.state.table(TableId::Keys).prefetcher(prefetch);
+        paging::named_keys(command)
+            .filter(|_| !self.execution.is_running)
+            .for_each(|key| prefetcher.add_key(key));
+        false
+    }
+
+    fn may_roll_back(&self) -> bool {
+        self.execution.is_running
+    }
+
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+        if is_new {
+            loss.owners = self.sessions_in(&loss.range.keys);
+            loss.blocks_cleanup = self.has_ttl_in(&loss.range.keys);
+        }
+    }
+
+    fn on_dropped(&mut self, ranges: &[LostRange]) {
+        self.remove_locks(ranges);
+    }
+
+    fn end_drop(&mut self) {
+        self.raise_key_indexes();
     }
 }

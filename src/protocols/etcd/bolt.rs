@@ -1,4 +1,4 @@
-//! Reads, writes and hashes etcd's data file and snapshots, which are bbolt databases. This crate
+//! Reads, writes and hashes etcd's data file and snapshots, which are bbolt databases. This module
 //! performs no I/O. The reader takes a `Source`, and the writer fills a buffer that the caller
 //! drains.
 //!

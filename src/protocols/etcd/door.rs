@@ -1,7 +1,6 @@
-//! The etcd door: etcd's gRPC services and HTTP endpoints, on the same keys as the native door. It
-//! performs no I/O.
+//! The etcd door: etcd's gRPC services and HTTP endpoints, on the same keys as the native door.
 //!
-//! Begin with [`Etcd`], the door on one edge, and its implementation of `Door` in `door.rs`.
+//! Begin with [`Etcd`], the door on one edge, and its implementation of `Door` in `etcd.rs`.
 //! [`Server`] creates one `Etcd` for each edge, and every connection has a [`Session`]. `README.md`
 //! lists the differences from etcd.
 //!
@@ -10,7 +9,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `server` | settings, and the state that all edges share |
-//! | `door`, `events` | route the events of an edge and of a session |
+//! | `etcd`, `events` | route the events of an edge and of a session |
 //! | `forwarding` | passes requests to the mover while the source cluster is the primary |
 //! | `gateway` | plain HTTP requests: JSON calls, probes and metrics |
 //! | `lifecycle` | takes a call from its headers to its complete messages |
@@ -28,7 +27,7 @@
 
 mod codec;
 mod config;
-mod door;
+mod etcd;
 mod events;
 mod forwarding;
 mod gateway;

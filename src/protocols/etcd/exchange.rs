@@ -8,10 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_base::Epoch;
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::move_state::{Comparison, MoveState, Phase};
-
-use crate::NodeState;
+use quorate_kv::move_state::{Comparison, MoveState, Phase};
+use quorate_api::door::NodeState;
+use quorate_kv::{Kv, ReadView};
 
 /// A summary of the node's applied state, published for the mover.
 #[derive(Clone, Debug, Default)]
@@ -134,7 +133,7 @@ impl MoverChannels {
     /// Refreshes the `AppliedState`, and wakes the mover after a relevant change. Called after each
     /// turn of the apply stage.
     pub fn observe(&self, node: &NodeState<'_>) {
-        let kv = node.machine.kv();
+        let kv = node.machine.realm::<Kv>();
         let cluster_view = node.cluster_view;
         let move_state = kv.move_state();
         let mut state = lock(&self.state);

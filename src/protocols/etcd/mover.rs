@@ -1,12 +1,12 @@
 //! The mover performs a live migration (a *move*) from a running etcd cluster, the *source*. It
 //! keeps a local copy of etcd's data until a *switch* makes this cluster the primary. Reverse
 //! replication then keeps etcd current, so that a *rollback* can make etcd the primary again. This
-//! crate performs no I/O.
+//! module performs no I/O.
 //!
 //! Every node that is configured for a move has one [`Mover`]. Its driver, which is the runtime or
 //! the simulator, supplies the time and the received bytes, and executes the mover's
 //! [`IoRequest`]s. The mover communicates with its own node through `MoverChannels`, and with
-//! operators through a [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
+//! operators through a [`Mailbox`]. `mover/README.md` explains the phases and why a switch is safe.
 //!
 //! The procedures are `async` functions, so that their code reads sequentially. There is no async
 //! executor. Instead, each turn polls all tasks.
@@ -61,10 +61,11 @@ use futures_lite::future::or;
 pub use links::{IoRequest, LinkId};
 pub use mailbox::{CommandError, Mailbox, MoveCommand, Overrides};
 use quorate_base::Nanos;
-use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
 pub use shared::Services;
 use shared::Shared;
 pub use snapshot::Spool;
+
+use crate::exchange::{MoverChannels, ToEdge, ToMover};
 
 /// The maximum number of client requests that are being forwarded to etcd at the same time. Further
 /// requests are queued.

@@ -18,10 +18,9 @@ use std::ops::Bound;
 
 use ops::{Action, Change, Node, kind, reply_flag};
 use quorate_base::{Nanos, work};
-use quorate_tables::{Command, Table};
-
-use super::reply::{self, Status};
-use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
+use quorate_frames::reply::{Status, self};
+use quorate_api::{LeaderTasks, Query, QueryStep, RealmSpec, ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
+use quorate_tables::{RealmId, Command, Table};
 
 const NODES: usize = 0;
 const EXPIRIES: usize = 1;
@@ -83,6 +82,18 @@ fn write_error(out: &mut Vec<u8>, (code, cause): &OpError, index: u64) {
 }
 
 impl V2 {
+    pub const ID: RealmId = RealmId(4);
+
+    /// Describes the realm to the engine.
+    pub fn spec() -> RealmSpec {
+        RealmSpec {
+            rejection_count: |command| ops::adds_data(command.envelope.kind, command.payload).into(),
+            can_expire: |kind| kind == kind::CHANGE,
+            first_level: 2,
+            ..RealmSpec::new(V2::ID, "v2", V2::default)
+        }
+    }
+
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -177,8 +188,8 @@ impl Realm for V2 {
         self.continue_removal(effects)
     }
 
-    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
-        self.execute_query(query, budget, out)
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+        self.execute_query(query.bytes, budget, out).into()
     }
 
     fn is_partially_applied(&self) -> bool {
@@ -204,6 +215,12 @@ impl Realm for V2 {
         Ok(())
     }
 
+    fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
+        Some(self)
+    }
+}
+
+impl LeaderTasks for V2 {
     fn on_become_leader(&mut self, _now: Nanos) {
         self.expiry_cursor.clear();
     }

@@ -6,6 +6,7 @@
 //! `ops` defines the requests and the layout of replies.
 
 pub mod activity;
+mod alarm_log;
 mod auth;
 mod auto_compaction;
 mod changes;
@@ -21,7 +22,7 @@ mod import;
 mod lease;
 pub mod lease_requests;
 mod limits;
-pub(crate) mod loss;
+mod loss;
 mod maintenance;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
@@ -34,6 +35,8 @@ mod prefetch;
 mod read;
 mod read_view;
 mod retained;
+mod spec;
+mod status;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -61,7 +64,8 @@ use std::sync::Arc;
 
 use auto_compaction::AutoCompactor;
 pub use changes::{HistoryCursor, KeyChange};
-pub use current_keys::CurrentKeys;
+use current_keys::CurrentKeys;
+pub use current_keys::FoundReply;
 pub use follow::put_change;
 use guarded_put::GuardedPut;
 pub use import::KvImporter;
@@ -69,18 +73,21 @@ pub use limits::PageSizes;
 use maintenance::{Maintenance, Retention};
 use move_state::{MOVE, MoveState};
 use quorate_base::{Nanos, work};
-use quorate_frames::fast_path;
 use quorate_tables::checkpoint::SummaryFn;
 use quorate_tables::table::PREFETCH_KEYS_MAX;
 use quorate_tables::{Command, History, PrefetchSet, Table, Timers};
 pub use read::{continuation_key, remaining_range};
 pub use read_view::ReadView;
-pub(crate) use store::KEYS;
-use store::{LEASES, META, Store};
+pub use precheck::PrecheckResult;
+pub use spec::Settings;
+pub use status::KvStatus;
+use store::{KEYS, LEASES, META, Store};
 pub use unordered::UnorderedCursor;
-
-use super::reply::{self, Status};
-use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};
+use quorate_frames::fast_path;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{CurrentView, Gauges, LeaderTasks, NodeEvent, Paging, Query, QueryStep, View, reject, ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm, WorkLimits};
+use quorate_api::core::{RequestState, self};
+use quorate_api::loss::{Loss, LostRange, Unreadable};
 
 /// The maximum number of records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
@@ -104,6 +111,11 @@ pub const BUDGET_DEFAULT: u64 = 512 << 20;
 /// Converts the number of record visits in a command's last turn to the unit of `Effects::work`.
 fn visits_to_work(visit_count: usize) -> usize {
     visit_count.saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST
+}
+
+/// Converts a status of the core realm, whose numbers are those of the native protocol.
+fn to_status(status: core::reply::Status) -> Status {
+    Status::from_code(status as u16).expect("the native protocol has each of these statuses")
 }
 
 /// Warms the CPU cache with the key that each payload names.
@@ -151,12 +163,14 @@ pub struct Kv {
     /// commands produce no events.
     watch_detail: Cell<WatchDetail>,
     retained: retained::RetainedHistory,
-    pub page_sizes: PageSizes,
+    page_sizes: PageSizes,
     /// The current feature level.
-    pub(super) level: u16,
+    level: u16,
     /// Shared with the open views.
     auth: Arc<auth::Auth>,
     maintenance: Maintenance,
+    /// The active alarms that this process has already logged.
+    logged_alarms: Vec<ops::Alarm>,
     move_state: MoveState,
     auto_compactor: AutoCompactor,
     leader: LeaderState,
@@ -228,6 +242,7 @@ impl Kv {
             level: 1,
             auth: Arc::default(),
             maintenance: Maintenance::default(),
+            logged_alarms: Vec::new(),
             move_state: MoveState::default(),
             auto_compactor: AutoCompactor::new(Retention::default()),
             leader: LeaderState::default(),
@@ -241,8 +256,12 @@ impl Kv {
         self.leader.auto_compact_limit = limit;
     }
 
-    pub fn auto_compact_limit(&self) -> Option<u64> {
-        self.leader.auto_compact_limit
+    /// Executes a query in a single turn, without a check of permissions. If the reply is partial,
+    /// the client continues with another query. Returns the number of records visited.
+    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) -> usize {
+        let mut visits = self.page_sizes.query_records;
+        self.execute_query(query, &mut visits, out);
+        self.page_sizes.query_records - visits
     }
 
     pub fn revision(&self) -> u64 {
@@ -384,7 +403,7 @@ impl Realm for Kv {
         for _ in 0..command.envelope.rejected_replies.min(REPLIES_MAX) {
             reply::write_status(
                 &mut effects.reply,
-                crate::reject::status(command),
+                to_status(reject::status(command)),
                 self.store.revision,
             );
         }
@@ -407,32 +426,34 @@ impl Realm for Kv {
         prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_command(command, prefetch)
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+        let mut visit_count = 0;
+        let permission = self.authorize_query(query.user, query.bytes, &mut visit_count);
+        budget.spend(visit_count, 0);
+
+        if let Err(status) = permission {
+            budget.spend(1, 0);
+            reply::write_status(out, status, self.store.revision);
+        } else if self.try_forward_query(query.user, query.is_linearizable, query.bytes, out) {
+            budget.spend(1, query.bytes.len());
+        } else if ops::strip_view_prefix(query.bytes).is_some() {
+            return QueryStep::View(View::new(self.read_view()));
+        } else {
+            let start_len = out.len();
+            let visit_count = self.read(query.bytes, out);
+            budget.spend(QUERY_BASE_VISITS + visit_count, out.len() - start_len);
+        }
+        QueryStep::Done
     }
 
-    fn request_query_leaves(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_query(query, prefetch)
-    }
-
-    fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values
-        // and for no other records.
-        (table == KEYS)
-            .then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
-    }
-
-    /// Executes a query in a single turn. If the reply is partial, the client continues with
-    /// another query.
-    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
-        let start_len = out.len();
-        let mut visits = self.page_sizes.query_records;
-        self.execute_query(query, &mut visits, out);
-        budget.spend(
-            QUERY_BASE_VISITS + self.page_sizes.query_records - visits,
-            out.len() - start_len,
-        );
-        Progress::Done
+    fn precheck(
+        &self,
+        command: &Command<'_>,
+        request: RequestState<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) {
+        self.write_precheck_result(command, request, budget, out);
     }
 
     fn tables(&self) -> &[Table] {
@@ -555,10 +576,44 @@ impl Realm for Kv {
         Ok(())
     }
 
-    fn on_dropped(&mut self, ranges: &[crate::loss::LostRange]) {
-        self.recount(ranges);
+    fn on_event(&mut self, event: NodeEvent<'_>) {
+        match event {
+            NodeEvent::Size { state_bytes, limit_bytes } => {
+                let (history_bytes, _) = self.history_bytes();
+                let other_bytes = state_bytes.saturating_sub(history_bytes);
+                self.set_history_space(limit_bytes.saturating_sub(other_bytes));
+            }
+            NodeEvent::Idle => self.log_alarms(),
+            NodeEvent::Replaces(old) => {
+                let old = old.downcast_ref::<Kv>().expect("the old realm has the same type");
+                self.logged_alarms.clone_from(&old.logged_alarms);
+            }
+            NodeEvent::Members(_) => {}
+        }
     }
 
+    fn publish(&self, gauges: &Gauges, is_recovered: bool) {
+        status::publish(self, gauges, is_recovered);
+    }
+
+    fn current_view(&self) -> Option<Box<dyn CurrentView>> {
+        Some(Box::new(CurrentKeys::new(self)?))
+    }
+
+    fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
+        Some(self)
+    }
+
+    fn paging(&self) -> Option<&dyn Paging> {
+        Some(self)
+    }
+
+    fn paging_mut(&mut self) -> Option<&mut dyn Paging> {
+        Some(self)
+    }
+}
+
+impl LeaderTasks for Kv {
     /// Renews a lease's timer. If authentication is enabled, returns true without renewing, because
     /// a keep-alive carries no user. Clients must then renew leases with `RENEW`, which checks
     /// permissions.
@@ -626,5 +681,85 @@ impl Realm for Kv {
                 .min(self.large_revision_deadline())
                 .min(self.tombstone_deadline())
         }
+    }
+
+    fn set_level(&mut self, level: u16) {
+        self.level = level;
+    }
+
+    fn serve_lease_request(
+        &mut self,
+        request: &[u8],
+        now: Nanos,
+        visits: &mut usize,
+    ) -> Option<Vec<u8>> {
+        Some(self.answer_lease_request(request, now, visits))
+    }
+}
+
+impl Paging for Kv {
+    fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
+        // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values
+        // and for no other records.
+        (table == KEYS)
+            .then_some(|_, record| (!version::split_record(record).1.is_live()).then_some(0))
+    }
+
+    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_command(command, prefetch)
+    }
+
+    /// Requests no leaves if the user lacks permission for the query.
+    fn request_query_leaves(&self, query: &Query<'_>, prefetch: &mut PrefetchSet) -> bool {
+        let start_len = prefetch.len();
+        let reads_single_leaf = self.prefetch_query(query.bytes, prefetch);
+        if prefetch.len() > start_len
+            && self.authorize_query(query.user, query.bytes, &mut 0).is_err()
+        {
+            prefetch.truncate(start_len);
+        }
+        reads_single_leaf
+    }
+
+    fn trim_read_cache(&mut self) -> bool {
+        self.store.tables[KEYS].trim_read_cache() | self.store.history.trim_read_cache()
+    }
+
+    fn holds_views(&self) -> bool {
+        self.has_retained_history()
+    }
+
+    fn release_views(&mut self, now: Nanos, is_space_needed: bool) {
+        if is_space_needed {
+            self.release_all_history();
+        }
+        self.release_history(now);
+    }
+
+    fn write_loss_error(&self, error: Unreadable, out: &mut Vec<u8>) {
+        let start = reply::begin(out);
+        out.extend_from_slice(error.for_client(self.is_auth_enabled()).to_string().as_bytes());
+        reply::finish(out, start, Status::Lost, 0, self.store.revision);
+    }
+
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+        if is_new {
+            loss.owners = self.attachments_in(&loss.range.keys).map(|(lease, _)| lease).collect();
+            loss.blocks_cleanup = self.has_tombstone_in(&loss.range.keys);
+        }
+        loss.blocks_cleanup =
+            loss.blocks_cleanup || self.has_range_tombstone_in(&loss.neighbourhood);
+    }
+
+    fn on_dropped(&mut self, ranges: &[LostRange]) {
+        self.recount(ranges);
+    }
+
+    fn drop_history(&mut self) {
+        self.discard_history();
+    }
+
+    fn end_drop(&mut self) {
+        self.compact_after_drop();
     }
 }

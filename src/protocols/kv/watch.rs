@@ -22,14 +22,11 @@ use events::Hit;
 pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
 use quorate_base::{ConnId, work};
-use quorate_realms::kv::ops::{self, EventGroup, Record};
-use quorate_realms::reply::{Reply, Status};
-use quorate_tables::RealmId;
+use quorate_frames::reply::{Reply, Status};
+use quorate_api::door::{Consistency, Cx, SessionAccess};
 
-use crate::{Consistency, Cx, SessionAccess};
-
-/// Watches are suspended while their connection has more unsent bytes than this.
-pub const UNSENT_BYTES_MAX: usize = 128 << 10;
+use crate::realm::Kv;
+use crate::realm::ops::{EventGroup, Record, self};
 
 /// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
@@ -270,7 +267,7 @@ impl Watches {
         let query = ops::Query::HistoryQuery(history).encode();
         let token = TOKEN_BIT | REVISION_READ_BIT | watch_id;
         cx.user = request.user;
-        cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
+        cx.read(Kv::ID, consistency, token, |out| out.extend_from_slice(&query));
         true
     }
 
@@ -339,7 +336,7 @@ impl Watches {
         session.watch_set().pending_history_reads += 1;
         let query = self.history_query(handle);
         cx.user = self.watch_mut(handle).user;
-        cx.read(RealmId::Kv, Consistency::Local, TOKEN_BIT | watch_id, |out| {
+        cx.read(Kv::ID, Consistency::Local, TOKEN_BIT | watch_id, |out| {
             out.extend_from_slice(&query)
         });
     }

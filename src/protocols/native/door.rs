@@ -20,17 +20,15 @@ use std::sync::Arc;
 use exactly_once::PendingOpen;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_door::watch::Watches;
-use quorate_door::{
-    ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult,
-    SessionAccess, TlsMode, Usage,
-};
 pub use quorate_frames::wire;
 use quorate_tables::RealmId;
 pub use server::{Args, Config, Server};
 pub use session::Session;
 use sessions::SessionRegistry;
 use wire::ResponseKind;
+use quorate_kv::watch::Watches;
+use quorate_api::door::{ClientInfo, ConnectionCounts, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, SessionAccess, TlsMode, Usage};
+use quorate_kv::Kv;
 
 /// This door's only listener.
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
@@ -211,7 +209,7 @@ impl Door for Native {
     }
 
     fn on_expired(&mut self, realm: RealmId, id: u64, sessions: &mut impl SessionAccess<Session>) {
-        if realm != RealmId::Kv {
+        if realm != Kv::ID {
             return; // A client learns of its session's end at its next write.
         }
         let range = (id, ConnId { slot: 0, generation: 0 })
@@ -230,6 +228,6 @@ impl Door for Native {
     }
 
     fn serves(&self, realm: RealmId) -> bool {
-        matches!(realm, RealmId::Kv | RealmId::Core)
+        matches!(realm, Kv::ID | RealmId::CORE)
     }
 }

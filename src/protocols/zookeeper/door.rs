@@ -48,16 +48,7 @@ use std::sync::Arc;
 pub use local_sessions::LocalSessionMode;
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos, Origin};
-use quorate_door::{
-    ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews,
-    SessionAccess, TlsMode, Usage, WriteHeader,
-};
 use quorate_observe::Audit;
-pub use quorate_realms::tree::acl::IDS_MAX;
-use quorate_realms::tree::acl::{self, Scheme, perm};
-use quorate_realms::tree::changes::{self, Change};
-use quorate_realms::tree::ops::kind;
-use quorate_realms::tree::{Settings, config, paths, read::event};
 use quorate_tables::RealmId;
 use quorate_tables::timers::ById;
 pub use server::{Args, Server};
@@ -65,6 +56,14 @@ pub use session::Session;
 pub use stats::{EdgeStats, Mode, ServerStats};
 use watches::{WatchKind, Watches};
 pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
+use quorate_api::door::{ClientInfo, Consumed, Cx, Door, HasDoorId, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage, WriteHeader};
+
+pub use crate::realm::acl::IDS_MAX;
+use crate::realm::ops::kind;
+use crate::realm::read::event;
+use crate::realm::{Tree, Settings, config, paths};
+use crate::realm::acl::{Scheme, perm, self};
+use crate::realm::changes::{Change, self};
 
 /// The listeners for ZooKeeper clients, without and with TLS.
 pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
@@ -580,12 +579,12 @@ impl Door for Zk {
     }
 
     fn serves(&self, realm: RealmId) -> bool {
-        realm == RealmId::Tree
+        realm == Tree::ID
     }
 }
 
 fn write_header(kind: u8, session: u64) -> WriteHeader {
-    WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 }
+    WriteHeader { realm: Tree::ID, kind, feature: 0, principal: 0, session, request: 0 }
 }
 
 /// How long a connection may be silent before it counts as dead. This equals the session's timeout.

@@ -20,7 +20,7 @@ mod export;
 pub mod import;
 pub mod jute;
 pub mod keeper;
-pub(crate) mod loss;
+mod loss;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
 pub mod multi;
@@ -41,19 +41,18 @@ mod work;
 
 use std::ops::Bound;
 
-pub(crate) use current_nodes::CurrentNodes;
+use current_nodes::CurrentNodes;
 pub use node::{Node, NodeKind};
 use ops::kind;
 use quorate_base::Nanos;
 use quorate_tables::checkpoint::SummaryFn;
-use quorate_tables::{Command, PrefetchSet, Table};
 pub use read_view::ReadView;
 use session::Sessions;
 pub use store::PATH_MAX;
-pub(crate) use store::table::NODES;
 use store::{Store, table};
-
-use crate::{ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm};
+use quorate_api::{CurrentView, Gauges, LeaderTasks, NodeEvent, Paging, Query, QueryStep, RealmSpec, View, ApplyContext, Effects, InconsistentState, Member, Progress, QueryBudget, Realm};
+use quorate_api::loss::{KeyStyle, Loss, LostRange, Unreadable};
+use quorate_tables::{RealmId, Command, PrefetchSet, Table};
 
 /// The feature level that adds `sasl` entries in ACLs.
 const SASL_LEVEL: u16 = 2;
@@ -99,6 +98,12 @@ pub struct OrphanedEphemerals {
     count: usize,
 }
 
+/// The usual interval between scans for expired container and TTL znodes.
+pub const REAP_INTERVAL_DEFAULT: Nanos = Nanos(60_000_000_000);
+
+/// The index of the gauge that is 1 if `Tree::has_acls` is true, and 0 otherwise.
+pub(crate) const HAS_ACLS_GAUGE: usize = 0;
+
 /// The maximum number of container and TTL znodes that one turn scans.
 const REAP_SCANS_PER_TURN: usize = 500;
 
@@ -122,7 +127,7 @@ pub struct Tree {
     /// Leader only: when the next scan of container and TTL znodes starts.
     next_reap_at: Nanos,
     /// The interval between scans for expired container and TTL znodes. Not replicated.
-    pub reap_interval: Nanos,
+    reap_interval: Nanos,
     scratch: apply::Scratch,
     /// The current command, if it takes more than one turn.
     execution: Option<execution::Execution>,
@@ -141,6 +146,24 @@ impl Default for Tree {
 }
 
 impl Tree {
+    pub const ID: RealmId = RealmId(2);
+
+    /// Describes the realm to the engine. As the leader, this node scans for expired container and
+    /// TTL znodes once per `reap_interval`.
+    pub fn spec(reap_interval: Nanos) -> RealmSpec {
+        RealmSpec {
+            rejection_count: |command| ops::adds_data(command.envelope.kind, command.payload).into(),
+            // The writes of a session must take effect without gaps, and the tree itself rejects
+            // them once the session has moved.
+            can_expire: |_| false,
+            is_short_query: Some(CurrentNodes::supports),
+            is_blocked_by: loss::is_blocked_by,
+            // A znode's key has a zero byte in place of the last slash.
+            key_style: KeyStyle { noun: "znodes", zero_byte: b'/' },
+            ..RealmSpec::new(Tree::ID, "tree", move || Tree { reap_interval, ..Tree::new() })
+        }
+    }
+
     /// Creates the tree of a new cluster, which holds only the built-in znodes.
     pub fn new() -> Tree {
         let mut tree = Tree::from_store(Store::with_builtin_nodes(), 0);
@@ -159,11 +182,19 @@ impl Tree {
             members: Vec::new(),
             is_config_stale: false,
             next_reap_at: Nanos::MAX,
-            reap_interval: Nanos::from_millis(60_000),
+            reap_interval: REAP_INTERVAL_DEFAULT,
             scratch: apply::Scratch::default(),
             execution: None,
             task: execution::Task::default(),
             reap_cursor: Vec::new(),
+        }
+    }
+
+    /// Executes a whole query.
+    pub fn read(&self, query: &[u8], out: &mut Vec<u8>) {
+        let mut budget = QueryBudget::new(usize::MAX);
+        while self.execute_query(query, &mut budget, out) == Progress::Pending {
+            budget.visits = usize::MAX;
         }
     }
 
@@ -283,22 +314,27 @@ impl Realm for Tree {
         self.prefetch_keys(queries, Tree::query_record);
     }
 
-    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_command(command, prefetch);
-        false // The set may be incomplete: quotas and sequential names may need further znodes.
+    /// Hands a listing over to the door if it has not ended in its second turn. The door then gets
+    /// the query back, together with a view.
+    fn query(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> QueryStep {
+        let is_resumed = budget.resume.is_some();
+        if self.execute_query(query.bytes, budget, out) == Progress::Done {
+            return QueryStep::Done;
+        }
+
+        let door_visits = query.door_visits_per_turn.filter(|_| is_resumed);
+        let view = door_visits.and_then(|visits| self.view_for_query(query.bytes, visits));
+        let Some(view) = view else { return QueryStep::Pending };
+
+        if let Some(cursor) = budget.resume.take() {
+            out.truncate(cursor.response_offset);
+        }
+        out.extend_from_slice(query.bytes);
+        QueryStep::View(View::new(view))
     }
 
-    fn request_query_leaves(&self, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
-        self.prefetch_query(query, prefetch);
-        false // No overtaking: a session must receive responses and events in zxid order.
-    }
-
-    fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {
-        (table_index == table::NODES).then_some(store::summary_len)
-    }
-
-    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
-        self.execute_query(query, budget, out)
+    fn may_take_long(&self, command: &Command<'_>) -> bool {
+        self.may_delete_many(command)
     }
 
     fn is_partially_applied(&self) -> bool {
@@ -330,7 +366,7 @@ impl Realm for Tree {
             .and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
         else {
             if tables.iter().all(Table::is_empty) {
-                *self = Tree::new();
+                *self = Tree { reap_interval: self.reap_interval, ..Tree::new() };
                 return Ok(());
             }
             return Err(inconsistency_error("its counters are missing"));
@@ -345,10 +381,36 @@ impl Realm for Tree {
         self.store.rebuild().map_err(inconsistency_error)
     }
 
-    fn on_dropped(&mut self, _: &[crate::loss::LostRange]) {
-        self.restore_invariants();
+    fn on_event(&mut self, event: NodeEvent<'_>) {
+        if let NodeEvent::Members(members) = event {
+            self.set_members(members.to_vec());
+        }
     }
 
+    fn publish(&self, gauges: &Gauges, is_recovered: bool) {
+        if is_recovered {
+            gauges.set(HAS_ACLS_GAUGE, self.has_acls().into());
+        }
+    }
+
+    fn current_view(&self) -> Option<Box<dyn CurrentView>> {
+        Some(Box::new(CurrentNodes::new(self)))
+    }
+
+    fn leader_tasks(&mut self) -> Option<&mut dyn LeaderTasks> {
+        Some(self)
+    }
+
+    fn paging(&self) -> Option<&dyn Paging> {
+        Some(self)
+    }
+
+    fn paging_mut(&mut self) -> Option<&mut dyn Paging> {
+        Some(self)
+    }
+}
+
+impl LeaderTasks for Tree {
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.sessions.timers.renew(id, now)
     }
@@ -404,5 +466,39 @@ impl Realm for Tree {
         } else {
             self.sessions.timers.next_deadline().min(reap_deadline)
         }
+    }
+}
+
+impl Paging for Tree {
+    fn summary_fn(&self, table_index: usize) -> Option<SummaryFn> {
+        (table_index == table::NODES).then_some(store::summary_len)
+    }
+
+    fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_command(command, prefetch);
+        false // The set may be incomplete: quotas and sequential names may need further znodes.
+    }
+
+    fn request_query_leaves(&self, query: &Query<'_>, prefetch: &mut PrefetchSet) -> bool {
+        self.prefetch_query(query.bytes, prefetch);
+        false // No overtaking: a session must receive responses and events in zxid order.
+    }
+
+    fn trim_read_cache(&mut self) -> bool {
+        self.store.tables[table::NODES].trim_read_cache()
+    }
+
+    fn write_loss_error(&self, _error: Unreadable, out: &mut Vec<u8>) {
+        self.write_inconsistency(out);
+    }
+
+    fn describe_loss(&self, loss: &mut Loss, is_new: bool) {
+        if is_new {
+            loss.owners = self.sessions_in(&loss.range.keys);
+        }
+    }
+
+    fn on_dropped(&mut self, _: &[LostRange]) {
+        self.restore_invariants();
     }
 }

@@ -2,8 +2,8 @@
 
 use quorate_base::Rng;
 use quorate_doors::zk::wire::{write_frame, xid};
-use quorate_realms::tree::jute::{Reader, Write};
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::jute::{Reader, Write};
+use quorate_zookeeper::realm::ops::op;
 
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 

@@ -11,6 +11,7 @@ use futures_lite::future::{block_on, poll_once};
 use quorate_base::{ConnId, Rng};
 use quorate_client::*;
 use quorate_doors::RequestLimits;
+use quorate_kv::Kv;
 
 use crate::world::World;
 
@@ -154,7 +155,7 @@ fn a_session_writes_once_however_often_connections_break() {
         assert_eq!(revisions, (2..302).collect::<Vec<u64>>(), "seed {seed}: every change once");
         pipe.cancel_watch(watch).unwrap();
         pipe.close_session().unwrap();
-        assert_eq!(server.shutdown().machine().kv().revision(), 301, "seed {seed}");
+        assert_eq!(server.shutdown().machine().realm::<Kv>().revision(), 301, "seed {seed}");
     }
 }
 
@@ -179,7 +180,7 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
         success_count > 10 && unknown_count > 10,
         "{success_count} succeeded, {unknown_count} unknown"
     );
-    let revision = server.shutdown().machine().kv().revision();
+    let revision = server.shutdown().machine().realm::<Kv>().revision();
     assert!((success_count..=success_count + unknown_count).contains(&(revision - 1)));
 }
 
@@ -337,7 +338,7 @@ fn async_tasks_share_a_connection_that_breaks() {
     for revision in 2..202 {
         assert_eq!(block_on(watch.changes()).unwrap().revision, revision);
     }
-    assert_eq!(server.shutdown().machine().kv().revision(), 201, "each write took effect once");
+    assert_eq!(server.shutdown().machine().realm::<Kv>().revision(), 201, "each write took effect once");
 }
 
 #[test]

@@ -9,8 +9,8 @@ use quorate_doors::consul::{Config, LISTENER, ProcessHooks};
 use quorate_doors::probe::Probe;
 use quorate_doors::{ClusterView, RequestLimits, etcd};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::Member;
 use serde_json::Value;
+use quorate_api::Member;
 
 use crate::world::World;
 

@@ -23,11 +23,11 @@ use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
-use quorate_realms::Machine;
-use quorate_realms::kv::ops;
-use quorate_tables::{Command, Envelope, RealmId};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
+use quorate_api::Machine;
+use quorate_tables::{Command, Envelope};
+use quorate_kv::{Kv, ops};
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
@@ -143,7 +143,7 @@ impl World {
         let mut world = World {
             edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, edge_channels),
             apply_stage: Apply::new(
-                Machine::new(),
+                Machine::new(&quorate_doors::realms()),
                 NODE,
                 BOOT,
                 Base::default(),
@@ -305,9 +305,9 @@ impl World {
                 // There is no leader, so the door has to use the log.
                 EdgeIn::LeaseRequests(requests) => {
                     let mut reply = Vec::new();
-                    quorate_realms::reply::write_status(
+                    quorate_frames::reply::write_status(
                         &mut reply,
-                        quorate_realms::Status::Stale,
+                        quorate_frames::reply::Status::Stale,
                         0,
                     );
                     requests.into_iter().for_each(|(tag, _)| {
@@ -357,7 +357,7 @@ impl World {
     /// a snapshot.
     pub fn install_snapshot(&mut self, write: &[u8]) {
         self.commit_command(
-            Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() },
+            Envelope { realm: Kv::ID, kind: ops::WRITE, ..Envelope::default() },
             write,
         );
         while self.apply_turn() {}

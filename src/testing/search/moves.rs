@@ -16,8 +16,9 @@ use clients::Client;
 use movers::Movers;
 use oracle::Oracle;
 use quorate_base::{ClusterId, Nanos, Rng};
-use quorate_mover::{MoveCommand, Overrides};
-use quorate_realms::kv::move_state::{MoveState, Phase};
+use quorate_etcd::mover::{MoveCommand, Overrides};
+use quorate_kv::move_state::{MoveState, Phase};
+use quorate_kv::Kv;
 
 use crate::cluster::simulated::SimCluster;
 use crate::cluster::{Cluster, INITIAL_NODES, Settings, common_digest};
@@ -147,7 +148,7 @@ impl<'a> World<'a> {
     }
 
     fn move_state(&self) -> &MoveState {
-        self.clusters[TARGET].newest_state().kv().move_state()
+        self.clusters[TARGET].newest_state().realm::<Kv>().move_state()
     }
 
     /// Advances the simulation by one millisecond.
@@ -166,7 +167,7 @@ impl<'a> World<'a> {
         if std::mem::replace(&mut self.phase, phase) != phase {
             self.record(
                 format!("times in the phase {phase:?}"),
-                self.clusters[TARGET].newest_state().kv().revision(),
+                self.clusters[TARGET].newest_state().realm::<Kv>().revision(),
             );
         }
         Ok(())
@@ -220,14 +221,14 @@ impl<'a> World<'a> {
         self.movers.is_disconnected = false;
         let is_finished = |world: &World<'_>| {
             let [source, target] =
-                world.clusters.each_ref().map(|cluster| cluster.newest_state().kv());
+                world.clusters.each_ref().map(|cluster| cluster.newest_state().realm::<Kv>());
             (source.counts().1, target.counts().1, source.revision()) == (0, 0, target.revision())
                 && world.move_state().verification.is_some()
                 && !source.is_auth_enabled()
         };
         let goal = "the expiry of all leases and the removal of the source's write lock";
         self.run_until(goal, is_finished, |_| MoveCommand::Start { restart: false })?;
-        let comparison = self.clusters[TARGET].newest_state().kv().comparison();
+        let comparison = self.clusters[TARGET].newest_state().realm::<Kv>().comparison();
         if let Some(difference) = comparison.differences.first() {
             bail!("a sampled read differs: {difference}");
         }

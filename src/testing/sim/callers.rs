@@ -30,14 +30,15 @@ use native::NativeClient;
 use native_workload::Workload;
 use oracle::abbreviate_bytes;
 use quorate_base::{Nanos, NodeId, Rng};
-use quorate_realms::catalog::QUERY_STATE;
-use quorate_realms::kv::ops::{Query, Range};
-use quorate_realms::tree::acl::{AuthIdSet, Scheme};
-use quorate_realms::tree::ops::op;
-use quorate_realms::tree::read::Query as TreeQuery;
-use quorate_tables::RealmId;
 use shared::SharedState;
 use zk::ZkClient;
+use quorate_kv::ops::{Query, Range};
+use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
+use quorate_zookeeper::realm::ops::op;
+use quorate_zookeeper::realm::read::Query as TreeQuery;
+use quorate_kv::Kv;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_zookeeper::realm::Tree;
 
 use crate::faults::SwarmConfig;
 use crate::net::{
@@ -357,7 +358,7 @@ impl World {
         if let Some(epoch) = process.replica().leader_epoch() {
             oracle.on_leader(epoch, self.now);
         }
-        let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
+        let state = process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]);
         if let Err(error) = callers
             .shared
             .consul
@@ -414,8 +415,8 @@ impl World {
         }
         for (node, process) in self.machines.processes() {
             let state = process.core.apply.machine();
-            callers.check_keys(node, |query, out| state.read(RealmId::Kv as u8, query, out))?;
-            callers.check_tree(node, |query, out| state.read(RealmId::Tree as u8, query, out))?;
+            callers.check_keys(node, |query, out| state.read(Kv::ID, query, out))?;
+            callers.check_tree(node, |query, out| state.read(Tree::ID, query, out))?;
         }
         Ok(())
     }

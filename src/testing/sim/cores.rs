@@ -13,8 +13,8 @@ use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, Topology, layout};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stage_group::Ports;
 use quorate_pipeline::stages::{LastTurns, Stages};
-use quorate_realms::WorkLimits;
-use quorate_realms::machine::STORAGE_LEVEL;
+use quorate_api::WorkLimits;
+use quorate_api::level::STORAGE_LEVEL;
 
 use crate::callers::Callers;
 use crate::faults::SwarmConfig;

@@ -1,9 +1,9 @@
 //! Worlds for etcd's Lock and Election services, and the small page sizes that many worlds use.
 
 use quorate_base::{Nanos, Rng};
-use quorate_realms::WorkLimits;
-use quorate_realms::kv::PageSizes;
-use quorate_realms::machine::FEATURE_LEVEL;
+use quorate_api::WorkLimits;
+use quorate_kv::PageSizes;
+use quorate_api::level::FEATURE_LEVEL;
 
 use crate::callers::Callers;
 use crate::disk::DiskOptions;

@@ -5,9 +5,9 @@
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_realms::kv::PageSizes;
-use quorate_realms::machine::{FEATURE_LEVEL, OLDEST_LEVEL};
 use quorate_wal::Params;
+use quorate_kv::PageSizes;
+use quorate_api::level::{FEATURE_LEVEL, OLDEST_LEVEL};
 
 use crate::disk::DiskOptions;
 use crate::elections::small_pages;
@@ -207,7 +207,7 @@ pub struct SwarmConfig {
     pub proposal_timeout: Nanos,
     /// Whether callers may send large values, and hundreds of keys in one request.
     pub has_large_requests: bool,
-    pub work_limits: Option<quorate_realms::WorkLimits>,
+    pub work_limits: Option<quorate_api::WorkLimits>,
     pub has_consul_clients: bool,
     /// Whether ZooKeeper and Consul clients contend for locks.
     pub has_lock_recipes: bool,

@@ -12,8 +12,8 @@ use quorate_pipeline::peer::{
     AdminQuery, Authenticator, CHALLENGE_PREFIX, DirKey, Mailbox, PeerQuery, Secrets,
     decode_response,
 };
-use quorate_realms::machine::LIMITS_LEVEL;
 use quorate_replica::{Hello, Msg, Replica};
+use quorate_api::level::LIMITS_LEVEL;
 
 use crate::machine::Machine;
 use crate::net::{OwnedNetEvent, outsider_id};

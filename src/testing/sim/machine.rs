@@ -21,12 +21,12 @@ use quorate_pipeline::message::{EdgeIn, Proposals, ReadItem, Reads};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::stage_group::Ports;
-use quorate_realms::kv::ops::{Retention, StoragePolicy};
-use quorate_realms::register;
-use quorate_realms::tree::Settings;
 use quorate_replica::Replica;
-use quorate_tables::{Envelope, RealmId};
 use quorate_wal::{self as wal, ExpectedOwner, OpenError, RecoveryReport};
+use quorate_kv::ops::{Retention, StoragePolicy};
+use quorate_zookeeper::realm::Settings;
+use quorate_tables::Envelope;
+use quorate_api::register::{Registers, self};
 
 use crate::clients::{InFlight, Request, RequestRef};
 use crate::cores::SimThreads;
@@ -468,7 +468,7 @@ impl Process {
                 in_flight.next_tag += 1;
                 in_flight.reads.insert(tag, request_ref);
                 let queries = register::encode_query(request.register);
-                let realm = RealmId::Register as u8;
+                let realm = Registers::ID;
                 let end = queries.len() as u32;
                 let item = ReadItem { tag, realm, end, ..ReadItem::default() };
                 let reads = Reads {
@@ -499,7 +499,7 @@ impl Process {
         in_flight.next_sequence += 1;
         in_flight.commands.insert(sequence, request_ref);
         let envelope = Envelope {
-            realm: RealmId::Register as u8,
+            realm: Registers::ID,
             kind,
             origin: in_flight.origin,
             sequence,

@@ -5,12 +5,11 @@ use quorate_base::ports::File;
 use quorate_base::{Index, Nanos, NodeId, Rng};
 use quorate_checker::RegisterOp;
 use quorate_checkpoint::CheckpointLimits;
-use quorate_realms::machine::FEATURE_LEVEL;
-use quorate_realms::register::{self, Reply};
 use quorate_replica::Msg;
-use quorate_tables::RealmId;
 use quorate_wal::Params;
 use serde_json::{Value, json};
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_api::register::{Registers, Reply, self};
 
 use crate::clients::Request;
 use crate::disk::DiskOptions;
@@ -153,7 +152,7 @@ fn node_view(process: &Process, first_index: u64) -> Value {
         .map(|key| {
             let mut reply = Vec::new();
             process.core.apply.machine().read(
-                RealmId::Register as u8,
+                Registers::ID,
                 &register::encode_query(key),
                 &mut reply,
             );

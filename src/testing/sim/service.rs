@@ -3,7 +3,7 @@
 
 use quorate_base::{Nanos, NodeId};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::register::Reply;
+use quorate_api::register::Reply;
 
 use crate::clients::RequestRef;
 use crate::phases::Phase;

@@ -14,6 +14,7 @@ use client::{Client, Cutoff};
 use oracle::SessionOracle;
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_pipeline::message::AdminRequest;
+use quorate_zookeeper::realm::Tree;
 
 use crate::faults::{Fault, SwarmConfig};
 use crate::machine::Machine;
@@ -110,7 +111,7 @@ impl SessionClients {
     /// final state.
     fn check_final_state(&self, machine: &Machine) -> Result<()> {
         let Some(process) = &machine.process else { return Ok(()) };
-        let tree = process.core.apply.machine().tree();
+        let tree = process.core.apply.machine().realm::<Tree>();
         for ClientSlot { client, .. } in &self.clients {
             let index = client.index;
             for (path, watch_zxid) in client.pending_watches() {
@@ -174,7 +175,7 @@ impl World {
             .core
             .apply
             .machine()
-            .tree()
+            .realm::<Tree>()
             .session_deadlines()
             .find(|(id, _)| *id == session_id)?;
         Some(

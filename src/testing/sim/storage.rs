@@ -14,9 +14,10 @@ use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_checkpoint::CheckpointLimits;
 use quorate_checkpoint::volume::VolumeStats;
-use quorate_realms::kv::ops::Op;
-use quorate_realms::machine::FEATURE_LEVEL;
 use quorate_wal::Params;
+use quorate_kv::ops::Op;
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_kv::Kv;
 
 use crate::faults::SwarmConfig;
 use crate::machine::Process;
@@ -261,7 +262,7 @@ impl Script<'_> {
     fn compact(&mut self) -> Result<()> {
         let leader = self.leader()?;
         self.write(Op::Compact {
-            revision: self.process(leader).core.apply.machine().kv().revision(),
+            revision: self.process(leader).core.apply.machine().realm::<Kv>().revision(),
         })
     }
 

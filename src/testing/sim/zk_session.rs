@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use quorate_base::Nanos;
 use quorate_doors::zk::wire::{self, xid};
-use quorate_realms::tree::jute::{DecodeError, Reader, Write};
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::jute::{DecodeError, Reader, Write};
+use quorate_zookeeper::realm::ops::op;
 
 /// A session, which outlives its connections. `R` is the type in which the workload describes a
 /// pending request.

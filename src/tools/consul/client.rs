@@ -125,7 +125,7 @@ fn load_node_id(data_dir: &Path) -> Result<String> {
     if let Some(id) = std::fs::read_to_string(&path).ok().filter(|id| !id.trim().is_empty()) {
         return Ok(id.trim().into());
     }
-    let id = quorate_realms::catalog::format_uuid(&runtime::random_bytes::<16>());
+    let id = quorate_consul::realm::format_uuid(&runtime::random_bytes::<16>());
     write_atomically(&path, id.as_bytes()).map(|()| id)
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use quorate_zookeeper::realm::Tree;
 
 use crate::tools::{private_file, snapshot};
 
@@ -24,7 +25,7 @@ pub fn run(args: &Args) -> Result<()> {
         bail!("{}: there is data already; name another directory", version_dir.display());
     }
     let (_, _, machine) = snapshot::load(&args.file)?;
-    let tree = machine.tree();
+    let tree = machine.realm::<Tree>();
     let path = version_dir.join(format!("snapshot.{:x}", tree.zxid()));
     let temp_path = version_dir.join("part");
     let write_snapshot = || {

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
 use quorate_doors::consul::default_node_name;
-use quorate_realms::Machine;
-use quorate_realms::catalog::Catalog;
-use quorate_realms::catalog::restore::CatalogImporter;
+use quorate_api::Machine;
+use quorate_consul::realm::Catalog;
+use quorate_consul::realm::restore::CatalogImporter;
 
 use crate::tools::config_file::ConfigArgs;
 

@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use quorate_base::ClusterId;
-use quorate_bolt::records::{self, Change};
-use quorate_bolt::{Database, Error, Source};
-use quorate_mover::{Spool, snapshot};
-use quorate_realms::Machine;
-use quorate_realms::kv::{Kv, KvImporter};
 use quorate_runtime as runtime;
 use quorate_runtime::config;
 use quorate_runtime::mover::{self, TempFile};
 use ring::hmac;
+use quorate_etcd::bolt::{Database, Error, Source};
+use quorate_etcd::bolt::records::{Change, self};
+use quorate_etcd::mover::{Spool, snapshot};
+use quorate_api::Machine;
+use quorate_kv::{Kv, KvImporter};
 
 use crate::tools::config_file::ConfigArgs;
 use crate::tools::etcd_client::EtcdClient;

@@ -8,9 +8,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use quorate_realms::Machine;
-use quorate_realms::tree::import::log::{LogItem, LogReader};
-use quorate_realms::tree::import::{ImportState, snapshot};
+use quorate_api::Machine;
+use quorate_zookeeper::realm::import::log::{LogItem, LogReader};
+use quorate_zookeeper::realm::import::{ImportState, snapshot};
 
 use crate::tools::zoo_cfg::ZooCfgArgs;
 

@@ -12,14 +12,13 @@ use anyhow::{Context, Result, anyhow, bail};
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Block, BlockMut, ClusterId, Index};
 use quorate_checkpoint::snapshot_files;
-use quorate_codecs::date;
-use quorate_realms::loss::{CommandPosition, DropCommand};
-use quorate_realms::machine::ApplyResult;
-use quorate_realms::{ApplyContext, Effects, Machine};
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{Batch, ExpectedOwner, Params, RecoveryPlan, examine, flag, snapshot};
+use quorate_observe::date;
+use quorate_api::loss::{CommandPosition, DropCommand};
+use quorate_api::{ApplyResult, ApplyContext, Effects, Machine};
 
 use super::standalone::{self, StandaloneFile};
 use super::{publish, temp_path_for};
@@ -165,7 +164,7 @@ fn newest_state(
         }
     }
     if recovery.log.first_index() <= Index(1) {
-        Ok((Base::default(), Machine::new()))
+        Ok((Base::default(), Machine::new(&quorate_doors::realms())))
     } else {
         Err(error)
     }

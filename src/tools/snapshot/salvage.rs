@@ -10,11 +10,11 @@ use quorate_base::Index;
 use quorate_base::ports::File;
 use quorate_checkpoint::salvage::{self, Salvaged};
 use quorate_checkpoint::snapshot_files;
-use quorate_realms::Machine;
 use quorate_runtime::{DataDir, FileDisk};
 use quorate_tables::Command;
 use quorate_wal::message::Base;
 use quorate_wal::{ExpectedOwner, Params, RecoveryPlan, examine};
+use quorate_api::Machine;
 
 use super::{replay, temp_path_for};
 use crate::tools::error::Hint;
@@ -100,7 +100,7 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
         (lost_batches, state.lost_ranges.len())
     };
     let empty_state =
-        || (Base::default(), Salvaged { machine: Machine::new(), lost_ranges: Vec::new() });
+        || (Base::default(), Salvaged { machine: Machine::new(&quorate_doors::realms()), lost_ranges: Vec::new() });
     let mut best = (log.first_index() <= Index(1)).then(empty_state);
     let mut error = anyhow!("no checkpoint has an intact root file");
     for file in recovery

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::ports::{self, BlockingDisk, DiskFault};
 use quorate_base::{Block, Index, PAGE};
-use quorate_realms::Machine;
-use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::pages::{self, Root};
 use quorate_wal::snapshot::{SnapshotFileError, Trailer, VerifiedSnapshot, read_verified};
+use quorate_api::Machine;
+use quorate_api::level::ADVERTISED_LEVEL;
 
 use crate::tools::private_file;
 
@@ -162,7 +162,7 @@ pub fn read(
         Some(error) => return Err(error).with_context(error_context),
         None => {}
     }
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&quorate_doors::realms());
     let mut parts = loader.finish().with_context(error_context)?;
     let size = parts.iter().fold((0, 0), |total, (.., part)| {
         (total.0 + part.count_and_digest().0, total.1 + part.size_bytes())

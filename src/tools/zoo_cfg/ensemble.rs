@@ -10,9 +10,9 @@ use anyhow::{Context, Result, bail};
 use quorate_base::checksum::hash128;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, MEMBERS_MAX, NodeId};
-use quorate_realms::tree::servers::ServerSpec;
 use quorate_runtime::config::{self, ClientAuth, Config, HostTls};
 use quorate_tls as tls;
+use quorate_zookeeper::realm::servers::ServerSpec;
 
 use super::Environment;
 

@@ -6,13 +6,13 @@ use std::time::SystemTime;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{ClusterId, Index};
-use quorate_codecs::date;
-use quorate_realms::machine::TEST_FEATURE_LEVEL;
-use quorate_realms::{ApplyContext, Effects, Machine, core};
 use quorate_tables::command::{Command, Envelope, RealmId};
 use quorate_tables::snapshot::EncodeStep;
 use quorate_wal::message::Base;
 use quorate_wal::test_disk::TestDisk;
+use quorate_observe::date;
+use quorate_api::level::TEST_FEATURE_LEVEL;
+use quorate_api::{ApplyContext, Effects, Machine, core};
 
 use super::*;
 
@@ -151,9 +151,9 @@ fn a_url_is_not_taken_for_a_local_path() {
 
 /// Returns the backup of an empty cluster at this feature level.
 fn backup_at_level(level: u16) -> Vec<u8> {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&quorate_doors::realms());
     let envelope =
-        Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+        Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
     let command = Command { envelope, payload: &level.to_le_bytes() };
     _ = machine.apply(&ApplyContext::default(), &command, false, &mut Effects::new(false)).unwrap();
 

@@ -57,13 +57,12 @@ impl Charge {
         let Budget { limit_bytes, used_bytes } = &self.budget;
         let extra_bytes = bytes.saturating_sub(self.bytes);
         let try_add = |used_bytes: usize| {
-            let reserve = if bytes > SMALL_CHARGE_MAX && used_bytes > self.bytes {
-                limit_bytes / 8
-            } else {
-                0
-            };
+            let is_only_charge = used_bytes <= self.bytes;
+            let may_use_reserve = bytes <= SMALL_CHARGE_MAX || is_only_charge;
+            let reserve = if may_use_reserve { 0 } else { limit_bytes / 8 };
             Some(used_bytes + extra_bytes).filter(|sum| *sum <= limit_bytes - reserve)
         };
+        
         let fits = extra_bytes == 0
             || used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_add).is_ok();
         if fits {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use quorate_base::{ClusterId, Epoch, Nanos, NodeId};
-use quorate_observe::Counter;
-use quorate_realms::{Machine, Member};
+use quorate_base::{ClusterId, Epoch, MemberInfo, Nanos, NodeId};
+
+use crate::realm::gauges::LiveStatus;
 
 /// The cluster's leader, epoch and members as this node sees them. A copy is sent to every edge
 /// whenever a field changes.
@@ -17,49 +17,8 @@ pub struct ClusterView {
     pub epoch: Epoch,
     /// The cluster's current feature level.
     pub level: u16,
-    pub members: Vec<Member>,
+    pub members: Vec<MemberInfo>,
     pub live: Arc<LiveStatus>,
-}
-
-/// Status values that change too often to send in each `ClusterView`. The edges read them from
-/// shared memory instead.
-#[derive(Debug, Default)]
-pub struct LiveStatus {
-    /// When this node last received a message from a leader.
-    pub leader_contact_at: Counter,
-    /// On the leader, the number of members that are in contact with it.
-    pub followers: Counter,
-    /// The revision of users and roles in the applied state, or 0 if authentication of the `kv`
-    /// realm is off.
-    pub auth_revision: Counter,
-    /// 1 if `Tree::has_acls` is true for the applied state, and 0 otherwise.
-    pub has_acls: Counter,
-    /// The revision of the `kv` realm in the applied state.
-    pub kv_revision: Counter,
-}
-
-impl LiveStatus {
-    /// Makes the doors check the permission for each write before it is logged. This applies while
-    /// the node has not yet recovered its users and roles.
-    pub fn assume_authentication(&self) {
-        self.auth_revision.set(u64::MAX);
-    }
-
-    /// Updates the values that describe the applied state. Unchanged values are not written again,
-    /// because the doors read them for every request.
-    pub fn publish(&self, machine: &Machine) {
-        let revision =
-            if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
-        for (counter, value) in [
-            (&self.auth_revision, revision),
-            (&self.has_acls, machine.tree().has_acls().into()),
-            (&self.kv_revision, machine.kv().revision()),
-        ] {
-            if counter.read() != value {
-                counter.set(value);
-            }
-        }
-    }
 }
 
 impl ClusterView {
@@ -68,13 +27,8 @@ impl ClusterView {
     }
 
     /// This node's entry in `members`, if it is a member.
-    pub fn local_member(&self) -> Option<&Member> {
+    pub fn local_member(&self) -> Option<&MemberInfo> {
         self.members.iter().find(|member| member.node == self.node_id)
-    }
-
-    /// Whether the `kv` realm requires authentication, according to this node's applied state.
-    pub fn is_auth_enabled(&self) -> bool {
-        self.live.auth_revision.read() != 0
     }
 
     /// The time since the last contact with a leader, which indicates how stale this node's state

@@ -2,10 +2,24 @@
 
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Index, MemberChange, Nanos, SendBuffer};
-use quorate_tables::RealmId;
+use quorate_tables::{Command, RealmId};
 
-use super::{INTERNAL_SLOT, PendingRequests, Requester, WriteHeader};
-use crate::{ClusterView, Consistency, HasDoorId, Link};
+use super::cluster_view::ClusterView;
+use super::link::Link;
+use super::pending::PendingRequests;
+use super::pending::reads::{Consistency, Requester};
+use super::pending::writes::WriteHeader;
+use crate::core::precheck;
+
+/// The `ConnId::slot` of requests that belong to a door instead of a connection.
+/// `ConnId::generation` then holds the door's id.
+pub const INTERNAL_SLOT: u32 = u32::MAX;
+
+/// Implemented by the session type of each door.
+pub trait HasDoorId {
+    /// The door's id, which must be unique among all doors.
+    const DOOR_ID: u32;
+}
 
 /// The context through which a session issues requests and writes responses during one call.
 pub struct Cx<'a> {
@@ -65,7 +79,7 @@ impl<'a> Cx<'a> {
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         self.link.last_write_sequence =
-            self.pending.write(self.now, header, self.conn, token, payload);
+            self.pending.writes.push(self.now, header, self.conn, token, payload);
         self.link.last_write_sequence
     }
 
@@ -79,7 +93,7 @@ impl<'a> Cx<'a> {
     ) -> u64 {
         let door_conn = ConnId { slot: INTERNAL_SLOT, generation: S::DOOR_ID };
         self.link.last_write_sequence =
-            self.pending.write(self.now, header, door_conn, token, payload);
+            self.pending.writes.push(self.now, header, door_conn, token, payload);
         self.link.last_write_sequence
     }
 
@@ -92,21 +106,20 @@ impl<'a> Cx<'a> {
         token: u64,
         query: impl FnOnce(&mut Vec<u8>),
     ) {
-        let requester = Requester::new(self.conn, token, self.now, consistency);
-        self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
+        self.issue_read(realm, self.requester(token, consistency), 0, query);
     }
 
-    /// Like `read`, for an encoded `Query::Range`. If it succeeds, the result is
-    /// `ReadResult::Found`.
-    pub fn read_range(&mut self, consistency: Consistency, token: u64, query: &[u8]) {
-        let requester = Requester {
-            wants_found: true,
-            ..Requester::new(self.conn, token, self.now, consistency)
-        };
-        let size_bytes = self
-            .pending
-            .read(RealmId::Kv, requester, self.user, 0, |out| out.extend_from_slice(query));
-        self.link.read_window.on_read(size_bytes);
+    /// Like `read`, but lets the realm lend its reply, so that a value reaches the socket without a
+    /// copy. A reply arrives as `ReadResult::Borrowed` or `ReadResult::Copied`.
+    pub fn read_in_place(
+        &mut self,
+        realm: RealmId,
+        consistency: Consistency,
+        token: u64,
+        query: &[u8],
+    ) {
+        let requester = Requester { is_in_place: true, ..self.requester(token, consistency) };
+        self.issue_read(realm, requester, 0, |out| out.extend_from_slice(query));
     }
 
     /// Issues a local read that runs between the write with sequence number `write_sequence` and
@@ -118,53 +131,63 @@ impl<'a> Cx<'a> {
         token: u64,
         query: impl FnOnce(&mut Vec<u8>),
     ) {
-        let requester = Requester::new(self.conn, token, self.now, Consistency::Local);
-        self.link.read_window.on_read(self.pending.read(
-            realm,
-            requester,
-            self.user,
-            write_sequence,
-            query,
-        ));
+        self.issue_read(realm, self.requester(token, Consistency::Local), write_sequence, query);
+    }
+
+    /// Asks whether a command may be logged; see `Realm::precheck`. The read is linearizable, so a
+    /// node that lags never rejects a permitted write.
+    pub fn precheck(&mut self, header: &WriteHeader, token: u64, payload: &[u8]) {
+        let command = Command { envelope: header.envelope(), payload };
+        self.read(RealmId::CORE, Consistency::Linearizable, token, |out| {
+            precheck::write_query(&command, out)
+        });
+    }
+
+    #[inline]
+    fn requester(&self, token: u64, consistency: Consistency) -> Requester {
+        Requester::new(self.conn, token, self.now, consistency)
+    }
+
+    #[inline]
+    fn issue_read(
+        &mut self,
+        realm: RealmId,
+        requester: Requester,
+        after_sequence: u64,
+        query: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let size_bytes = self.pending.reads.push(realm, requester, self.user, after_sequence, query);
+        self.link.read_window.on_read(size_bytes);
     }
 
     /// Requests a membership change or a leadership transfer from the leader. The result arrives as
     /// `ReadResult::MemberChange`.
     pub fn change_members(&mut self, change: MemberChange, token: u64) {
         let tag = self.allocate_leader_request(token);
-        self.pending.member_changes.push((tag, change));
+        self.pending.for_order.push_member_change(tag, change);
     }
 
-    /// Sends one of `kv::lease_requests` to the leader. The result is a `ReadResult::Reply`, which
-    /// is empty after a timeout. Requires feature level 5.
+    /// Sends a request to `LeaderTasks::serve_lease_request` on the leader. The result is a
+    /// `ReadResult::Reply`, which is empty after a timeout. Requires feature level 5.
     pub fn request_lease(&mut self, token: u64, request: Vec<u8>) {
         let tag = self.allocate_leader_request(token);
-        self.pending.lease_requests.push((tag, request));
+        self.pending.for_order.push_lease_request(tag, request);
     }
 
     fn allocate_leader_request(&mut self, token: u64) -> u64 {
         self.link.read_window.on_read(0);
-        self.pending.allocate_read(Requester::new(
-            self.conn,
-            token,
-            self.now,
-            Consistency::Linearizable,
-        ))
+        self.pending.reads.allocate(self.requester(token, Consistency::Linearizable))
     }
 
     /// Makes this node start returning its unused disk space.
     pub fn defragment(&mut self) {
-        self.pending.wants_defragment = true;
+        self.pending.for_order.request_defragment();
     }
 
     /// Sends a keep-alive for this session or lease to the leader. The keep-alive may be lost, and
     /// the leader responds only to reject it (see `Door::on_expired`).
     pub fn keep_alive(&mut self, realm: RealmId, id: u64) {
-        if self.pending.keep_alives.len() < self.pending.limits.keep_alives {
-            self.pending.keep_alives.push((realm as u8, id));
-        } else {
-            self.pending.keep_alives_dropped += 1;
-        }
+        self.pending.for_order.push_keep_alive(realm, id);
     }
 
     /// The buffer to which responses are appended.
@@ -174,14 +197,14 @@ impl<'a> Cx<'a> {
 
     /// Like `out`, for a response that may refer to a page.
     pub fn send_buffer(&mut self) -> &mut SendBuffer {
-        self.link.out(|| self.pending.take_buffer())
+        self.link.out(|| self.pending.buffers.take())
     }
 
     /// Returns the results of `out` and `cluster_view` together, so that both can be borrowed at
     /// once.
     pub fn out_and_cluster_view(&mut self) -> (&mut Vec<u8>, &ClusterView) {
-        let PendingRequests { buffer_pool, cluster_view, .. } = &mut *self.pending;
-        (&mut self.link.out(|| buffer_pool.pop().unwrap_or_default()).owned, cluster_view)
+        let out = self.link.out(|| self.pending.buffers.take());
+        (&mut out.owned, &self.pending.cluster_view)
     }
 
     /// The number of buffered output bytes that have not been passed to the network.
@@ -197,12 +220,14 @@ impl<'a> Cx<'a> {
         write: impl FnOnce(&mut Vec<u8>),
     ) {
         let batches = &mut self.pending.datagrams;
-        let index =
-            batches.iter().position(|(candidate, _)| *candidate == listener).unwrap_or_else(|| {
-                batches.push((listener, Datagrams::default()));
-                batches.len() - 1
-            });
-        batches[index].1.push(to, write);
+        let position = batches.iter().position(|(candidate, _)| *candidate == listener);
+        let index = position.unwrap_or_else(|| {
+            batches.push((listener, Datagrams::default()));
+            batches.len() - 1
+        });
+
+        let (_, datagrams) = &mut batches[index];
+        datagrams.push(to, write);
     }
 
     /// Stops reading from this connection, and closes it once the buffered output is sent.
@@ -214,7 +239,7 @@ impl<'a> Cx<'a> {
     /// unauthenticated clients are evicted first.
     pub fn mark_authenticated(&mut self) {
         if !std::mem::replace(&mut self.link.is_authenticated, true) {
-            self.pending.authenticated.push(self.conn);
+            self.pending.notices.authenticated.push(self.conn);
         }
     }
 
@@ -239,13 +264,13 @@ impl<'a> Cx<'a> {
 
     /// Closes another connection of this edge at the end of the turn.
     pub fn evict(&mut self, conn: ConnId, reason: &'static str) {
-        self.pending.evicted.push((conn, reason));
+        self.pending.notices.evicted.push((conn, reason));
     }
 
     /// Logs that a request of this client has timed out. `reason` describes what the request was
     /// waiting for.
     pub fn log_timeout(&mut self, reason: &'static str) {
-        self.pending.timed_out.push((self.conn, reason));
+        self.pending.notices.timed_out.push((self.conn, reason));
     }
 
     /// Schedules `Door::on_alarm`, replacing the previous alarm. `Nanos::MAX` cancels it. A time in

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Nanos, SendBuffer};
 
-use crate::ReadWindow;
+use super::window::ReadWindow;
 
 /// Once a chunk has reached this size, the next response starts a new chunk.
 pub const CHUNK_BYTES: usize = 64 << 10;

@@ -1,11 +1,9 @@
 //! Identifies the read views that the node has revoked because they keep too many old pages in
 //! memory.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-/// A weak reference to a read view of any realm. Views are compared by their memory address, and
-/// this reference prevents a new view from being allocated at the same address.
-pub type WeakView = Weak<dyn Send + Sync>;
+use crate::realm::query::WeakView;
 
 /// A set of read views whose readers the edges must disconnect.
 #[derive(Debug)]

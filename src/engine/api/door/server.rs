@@ -11,11 +11,12 @@ use quorate_base::keys::ConfigError;
 use quorate_base::ports::Listener;
 use quorate_base::{ClusterId, Nanos, NodeId, Origin, Permission};
 use quorate_observe::{Buckets, MetricsWriter, SharedHistogram};
-use quorate_realms::Machine;
 
-use super::exchange::MoverChannels;
+use super::Door;
+use super::budget::Budget;
+use super::cluster_view::ClusterView;
 use super::probe::Probe;
-use super::{ClusterView, Door};
+use crate::machine::Machine;
 
 /// The node-wide state of one protocol. It creates a `Door` for each edge.
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
@@ -120,10 +121,8 @@ pub struct Host {
     pub probe: fn(Probe),
     /// Reads a file that the configuration refers to.
     pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
-    /// The channels to the node's mover, if a move is configured.
-    pub mover: Option<Arc<MoverChannels>>,
     /// Limits the memory of the requests that this node forwards to other systems.
-    pub forward_budget: crate::Budget,
+    pub forward_budget: Budget,
     /// The number of forwarded requests that `probe` can run at once, if it is limited.
     pub forward_threads: Option<usize>,
     /// The same for health checks.

@@ -11,7 +11,7 @@ pub struct Usage {
     /// Responses that are being built, or that the client has not read.
     pub responses: usize,
     pub watches: usize,
-    /// Consul's blocking queries, which wait for a change before they respond.
+    /// Queries that wait for a change before they respond.
     pub blocking_queries: usize,
 }
 

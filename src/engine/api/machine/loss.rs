@@ -1,34 +1,31 @@
 //! The machine's part in describing and dropping lost ranges.
 
-use quorate_tables::checkpoint::{IndexedLeaf, PartId, StateParts};
+use quorate_tables::checkpoint::{IndexedLeaf, StateParts};
 use quorate_tables::snapshot::HISTORY_TABLE;
-use quorate_tables::{RealmId, Table};
 
 use super::Machine;
-use crate::loss::{KeyRange, Loss, LostRange, OnDamage, Unreadable, catch};
-use crate::{Progress, QueryBudget, Status, reply};
+use crate::loss::{self, KeyRange, KeyStyle, Loss, LostRange, OnDamage, Unreadable};
 
 impl Machine {
-    fn evictable_table(&self, [realm, index]: PartId) -> Option<&Table> {
-        let realm = self.realm(realm)?;
-        realm.summary_fn(index.into()).and(realm.tables().get(usize::from(index)))
-    }
-
     /// See `Table::lost_range`.
     pub fn lost_range(&self, leaf: &IndexedLeaf) -> Option<LostRange> {
-        self.evictable_table(leaf.leaf_request().id)?.lost_range(leaf)
+        let mut range = self.realms.paged_table(leaf.leaf_request().id)?.lost_range(leaf)?;
+        self.specs.set_style(&mut range);
+        Some(range)
     }
 
     /// Describes the history if one of its blocks is lost.
     pub fn lost_history(&self) -> Option<LostRange> {
+        let owner = self.realms.history_owner()?;
         Some(LostRange {
-            table: [RealmId::Kv as u8, HISTORY_TABLE],
+            table: [owner.0, HISTORY_TABLE],
             keys: KeyRange::default(),
             first_key: Vec::new(),
             // The members' copies of the last block differ in length, but begin with the same
             // entry.
             checksum: self.history().last_lost_block()?,
             record_count: 0,
+            style: KeyStyle::default(),
         })
     }
 
@@ -36,104 +33,72 @@ impl Machine {
     /// `earlier_losses` if possible.
     pub fn describe_loss(&self, range: LostRange, earlier_losses: &[Loss]) -> Loss {
         if range.is_history() {
-            return Loss {
-                range,
-                neighbourhood: KeyRange::default(),
-                owners: Vec::new(),
-                blocks_cleanup: true,
-            };
+            let neighbourhood = KeyRange::default();
+            return Loss { range, neighbourhood, owners: Vec::new(), blocks_cleanup: true };
         }
+
+        let table = self.realms.paged_table(range.table).expect("the leaf is evicted");
+        let paging = self.realms.paging(range.realm()).expect("the leaf is evicted");
+        let neighbourhood = table.with_neighbours(&range.keys);
+
         let earlier_loss = earlier_losses.iter().find(|loss| loss.range == range);
-        let keys = &range.keys;
-        let (owners, blocks_cleanup) = match (earlier_loss, RealmId::from_byte(range.table[0])) {
-            (Some(loss), _) => (loss.owners.clone(), loss.blocks_cleanup),
-            (_, Some(RealmId::Kv)) => (
-                self.kv.attachments_in(keys).map(|(lease, _)| lease).collect(),
-                self.kv.has_tombstone_in(keys),
-            ),
-            (_, Some(RealmId::Tree)) => (self.tree.sessions_in(keys), false),
-            (_, Some(RealmId::Catalog)) => {
-                (self.catalog.sessions_in(keys), self.catalog.has_ttl_in(keys))
-            }
-            _ => (Vec::new(), false),
+        let mut loss = match earlier_loss {
+            Some(loss) => Loss { neighbourhood, ..loss.clone() },
+            None => Loss { range, neighbourhood, owners: Vec::new(), blocks_cleanup: false },
         };
-        let neighbourhood = self
-            .evictable_table(range.table)
-            .expect("the leaf is evicted")
-            .with_neighbours(&range.keys);
-        let blocks_cleanup = blocks_cleanup
-            || range.table[0] == RealmId::Kv as u8
-                && self.kv.has_range_tombstone_in(&neighbourhood);
-        Loss { range, neighbourhood, owners, blocks_cleanup }
+        paging.describe_loss(&mut loss, earlier_loss.is_none());
+        loss
     }
 
     /// Whether `drop_ranges` has yet to remove this range.
     pub fn needs_drop(&self, range: &LostRange) -> bool {
-        !self.core.has_dropped(range.checksum)
-            && (range.is_history() || self.evictable_table(range.table).is_some())
+        !self.core().has_dropped(range.checksum)
+            && (range.is_history() || self.realms.paged_table(range.table).is_some())
     }
 
     /// Removes the records in these ranges, between two commands. Changes nothing if another leaf
     /// of their tables is unreadable.
     pub fn drop_ranges(&mut self, ranges: &[LostRange]) -> Result<(), Unreadable> {
-        assert!(!self.is_mid_command, "records are dropped within a command");
-        let mut ranges =
-            Vec::from_iter(ranges.iter().filter(|range| self.needs_drop(range)).cloned());
+        assert!(!self.is_busy(), "records are dropped within a command");
+        let mut ranges = ranges.to_vec();
+        ranges.retain(|range| self.needs_drop(range));
         ranges.sort();
-        let by_table =
-            || ranges.chunk_by(|a, b| a.table == b.table).filter(|ranges| !ranges[0].is_history());
-        catch(OnDamage::Retry, || {
-            by_table().for_each(|ranges| self.table(ranges[0].table).view().drop_ranges(ranges))
+
+        // A trial on views finds the unreadable leaves.
+        loss::catch(OnDamage::Retry, || {
+            for ranges in group_by_table(&ranges) {
+                self.table(ranges[0].table).view().drop_ranges(ranges);
+            }
         })?;
-        for ranges in by_table() {
+
+        for ranges in group_by_table(&ranges) {
             self.table(ranges[0].table).drop_ranges(ranges);
-            self.realm_mut(ranges[0].table[0]).expect("the table exists").on_dropped(ranges);
+            let paging = self.realms.paging_mut(ranges[0].realm()).expect("the table is paged");
+            paging.on_dropped(ranges);
         }
-        if ranges.iter().any(LostRange::is_history) {
-            self.kv.drop_history();
+        if let Some(range) = ranges.iter().find(|range| range.is_history())
+            && let Some(paging) = self.realms.paging_mut(range.realm())
+        {
+            paging.drop_history();
         }
-        ranges.iter().for_each(|range| self.core.record_drop(range.checksum));
+
+        ranges.iter().for_each(|range| self.realms.core_mut().record_drop(range.checksum));
         Ok(())
     }
 
     /// Makes sure that no client can resume a watch from before the drop of these ranges.
     pub fn end_drop(&mut self, ranges: &[LostRange]) {
-        let affects = |realm: RealmId| ranges.iter().any(|range| range.table[0] == realm as u8);
-        if affects(RealmId::Kv) {
-            self.kv.end_drop();
-        }
-        if affects(RealmId::Catalog) {
-            self.catalog.end_drop();
-        }
-    }
-
-    /// Like `read_step`, but responds with an error if the query needs lost records. Returns `None`
-    /// if the query must start again after a repair.
-    pub fn try_read_step(
-        &self,
-        realm: u8,
-        query: &[u8],
-        budget: &mut QueryBudget,
-        out: &mut Vec<u8>,
-    ) -> Option<Progress> {
-        let start = budget.resume.as_ref().map_or(out.len(), |cursor| cursor.response_offset);
-        let error = match catch(OnDamage::Retry, || self.read_step(realm, query, budget, out)) {
-            Ok(progress) => return Some(progress),
-            Err(error) => error,
-        };
-        out.truncate(start);
-        budget.resume = None;
-        match error {
-            Unreadable::Repairing => return None,
-            Unreadable::Lost(_) if realm == RealmId::Tree as u8 => self.tree.write_loss_error(out),
-            Unreadable::Lost(_) => {
-                reply::begin(out);
-                out.extend_from_slice(
-                    error.for_client(self.kv.is_auth_enabled()).to_string().as_bytes(),
-                );
-                reply::finish(out, start, Status::Lost, 0, self.kv.revision());
+        for (id, realm) in self.realms.iter_mut() {
+            if ranges.iter().any(|range| range.realm() == id)
+                && let Some(paging) = realm.paging_mut()
+            {
+                paging.end_drop();
             }
         }
-        Some(Progress::Done)
     }
+}
+
+/// Splits sorted ranges into those of each table, and omits the history.
+fn group_by_table(ranges: &[LostRange]) -> impl Iterator<Item = &[LostRange]> {
+    ranges.chunk_by(|a, b| a.table == b.table).filter(|ranges| !ranges[0].is_history())
 }

@@ -1,165 +1,245 @@
-//! The machine's interface for checkpoints, and for prefetching the leaves that commands and
-//! queries need.
+//! The machine's tables, for digests, checkpoints and eviction.
 
+use quorate_base::checksum::hash128;
+use quorate_base::{Index, Nanos};
 use quorate_tables::checkpoint::{PartId, StateParts, SummaryFn};
-use quorate_tables::snapshot::HISTORY_TABLE;
+use quorate_tables::snapshot::{HISTORY_TABLE, LoadedPart, Part, SnapshotEncoder};
 use quorate_tables::table::DirtyStats;
-use quorate_tables::{Command, History, PrefetchSet, Table};
+use quorate_tables::{Command, History, PrefetchSet, RealmId, Table};
 
 use super::Machine;
-use crate::catalog::tables::TableId;
-use crate::register::Registers;
-use crate::{Realm, kv, tree};
+use crate::realm::paging::Paging;
+use crate::realm::query::Query;
+use crate::realm::{InconsistentState, Realm};
+use crate::reject;
+
+/// A number of records, and their total size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StateSize {
+    pub records: u64,
+    pub bytes: u64,
+}
 
 impl Machine {
     /// Brings the tables up to date, so that a checkpoint can begin.
     pub fn flush(&mut self) {
-        self.realms_mut().into_iter().for_each(|(_, realm)| realm.flush());
+        self.realms.iter_mut().for_each(|(_, realm)| realm.flush());
+    }
+
+    /// Flushes and visits the realms that digests and snapshots cover.
+    fn visit_flushed(&mut self, mut visit: impl FnMut(RealmId, &dyn Realm)) {
+        let ids = self.realms.iter().map(|(id, _)| id);
+        for id in Vec::from_iter(ids.filter(|&id| self.is_enabled(id))) {
+            let realm = self.realms.get_mut(id).expect("the id is in the table");
+            realm.flush();
+            visit(id, realm);
+        }
+    }
+
+    /// A hash of all realms. Replicas at the same log index have the same hash.
+    pub fn digest(&mut self) -> u128 {
+        let mut digests = Vec::new();
+        self.visit_flushed(|id, realm| {
+            for (index, table) in realm.tables().iter().enumerate() {
+                digests.extend_from_slice(&[id.0, index as u8]);
+                digests.extend_from_slice(&table.digest().to_le_bytes());
+            }
+            if let Some(history) = realm.history() {
+                digests.extend_from_slice(&[id.0, HISTORY_TABLE]);
+                digests.extend_from_slice(&history.digest().to_le_bytes());
+            }
+        });
+        hash128(&digests)
+    }
+
+    /// Takes a copy-on-write view of all state for a snapshot at `index`. Commands can continue at
+    /// once.
+    pub fn freeze(&mut self, index: Index) -> SnapshotEncoder {
+        let mut parts = Vec::new();
+        self.visit_flushed(|id, realm| {
+            for (table_index, table) in realm.tables().iter().enumerate() {
+                parts.push((id.0, table_index as u8, table.freeze().into()));
+            }
+            if let Some(history) = realm.history() {
+                parts.push((id.0, HISTORY_TABLE, Part::History(history.freeze())));
+            }
+        });
+        SnapshotEncoder::new(index, parts)
+    }
+
+    /// Replaces all state with a snapshot's parts, given as (realm, table number, contents).
+    /// Missing parts are empty.
+    pub fn install(&mut self, parts: Vec<(u8, u8, LoadedPart)>) -> Result<(), InconsistentState> {
+        let mut machine = Machine::new(&self.specs);
+        for (realm, index, part) in parts {
+            if machine.install_part([realm, index], part).is_none() {
+                let reason = format!(
+                    "it has a table {index} of realm {realm}, which this build does not know"
+                );
+                return Err(InconsistentState { realm: "machine", reason });
+            }
+        }
+
+        machine.realms.iter_mut().try_for_each(|(_, realm)| realm.rebuild())?;
+        *self = machine;
+        Ok(())
+    }
+
+    /// Returns `None` if the machine has no such part.
+    fn install_part(&mut self, id: PartId, part: LoadedPart) -> Option<()> {
+        let [realm, _] = id;
+        match part {
+            LoadedPart::Table(table) => *self.realms.table_mut(id)? = table,
+            LoadedPart::History(history) => {
+                *self.realms.get_mut(RealmId(realm))?.history_mut()? = history
+            }
+        }
+        Some(())
+    }
+
+    /// Like `StateParts::tables`, for a cluster at this feature level.
+    pub fn tables_at(&self, level: u16) -> Vec<(PartId, Option<SummaryFn>)> {
+        let mut tables = Vec::new();
+        for (id, realm) in self.realms.iter() {
+            let may_evict = self.specs.get(id).is_some_and(|spec| level >= spec.first_paging_level);
+            let paging = realm.paging().filter(|_| may_evict);
+
+            for index in 0..realm.tables().len() {
+                let summary_fn = paging.and_then(|paging| paging.summary_fn(index));
+                tables.push(([id.0, index as u8], summary_fn));
+            }
+        }
+        tables
+    }
+
+    /// The history of the realm that has one. It is empty if there is no such realm.
+    pub fn history(&self) -> &History {
+        self.realms.history()
+    }
+
+    pub fn history_mut(&mut self) -> &mut History {
+        self.realms.history_mut()
+    }
+
+    // Sizes.
+
+    fn all_tables(&self) -> impl Iterator<Item = &Table> {
+        self.realms.iter().flat_map(|(_, realm)| realm.tables())
+    }
+
+    /// The size of all tables and of the history.
+    pub fn size(&self) -> StateSize {
+        let StateSize { records, bytes } = self.table_size();
+        let history = self.history();
+        StateSize { records: records + history.len(), bytes: bytes + history.size_bytes() }
+    }
+
+    /// The size of all tables.
+    pub fn table_size(&self) -> StateSize {
+        self.all_tables().fold(StateSize::default(), |total, table| StateSize {
+            records: total.records + table.len(),
+            bytes: total.bytes + table.size_bytes(),
+        })
     }
 
     /// The number and size of the changed leaves, which the next checkpoint has to write.
     pub fn dirty_stats(&self) -> DirtyStats {
-        let tables =
-            self.realms().into_iter().flat_map(|(_, realm)| realm.tables()).map(Table::dirty_stats);
-        tables.fold(DirtyStats::default(), |total, stats| DirtyStats {
+        let table_stats = self.all_tables().map(Table::dirty_stats);
+        table_stats.fold(DirtyStats::default(), |total, stats| DirtyStats {
             leaves: total.leaves + stats.leaves,
             bytes: total.bytes + stats.bytes,
         })
     }
 
-    /// The number of records and their size in bytes, excluding the history.
-    pub fn table_size(&self) -> (u64, u64) {
-        let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables());
-        tables.fold((0, 0), |total, table| (total.0 + table.len(), total.1 + table.size_bytes()))
-    }
-
-    /// See `Realm::request_leaves`.
-    pub fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
-        self.realm(command.envelope.realm).is_none_or(|realm| {
-            command.envelope.rejected_replies == 0 && realm.request_leaves(command, prefetch)
-        })
-    }
-
-    /// See `Realm::request_query_leaves`. Requests no leaves if `user` lacks permission for the
-    /// query.
-    pub fn request_query_leaves(
-        &self,
-        realm: u8,
-        user: u32,
-        query: &[u8],
-        prefetch: &mut PrefetchSet,
-    ) -> bool {
-        let start_len = prefetch.len();
-        let reads_single_leaf =
-            self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
-        if prefetch.len() > start_len && self.authorize_query(realm, user, query, &mut 0).is_err() {
-            prefetch.truncate(start_len);
-        }
-        reads_single_leaf
-    }
-
-    /// The history of the `kv` realm. No other realm has one.
-    pub fn history(&self) -> &History {
-        self.kv.history().expect("`kv` has a history")
-    }
-
-    pub fn history_mut(&mut self) -> &mut History {
-        self.kv.history_mut().expect("`kv` has a history")
-    }
-
-    pub fn registers(&self) -> &Registers {
-        &self.registers
-    }
-
-    /// Whether an unfinished command may undo changes to leaves, even those that the storage stage
-    /// has requested.
-    pub fn may_roll_back(&self) -> bool {
-        self.catalog.may_roll_back()
-    }
-
-    /// The tables whose leaves can be evicted.
-    fn paged_tables(&self) -> [&Table; 4] {
-        [
-            &self.kv.tables()[kv::KEYS],
-            &self.tree.tables()[tree::NODES],
-            &self.catalog.tables()[TableId::Keys as usize],
-            self.registers.table(),
-        ]
-    }
-
     /// The number of leaves that are on disk only.
     pub fn evicted_count(&self) -> u64 {
-        self.paged_tables().map(Table::evicted_count).iter().sum()
+        self.realms.paged_tables().map(Table::evicted_count).sum()
     }
 
     /// The size of the leaves and history blocks in memory. Visits all leaves.
     pub fn resident_bytes(&self) -> u64 {
-        let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables());
-        tables.map(Table::resident_bytes).sum::<usize>() as u64 + self.history().resident_bytes()
+        let leaf_bytes: usize = self.all_tables().map(Table::resident_bytes).sum();
+        leaf_bytes as u64 + self.history().resident_bytes()
     }
 
     /// See `Table::superseded_bytes`.
-    pub fn superseded_bytes(&self, realm: u8) -> u64 {
-        let Some(realm) = self.realm(realm) else { return 0 };
-        realm
-            .tables()
-            .iter()
-            .map(Table::superseded_bytes)
-            .chain(realm.history().map(History::superseded_bytes))
-            .sum()
+    pub fn superseded_bytes(&self, realm: RealmId) -> u64 {
+        let Some(realm) = self.realms.get(realm) else { return 0 };
+        let table_bytes: u64 = realm.tables().iter().map(Table::superseded_bytes).sum();
+        table_bytes + realm.history().map_or(0, History::superseded_bytes)
+    }
+
+    // Paging.
+
+    fn paged_realms(&mut self) -> impl Iterator<Item = &mut dyn Paging> {
+        self.realms.iter_mut().filter_map(|(_, realm)| realm.paging_mut())
+    }
+
+    /// See `Paging::request_leaves`.
+    pub fn request_leaves(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
+        if reject::is_rejection(command) {
+            return false;
+        }
+        let paging = self.realms.paging(command.envelope.realm);
+        paging.is_none_or(|paging| paging.request_leaves(command, prefetch))
+    }
+
+    /// See `Paging::request_query_leaves`.
+    pub fn request_query_leaves(
+        &self,
+        realm: RealmId,
+        query: &Query<'_>,
+        prefetch: &mut PrefetchSet,
+    ) -> bool {
+        let paging = self.realms.paging(realm);
+        paging.is_some_and(|paging| paging.request_query_leaves(query, prefetch))
     }
 
     /// See `Table::cached_pages`.
     pub fn read_cache_len(&self) -> usize {
-        self.paged_tables().map(Table::cached_pages).iter().sum()
+        self.realms.paged_tables().map(Table::cached_pages).sum()
     }
 
-    /// See `Table::trim_read_cache`.
+    /// See `Paging::trim_read_cache`.
     pub fn trim_read_cache(&mut self) -> bool {
-        self.kv.tables_mut()[kv::KEYS].trim_read_cache()
-            | self.tree.tables_mut()[tree::NODES].trim_read_cache()
-            | self.history_mut().trim_read_cache()
+        self.paged_realms().fold(false, |was_full, paging| was_full | paging.trim_read_cache())
     }
 
     pub fn clear_read_cache(&mut self) {
-        self.kv.tables_mut()[kv::KEYS].clear_read_cache();
-        self.tree.tables_mut()[tree::NODES].clear_read_cache();
-        self.catalog.tables_mut()[TableId::Keys as usize].clear_read_cache();
-        self.registers.tables_mut()[0].clear_read_cache();
+        self.realms.for_each_paged_table(Table::clear_read_cache);
     }
 
-    /// Like `StateParts::tables`, for a cluster at this feature level.
-    pub fn tables_at(&self, level: u16) -> Vec<(PartId, Option<SummaryFn>)> {
-        let tables = self.realms().into_iter().flat_map(|(id, realm)| {
-            // An older release may open this checkpoint, and cannot handle Consul keys that stay on
-            // disk.
-            let may_evict = id != quorate_tables::RealmId::Catalog || level >= super::STORAGE_LEVEL;
-            (0..realm.tables().len()).map(move |index| {
-                ([id as u8, index as u8], realm.summary_fn(index).filter(|_| may_evict))
-            })
-        });
-        tables.collect()
+    /// See `Paging::may_roll_back`.
+    pub fn may_roll_back(&self) -> bool {
+        self.busy_realm().and_then(Realm::paging).is_some_and(Paging::may_roll_back)
+    }
+
+    /// See `Paging::holds_views`.
+    pub fn holds_views(&self) -> bool {
+        self.realms.iter().filter_map(|(_, realm)| realm.paging()).any(Paging::holds_views)
+    }
+
+    /// See `Paging::release_views`.
+    pub fn release_views(&mut self, now: Nanos, is_space_needed: bool) {
+        self.paged_realms().for_each(|paging| paging.release_views(now, is_space_needed));
     }
 }
 
 impl StateParts for Machine {
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)> {
-        self.tables_at(self.core.level())
+        self.tables_at(self.core().level())
     }
 
-    fn table(&mut self, [realm, index]: PartId) -> &mut Table {
-        &mut self.realm_mut(realm).expect("the id is one of `tables`").tables_mut()
-            [usize::from(index)]
+    fn table(&mut self, id: PartId) -> &mut Table {
+        self.realms.table_mut(id).expect("the id is one of `tables`")
     }
 
     fn histories(&self) -> Vec<(PartId, &History)> {
-        let realms = self.realms().into_iter();
-        realms
-            .filter_map(|(id, realm)| Some(([id as u8, HISTORY_TABLE], realm.history()?)))
-            .collect()
+        let owner = self.realms.history_owner();
+        Vec::from_iter(owner.map(|id| ([id.0, HISTORY_TABLE], self.history())))
     }
 
     fn is_busy(&self) -> bool {
-        self.is_mid_command
+        self.busy_realm.is_some()
     }
 }

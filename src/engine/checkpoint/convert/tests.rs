@@ -1,12 +1,13 @@
 //! Tests the conversion of a data directory that holds a snapshot instead of a checkpoint.
 
 use quorate_base::{BootCount, Chain, Epoch, Incarnation, MemberId, Membership, Nanos, NodeId};
-use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
-use quorate_realms::{ApplyContext, Effects};
 use quorate_tables::snapshot::EncodeStep;
-use quorate_tables::{Command, Envelope, RealmId};
 use quorate_wal::test_disk::TestDisk;
 use quorate_wal::{ExpectedOwner, OpenError, Params};
+use quorate_kv::ops::{Op, Put, WRITE, Write};
+use quorate_api::{ApplyContext, Effects};
+use quorate_tables::{Command, Envelope};
+use quorate_kv::Kv;
 
 use super::*;
 use crate::snapshot_files;
@@ -17,7 +18,7 @@ const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), tic
 /// Returns a data directory like the one that a restore creates in release 0.3.1, and the digest of
 /// its state. The state results from `put_count` writes to 100 keys.
 fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&quorate_doors::realms());
     let mut disk = TestDisk::default();
     for n in 0..put_count {
         let put = Put {
@@ -25,7 +26,7 @@ fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
             value: vec![n as u8; 200],
             ..Put::default()
         };
-        let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
+        let envelope = Envelope { realm: Kv::ID, kind: WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &Write { ops: vec![Op::Put(put)] }.encode() };
         _ = machine
             .apply(&ApplyContext::default(), &command, false, &mut Effects::default())

@@ -2,11 +2,11 @@ use std::sync::Arc;
 
 use quorate_base::Index;
 use quorate_base::channel::channel;
-use quorate_realms::Machine;
 use quorate_tables::checkpoint::SavedTables;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
 use quorate_wal::test_disk::TestDisk;
+use quorate_api::Machine;
 
 use super::*;
 use crate::message::StateProgress;
@@ -65,7 +65,7 @@ impl Harness {
 
     /// Hands over an empty state for a checkpoint.
     fn begin_checkpoint(&mut self, index: u64) {
-        let mut machine = Machine::new();
+        let mut machine = Machine::new(&quorate_doors::realms());
         let mut tables = SavedTables::default();
         self.apply.0.send(StateEvent::CheckpointBegun(
             base(index),

@@ -1,43 +1,44 @@
 //! The apply stage's part of checkpoints and backups. It measures the state, ends a generation when
-//! the storage stage asks for that, and hands over the changed leaves.
+//! the checkpoint stage asks for that, and hands over the changed leaves.
 
-use std::collections::VecDeque;
-
+use quorate_api::StateSize;
 use quorate_base::{Index, Nanos};
 use quorate_checkpoint::CheckpointConfig;
-use quorate_checkpoint::message::{StateEvent, StateProgress, StateRequest};
-use quorate_tables::checkpoint::SavedTables;
+use quorate_checkpoint::message::{StateEvent, StateProgress};
+use quorate_tables::checkpoint::{IndexedLeaf, SavedTables};
 use quorate_tables::snapshot::SizeCalculator;
 use quorate_wal::{Batch, flag};
 
-use super::Apply;
+use super::context::Context;
 use crate::message::{FrozenState, ResultSlot};
 
 /// How many times the state is measured while the log grows by
 /// `CheckpointLimits::log_allowance_bytes`. While memory is low, it is measured after every batch.
 const SAMPLES_PER_ALLOWANCE: u64 = 64;
 
+/// Tracks what has changed since the newest checkpoint began or was loaded. Checkpoints and backups
+/// begin only between two batches.
 #[derive(Default)]
 pub(super) struct Checkpoints {
-    pub saved_tables: SavedTables,
+    saved_tables: SavedTables,
     /// If set, a checkpoint begins once a batch after this index is applied.
-    pub begin_after: Option<Index>,
+    begin_after: Option<Index>,
     /// Whether the next batch waits for `StateRequest::Continue`.
-    pub awaits_continue: bool,
+    awaits_continue: bool,
     /// See `StateRequest::DirtyLimit`.
-    pub dirty_limit: Option<u64>,
+    dirty_limit: Option<u64>,
     /// The bytes of batches that were applied since the newest checkpoint began or was loaded.
     log_bytes: u64,
     /// The end of the history at that time.
     history_end: u64,
     /// The last measurement of the state.
-    pub progress: StateProgress,
-    pub is_progress_unsent: bool,
-    /// When changed leaves were last sent to the storage stage.
+    progress: StateProgress,
+    is_progress_unsent: bool,
+    /// When changed leaves were last sent to the checkpoint stage.
     last_collection_at: Nanos,
     replay: Replay,
-    /// Requests that wait for the end of a command which may roll back.
-    pub deferred_requests: VecDeque<StateRequest>,
+    /// Backups that wait for the end of a batch.
+    backups: Vec<ResultSlot>,
 }
 
 /// Tracks the startup replay of the log that follows the checkpoint.
@@ -50,185 +51,233 @@ struct Replay {
     threshold_bytes: u64,
 }
 
-impl Apply {
-    /// Configures checkpoints. Call this before the first turn.
-    pub fn set_checkpoints(&mut self, config: CheckpointConfig) {
-        self.losses.interrupted_command =
-            config.reader.as_ref().and_then(|reader| reader.interrupted_command());
-        self.checkpoint_config = config;
-    }
-
-    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than
-    /// `threshold_bytes`, and more than a quarter of the state's size, then writes a checkpoint.
-    /// Otherwise a node that crashes repeatedly would replay the same log at each startup.
-    pub fn set_replay_target(&mut self, last_index: Index, threshold_bytes: u64) {
-        self.checkpoints.replay = Replay { last_index, replayed_bytes: 0, threshold_bytes };
-    }
-
-    /// Whether this batch ends the replay, and the replay was long enough that a checkpoint pays
-    /// off after a few restarts.
-    fn ends_long_replay(&mut self, batch: &Batch) -> bool {
-        let replay = &mut self.checkpoints.replay;
-        if batch.index() > replay.last_index {
+impl Replay {
+    /// Counts a batch. Returns true if it ends the replay, and the replay was long enough that a
+    /// checkpoint pays off after a few restarts.
+    fn needs_checkpoint_after(&mut self, cx: &mut Context, batch: &Batch) -> bool {
+        if batch.index() > self.last_index {
             return false;
         }
-        let batch_bytes = batch.block().padded().len() as u64;
-        replay.replayed_bytes =
-            if batch.has_flag(flag::SNAPSHOT) { 0 } else { replay.replayed_bytes + batch_bytes };
-        batch.index() == replay.last_index
-            && replay.replayed_bytes
-                > replay.threshold_bytes.max(self.machine.update_size_estimate() / 4)
+
+        self.replayed_bytes =
+            if batch.has_flag(flag::SNAPSHOT) { 0 } else { self.replayed_bytes + size_bytes(batch) };
+        batch.index() == self.last_index
+            && self.replayed_bytes > self.threshold_bytes.max(cx.machine.update_size_estimate() / 4)
     }
 
-    fn has_replayed(&self) -> bool {
-        self.applied >= self.checkpoints.replay.last_index || self.can_serve_local_reads()
+    fn has_ended(&self, cx: &Context) -> bool {
+        cx.batches.applied() >= self.last_index || cx.batches.is_recovered()
+    }
+}
+
+fn size_bytes(batch: &Batch) -> u64 {
+    batch.block().padded().len() as u64
+}
+
+impl Checkpoints {
+    /// See `Apply::set_replay_target`.
+    pub fn set_replay_target(&mut self, last_index: Index, threshold_bytes: u64) {
+        self.replay = Replay { last_index, replayed_bytes: 0, threshold_bytes };
+    }
+
+    /// What the newest checkpoint holds of the tables.
+    pub fn saved_tables(&mut self) -> &mut SavedTables {
+        &mut self.saved_tables
     }
 
     /// Accounts for an applied batch, and begins a checkpoint after it if one is due.
-    pub(super) fn checkpoint_after(&mut self, batch: &Batch) {
-        let batch_bytes = batch.block().padded().len() as u64;
-        let config = &self.checkpoint_config;
-        let Checkpoints { log_bytes, progress, .. } = &mut self.checkpoints;
-        *log_bytes += batch_bytes;
-        config.volume.log_bytes.add(batch_bytes);
+    pub fn on_batch(&mut self, cx: &mut Context, batch: &Batch) {
+        let CheckpointConfig { limits, volume, .. } = &cx.config;
+        self.log_bytes += size_bytes(batch);
+        volume.log_bytes.add(size_bytes(batch));
+
         // A short command can move many values into the history.
-        if progress.is_memory_low
-            || config.limits.excess_bytes() > 0
-            || *log_bytes - progress.log_bytes
-                >= config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
+        let unmeasured_bytes = self.log_bytes - self.progress.log_bytes;
+        if self.progress.is_memory_low
+            || limits.excess_bytes() > 0
+            || unmeasured_bytes >= limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE
         {
-            self.measure_state();
+            self.measure(cx);
         }
-        if self.ends_long_replay(batch) || batch.has_flag(flag::SNAPSHOT) {
-            self.send_to_storage(StateEvent::CheckpointRequested { index: batch.index() });
-            self.checkpoints.awaits_continue = true;
+
+        if self.replay.needs_checkpoint_after(cx, batch) || batch.has_flag(flag::SNAPSHOT) {
+            cx.checkpoint.send(StateEvent::CheckpointRequested { index: batch.index() });
+            self.awaits_continue = true;
         }
-        self.begin_checkpoint();
+        self.try_begin(cx);
+    }
+
+    /// Cancels the checkpoint of the old state.
+    pub fn on_state_replaced(&mut self, cx: &Context, saved_tables: SavedTables) {
+        self.saved_tables = saved_tables;
+        self.begin_after = None;
+        self.awaits_continue = false;
+        self.restart_measurement(cx);
+    }
+
+    // Measuring the state.
+
+    pub fn is_memory_low(&self) -> bool {
+        self.progress.is_memory_low
+    }
+
+    pub fn has_unsent_progress(&self) -> bool {
+        self.is_progress_unsent
     }
 
     /// Starts counting the changes for the next checkpoint.
-    pub(super) fn restart_measurement(&mut self) {
-        self.checkpoints.log_bytes = 0;
-        self.checkpoints.history_end = self.machine.history().end();
-        self.measure_state();
+    fn restart_measurement(&mut self, cx: &Context) {
+        self.log_bytes = 0;
+        self.history_end = cx.machine.history().end();
+        self.measure(cx);
     }
 
-    pub(super) fn measure_state(&mut self) {
-        let mut dirty = self.machine.dirty_stats();
-        let CheckpointConfig { limits, volume, .. } = &self.checkpoint_config;
+    pub fn measure(&mut self, cx: &Context) {
+        let CheckpointConfig { limits, volume, .. } = &cx.config;
+        let history = cx.machine.history();
+        let new_history_bytes = history.bytes_from(self.history_end);
+
+        let mut dirty = cx.machine.dirty_stats();
         volume.checkpoints.changed_leaves.set(dirty.leaves);
         volume.checkpoints.changed_bytes.set(dirty.bytes);
-        let history = self.machine.history();
-        let new_history_bytes = history.bytes_from(self.checkpoints.history_end);
         volume.unsaved_bytes.set(dirty.bytes + new_history_bytes);
+
         // History that should be evicted needs a checkpoint first, as changed leaves do.
-        if history.has_spilled() {
-            dirty.bytes += new_history_bytes;
-        } else if let excess_bytes @ 1.. = limits.excess_history_bytes(history.resident_bytes()) {
-            dirty.bytes += excess_bytes.min(new_history_bytes);
-        }
-        self.checkpoints.progress = StateProgress {
-            log_bytes: self.checkpoints.log_bytes,
+        dirty.bytes += if history.has_spilled() {
+            new_history_bytes
+        } else {
+            limits.excess_history_bytes(history.resident_bytes()).min(new_history_bytes)
+        };
+
+        let StateSize { records, bytes } = cx.machine.table_size();
+        let is_memory_low = !limits.fits_in_memory(cx.machine.size().bytes)
+            || (limits.memory_used)() > limits.memory_budget / 8 * 7;
+        self.progress = StateProgress {
+            log_bytes: self.log_bytes,
             dirty,
-            table_size: self.machine.table_size(),
-            is_memory_low: !limits.fits_in_memory(self.machine.size().1)
-                || (limits.memory_used)() > limits.memory_budget / 8 * 7,
-            has_replayed: self.has_replayed(),
+            table_size: (records, bytes),
+            is_memory_low,
+            has_replayed: self.replay.has_ended(cx),
             has_lost_history: history.last_lost_block().is_some(),
         };
-        self.checkpoints.is_progress_unsent = true;
+        self.is_progress_unsent = true;
     }
 
-    /// Begins the requested checkpoint, if that is possible now.
-    pub(super) fn begin_checkpoint(&mut self) {
-        if self.checkpoints.begin_after.is_some_and(|index| self.applied > index)
-            && self.is_between_batches()
-            && self.is_serving()
-        {
-            self.machine.flush();
-            let start = self.checkpoints.saved_tables.begin_checkpoint(&mut *self.machine);
-            self.send_to_storage(StateEvent::CheckpointBegun(self.last_applied, Box::new(start)));
-            self.checkpoints.begin_after = None;
-            self.restart_measurement();
-        }
+    // Holding writes back.
+
+    pub fn on_continue(&mut self) {
+        self.awaits_continue = false;
+    }
+
+    pub fn set_dirty_limit(&mut self, bytes: u64) {
+        self.dirty_limit = Some(bytes);
+    }
+
+    /// Whether the next batch must wait for the checkpoint stage. `has_drops` means that committed
+    /// drops have yet to take effect.
+    pub fn stalls_writes(&self, cx: &Context, has_drops: bool) -> bool {
+        let has_too_many_changes = self.progress.is_memory_low
+            && self.dirty_limit.is_some_and(|limit| self.progress.dirty.bytes >= limit);
+        // Without its history, the node can write no checkpoint until it has reached the drop.
+        let is_over_limit = has_too_many_changes || self.is_out_of_memory(cx) && !has_drops;
+
+        // A checkpoint that cannot begin yet needs the next batch.
+        self.awaits_continue
+            || is_over_limit && self.begin_after.is_none() && cx.batches.is_between_batches()
     }
 
     /// Whether the budget is used up, and no checkpoint can free memory, for example because the
     /// disk is full.
-    fn is_out_of_memory(&self) -> bool {
-        let limits = &self.checkpoint_config.limits;
+    fn is_out_of_memory(&self, cx: &Context) -> bool {
+        let limits = &cx.config.limits;
         // Simulations set the budget to 0 in order to evict all leaves.
-        self.checkpoints.dirty_limit == Some(u64::MAX)
+        self.dirty_limit == Some(u64::MAX)
             && limits.memory_budget > 0
             && limits.excess_bytes() > limits.memory_budget / 16
     }
 
-    /// Whether the next batch must wait for the storage stage.
-    pub(super) fn is_write_stalled(&self) -> bool {
-        let Checkpoints { progress, dirty_limit, begin_after, awaits_continue, .. } =
-            &self.checkpoints;
-        let is_over_limit = progress.is_memory_low
-            && dirty_limit.is_some_and(|limit| progress.dirty.bytes >= limit);
-        // Without its history, the node can write no checkpoint until it has reached the drop.
-        let is_over_limit =
-            is_over_limit || self.is_out_of_memory() && self.losses.drops.is_empty();
-        // A checkpoint that cannot begin yet needs the next batch.
-        *awaits_continue
-            || is_over_limit && begin_after.is_none() && self.is_between_batches()
-            || self.paging.spill_wait.is_some()
+    // Writing a checkpoint.
+
+    /// Begins a checkpoint as soon as a batch after `index` is applied.
+    pub fn begin_after(&mut self, cx: &mut Context, index: Index) {
+        self.begin_after = Some(index);
+        self.try_begin(cx);
     }
 
-    /// Sends the newest measurement and the next changed leaves to the storage stage. Returns when
-    /// more leaves can follow.
-    pub(super) fn poll_checkpoints(&mut self) -> Nanos {
-        self.begin_checkpoint();
-        self.checkpoint_config.volume.is_out_of_memory.set(self.is_out_of_memory().into());
-        if self.checkpoints.progress.has_replayed != self.has_replayed() {
-            self.measure_state();
+    /// Begins the requested checkpoint, if that is possible now.
+    fn try_begin(&mut self, cx: &mut Context) {
+        let is_due = self.begin_after.is_some_and(|index| cx.batches.applied() > index);
+        if !(is_due && cx.batches.is_between_batches() && cx.is_serving()) {
+            return;
         }
-        if self.checkpoints.is_progress_unsent && self.channels.storage.0.flush() {
-            self.checkpoints.is_progress_unsent = false;
-            self.send_to_storage(StateEvent::Progress(self.checkpoints.progress));
-        }
-        if self.next_collection_at() <= self.now {
-            self.checkpoints.last_collection_at = self.now;
-            let changed = self.checkpoints.saved_tables.collect(self.machine.unshared_mut());
-            self.channels.storage.0.send_or_queue(StateEvent::Changed(changed));
-        }
-        self.next_collection_at()
+
+        cx.machine.flush();
+        let start = self.saved_tables.begin_checkpoint(&mut *cx.machine);
+        cx.checkpoint.send(StateEvent::CheckpointBegun(cx.batches.last_applied(), Box::new(start)));
+
+        self.begin_after = None;
+        self.restart_measurement(cx);
     }
 
-    fn next_collection_at(&mut self) -> Nanos {
-        let CheckpointConfig { limits, volume, .. } = &self.checkpoint_config;
-        let checkpoints = &self.checkpoints;
-        if !checkpoints.saved_tables.can_collect(self.machine.unshared_mut()) {
-            Nanos::MAX
-        } else if limits.can_plan_slowly(checkpoints.log_bytes)
-            && !limits.nears_dirty_limit(&checkpoints.progress)
-        {
-            volume.next_step_at(self.now, checkpoints.last_collection_at)
-        } else {
-            self.now
+    /// Sends the newest measurement and the next changed leaves to the checkpoint stage. Returns
+    /// when more leaves can follow.
+    pub fn poll(&mut self, cx: &mut Context) -> Nanos {
+        self.try_begin(cx);
+        cx.config.volume.is_out_of_memory.set(self.is_out_of_memory(cx).into());
+
+        if self.progress.has_replayed != self.replay.has_ended(cx) {
+            self.measure(cx);
         }
+        if self.is_progress_unsent && cx.checkpoint.flush() {
+            self.is_progress_unsent = false;
+            cx.checkpoint.send(StateEvent::Progress(self.progress));
+        }
+
+        if self.next_collection_at(cx) <= cx.now {
+            self.last_collection_at = cx.now;
+            let changed = self.saved_tables.collect(cx.machine.unshared_mut());
+            cx.checkpoint.send(StateEvent::Changed(changed));
+        }
+        self.next_collection_at(cx)
+    }
+
+    fn next_collection_at(&self, cx: &Context) -> Nanos {
+        if !self.saved_tables.can_collect(&*cx.machine) {
+            return Nanos::MAX;
+        }
+
+        let CheckpointConfig { limits, volume, .. } = &cx.config;
+        let can_pause =
+            limits.can_plan_slowly(self.log_bytes) && !limits.nears_dirty_limit(&self.progress);
+        if can_pause { volume.next_step_at(cx.now, self.last_collection_at) } else { cx.now }
+    }
+
+    /// See `StateRequest::MarkForRewrite`.
+    pub fn mark_for_rewrite(&mut self, cx: &mut Context, leaves: &[IndexedLeaf]) {
+        let mark = |leaf: &&IndexedLeaf| self.saved_tables.mark_for_rewrite(&mut *cx.machine, leaf);
+        let offsets = leaves.iter().filter(mark).map(IndexedLeaf::offset).collect();
+        cx.checkpoint.send(StateEvent::Marked(offsets));
+    }
+
+    // Backups.
+
+    pub fn request_backup(&mut self, result_slot: ResultSlot) {
+        self.backups.push(result_slot);
     }
 
     /// Freezes the state for each pending backup. A backup includes at least everything up to the
     /// commit index known at startup.
-    pub(super) fn freeze_for_backups(&mut self) {
-        self.pending_backups.retain(ResultSlot::is_awaited);
-        if self.pending_backups.is_empty()
-            || !(self.is_between_batches() && self.is_serving() && self.can_serve_local_reads())
-        {
+    pub fn freeze_for_backups(&mut self, cx: &mut Context) {
+        self.backups.retain(ResultSlot::is_awaited);
+        if !(cx.batches.is_between_batches() && cx.is_serving() && cx.batches.is_recovered()) {
             return;
         }
-        let base = self.last_applied;
-        for result_slot in self.pending_backups.drain(..) {
-            let [encoder, sizing_encoder] = [(); 2].map(|()| self.machine.freeze(base.index));
-            result_slot.put(FrozenState {
-                base,
-                encoder,
-                size_calculator: SizeCalculator::new(sizing_encoder),
-            });
+
+        let base = cx.batches.last_applied();
+        for result_slot in self.backups.drain(..) {
+            let encoder = cx.machine.freeze(base.index);
+            let size_calculator = SizeCalculator::new(cx.machine.freeze(base.index));
+            result_slot.put(FrozenState { base, encoder, size_calculator });
         }
     }
 }

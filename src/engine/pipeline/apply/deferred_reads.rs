@@ -22,6 +22,7 @@ impl DeferredReads {
         if reads.items.iter().all(|item| item.after_sequence <= applied_sequence) {
             return reads;
         }
+
         let empty_reads = || Reads { edge_id: reads.edge_id, ..Reads::default() };
         let mut ready = empty_reads();
         for (index, item) in reads.items.iter().enumerate() {

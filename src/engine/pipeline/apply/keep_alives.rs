@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 
 use quorate_base::{Index, Nanos};
-use quorate_realms::Machine;
+use quorate_api::Machine;
+use quorate_tables::RealmId;
 
 use crate::message::KeepAlives;
 
@@ -28,6 +29,7 @@ impl DeferredKeepAlives {
         now: Nanos,
     ) {
         renew(&mut keep_alives, machine, now);
+
         keep_alives.ids.truncate(DEFERRED_IDS_MAX - self.id_count);
         if !keep_alives.ids.is_empty() {
             keep_alives.ids.shrink_to_fit();
@@ -65,5 +67,5 @@ impl DeferredKeepAlives {
 
 /// Renews the timers that exist, and removes their ids from `keep_alives`.
 fn renew(keep_alives: &mut KeepAlives, machine: &mut Machine, now: Nanos) {
-    keep_alives.ids.retain(|&(realm, id)| !machine.keep_alive(realm, id, now));
+    keep_alives.ids.retain(|&(realm, id)| !machine.keep_alive(RealmId(realm), id, now));
 }

@@ -1,15 +1,15 @@
-//! On the leader, answers the requests of `order::lease_requests`.
+//! Holds the requests of `order::lease_requests` until the leader can answer them.
 
 use std::collections::VecDeque;
 
-use quorate_base::{Nanos, work};
+use quorate_base::{Index, Nanos};
 
-use super::Apply;
-use crate::message::{ApplyOut, LeaseRequest};
+use crate::message::LeaseRequest;
 
 /// Requests beyond this size are dropped, as if the network had lost them.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
+/// Requests in the order of their arrival, and their total size.
 #[derive(Default)]
 pub struct LeaseQueue {
     requests: VecDeque<LeaseRequest>,
@@ -33,28 +33,15 @@ impl LeaseQueue {
             self.requests.push_back(request);
         }
     }
-}
 
-impl Apply {
-    pub(super) fn serve_lease_requests(&mut self) {
-        let mut visits = work::RECORDS_PER_TURN;
-        while self.is_leader
-            && visits > 0
-            && self
-                .lease_requests
-                .requests
-                .front()
-                .is_some_and(|request| request.commit_index <= self.applied)
-            && let Some(request) = self.lease_requests.requests.pop_front()
-        {
-            self.lease_requests.bytes -= size_bytes(&request);
-            let reply = self.machine.unshared_mut().kv_mut().serve_lease_request(
-                &request.bytes,
-                request.time,
-                &mut visits,
-            );
-            self.notify_order(ApplyOut::LeaseReply { to: request.from, id: request.id, reply });
+    /// Removes the first request, if all batches that were committed at its arrival are applied.
+    pub fn pop_ready(&mut self, applied: Index) -> Option<LeaseRequest> {
+        if self.requests.front()?.commit_index > applied {
+            return None;
         }
-        self.work += (work::RECORDS_PER_TURN - visits) * work::RECORD_COST;
+
+        let request = self.requests.pop_front()?;
+        self.bytes -= size_bytes(&request);
+        Some(request)
     }
 }

@@ -1,113 +1,161 @@
-//! Applies a command, and sends its changes and its outcome to the edges.
+//! Runs commands, and sends their changes and their outcomes to the edges.
 
+use std::mem::take;
 use std::sync::Arc;
 
-use quorate_base::{Index, work};
-use quorate_realms::machine::ApplyResult;
-use quorate_realms::{ApplyContext, reject};
-use quorate_tables::{Command, Envelope, RealmId};
+use quorate_api::{ApplyContext, ApplyResult, Effects, HaltError, Machine, reject};
+use quorate_base::{BootCount, Index, NodeId, Origin, work};
+use quorate_tables::{Command, Envelope};
 
-use super::{Apply, reads};
-use crate::message::{ApplyError, EdgeOut};
+use super::context::Context;
+use super::queries::MESSAGE_BYTES;
+use crate::message::{ApplyOut, Changes, EdgeOut, Outcomes};
 
-impl Apply {
-    /// Applies one command and collects its changes and its outcome. Returns false if the command
-    /// needs another turn.
-    pub(super) fn apply_command(
+/// A command counts as one extra command towards `COMMANDS_PER_TURN` each time its changes grow by
+/// this many bytes. This accounts for expensive commands, such as ending a session with many
+/// ephemeral nodes.
+const CHANGE_BYTES_PER_COMMAND: usize = 128;
+
+/// The output of the commands that were applied since the last message to the edges. Every edge
+/// gets all changes, but only the outcomes of its own commands.
+pub(super) struct OutcomeCollector {
+    node_id: NodeId,
+    boot: BootCount,
+    /// The output of the last command.
+    effects: Effects,
+    changes: Changes,
+    /// Indexed by edge id.
+    outcomes: Vec<Outcomes>,
+    /// For each edge, the last sequence number applied since the previous report to the order
+    /// stage.
+    applied_sequences: Vec<(u8, u64)>,
+    has_first_command: bool,
+}
+
+impl OutcomeCollector {
+    pub fn new(node_id: NodeId, boot: BootCount, edge_count: usize) -> OutcomeCollector {
+        OutcomeCollector {
+            node_id,
+            boot,
+            effects: Effects::default(),
+            changes: Changes::default(),
+            outcomes: (0..edge_count).map(|_| Outcomes::default()).collect(),
+            applied_sequences: Vec::new(),
+            has_first_command: false,
+        }
+    }
+
+    /// Whether the origin is an edge of this process.
+    #[inline]
+    fn is_local(&self, origin: Origin) -> bool {
+        origin.node() == self.node_id
+            && origin.boot() == self.boot
+            && usize::from(origin.edge_id()) < self.outcomes.len()
+    }
+
+    /// Runs one turn of a command. After its last turn, call `collect`.
+    #[inline]
+    pub fn run(
         &mut self,
+        machine: &mut Machine,
         ctx: &ApplyContext,
         command: &Command<'_>,
-    ) -> Result<bool, ApplyError> {
+    ) -> Result<ApplyResult, HaltError> {
+        let has_waiter = self.is_local(command.envelope.origin);
+        machine.apply(ctx, command, has_waiter, &mut self.effects)
+    }
+
+    /// Keeps the output of the command that has just ended. Returns the id of the edge that waits
+    /// for its outcome, if there is one.
+    #[inline]
+    pub fn collect(&mut self, command: &Command<'_>, is_new: bool) -> Option<u8> {
         let Envelope { origin, sequence, realm, .. } = command.envelope;
-        let edge_index = usize::from(origin.edge_id());
-        let is_local = origin.node() == self.node_id
-            && origin.boot() == self.boot
-            && edge_index < self.outcomes.len();
-        // A long command of the tree blocks the reads of this stage. The edges serve local reads
-        // from views meanwhile.
-        let is_tree = realm == RealmId::Tree as u8;
-        if is_tree
-            && !self.cursor.is_in_progress
-            && self.machine.tree().may_take_long(command)
-            && self.has_output_capacity()
-        {
-            self.send_outcomes(ctx.index);
-            self.send_views(|_| true);
-            self.has_sent_early = true;
-        } else if !self.cursor.is_in_progress {
-            self.machine.close_views();
-        }
-        let is_new =
-            match self.machine.unshared_mut().apply(ctx, command, is_local, &mut self.effects)? {
-                ApplyResult::Pending => {
-                    self.cursor.turn_count += 1;
-                    self.longest_command_turns =
-                        self.longest_command_turns.max(self.cursor.turn_count + 1);
-                    return Ok(false);
-                }
-                ApplyResult::Done => true,
-                // A duplicate of a command that has already produced its outcome.
-                ApplyResult::Dropped(_) => false,
-            };
-        self.machine.close_views();
         self.has_first_command |= is_new && sequence == 1;
-        let command_bytes =
-            command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
-        if command_bytes > self.largest_command.1 {
-            self.largest_command = (self.largest_command.0, command_bytes, command.envelope);
-        }
+
         if !self.effects.changes.is_empty() {
             self.changes.bytes.extend_from_slice(&self.effects.changes);
             self.changes.items.push((realm, self.changes.bytes.len() as u32));
         }
-        if is_local && is_new {
-            let outcomes = &mut self.outcomes[edge_index];
-            if reject::is_expired(command) {
-                outcomes.last_expired = sequence;
-            } else {
-                outcomes.replies.extend_from_slice(&self.effects.reply);
-                outcomes.items.push((sequence, outcomes.replies.len() as u32));
-            }
-            match self.applied_sequences.iter_mut().find(|entry| usize::from(entry.0) == edge_index)
-            {
-                Some(entry) => entry.1 = sequence,
-                None => self.applied_sequences.push((edge_index as u8, sequence)),
-            }
-            self.deferred_reads[edge_index].advance_to(sequence);
-            if self.deferred_reads[edge_index].has_ready() {
-                self.send_outcomes(ctx.index);
-                self.serve_ready_reads(edge_index);
-                self.has_sent_early = true;
-            }
+        if !is_new || !self.is_local(origin) {
+            return None;
         }
-        Ok(true)
+
+        let edge_id = origin.edge_id();
+        let outcomes = &mut self.outcomes[usize::from(edge_id)];
+        if reject::is_expired(command) {
+            outcomes.last_expired = sequence;
+        } else {
+            outcomes.replies.extend_from_slice(&self.effects.reply);
+            outcomes.items.push((sequence, outcomes.replies.len() as u32));
+        }
+
+        match self.applied_sequences.iter_mut().find(|(id, _)| *id == edge_id) {
+            Some((_, last_sequence)) => *last_sequence = sequence,
+            None => self.applied_sequences.push((edge_id, sequence)),
+        }
+        Some(edge_id)
+    }
+
+    /// The size of the last command's output.
+    #[inline]
+    pub fn last_command_bytes(&self) -> usize {
+        self.effects.changes.len() + self.effects.reply.len()
+    }
+
+    /// The number of small commands that take as long as the last command did.
+    #[inline]
+    pub fn last_command_cost(&self) -> usize {
+        1 + self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND
+            + self.effects.work / work::COMMAND_COST
+            + self.effects.reply.len() / work::COMMAND_COST
+    }
+
+    /// Whether an origin's first command was applied since the last call. Such a command indicates
+    /// a newly started node.
+    pub fn take_first_command(&mut self) -> bool {
+        take(&mut self.has_first_command)
     }
 
     /// Sends the collected changes and outcomes to the edges, in at most one message per edge. The
     /// edge delivers the changes first.
-    pub(super) fn send_outcomes(&mut self, index: Index) {
-        self.publish_live_status();
-        let changes = Arc::new(std::mem::take(&mut self.changes));
-        for ((tx, _), outcomes) in self.channels.edges.iter_mut().zip(&mut self.outcomes) {
+    pub fn send(&mut self, cx: &mut Context, index: Index) {
+        cx.publish_live_status();
+
+        let changes = Arc::new(take(&mut self.changes));
+        for (edge_id, outcomes) in cx.edges.ids().zip(&mut self.outcomes) {
             if outcomes.items.is_empty() && outcomes.last_expired == 0 && changes.items.is_empty() {
                 continue;
             }
+
             let item_count = outcomes.items.len();
             let reply_bytes = outcomes.replies.len();
-            let mut message = std::mem::take(outcomes);
+            let mut message = take(outcomes);
             message.index = index;
             message.changes = changes.clone();
-            tx.send(EdgeOut::Outcomes(message));
+            cx.edges.send(edge_id, EdgeOut::Outcomes(message));
+
             // Preallocate the buffers, because the next message is likely to be about as large as
             // this one.
             outcomes.items.reserve(item_count);
-            outcomes.replies.reserve(reply_bytes.min(reads::MESSAGE_BYTES));
+            outcomes.replies.reserve(reply_bytes.min(MESSAGE_BYTES));
         }
     }
 
-    /// The most work that a command of several turns has taken, in the unit of
-    /// `quorate_base::work`.
-    pub fn longest_command_work(&self) -> usize {
-        self.longest_command_turns * work::TURN_BUDGET
+    /// Counts the commands of an edge as applied if a loaded checkpoint includes them. Returns the
+    /// sequence number of the last one.
+    pub fn skip_applied(&mut self, machine: &Machine, edge_id: u8) -> u64 {
+        let origin = Origin::new(self.node_id, edge_id, self.boot);
+        let last_sequence = machine.core().applied_sequence(origin);
+        self.applied_sequences.push((edge_id, last_sequence));
+        last_sequence
+    }
+
+    /// Reports the applied index, and the sequence numbers applied since the last report, to the
+    /// order stage.
+    pub fn report_applied(&mut self, cx: &mut Context) {
+        let index = cx.batches.applied();
+        let state_size = cx.machine.update_size_estimate();
+        let applied_sequences = take(&mut self.applied_sequences);
+        cx.order.report(ApplyOut::Applied { index, applied_sequences, state_size });
     }
 }

@@ -1,18 +1,15 @@
-//! Keeps the state within its memory budget. Evicts leaves that were not used recently, and asks
-//! the storage stage for them before a command or query needs them.
+//! Asks the checkpoint stage for evicted leaves before a command or query needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::mem::take;
 
-use quorate_base::{Index, Nanos};
-use quorate_checkpoint::CheckpointConfig;
+use quorate_api::Machine;
+use quorate_base::Index;
 use quorate_checkpoint::message::StateEvent;
-use quorate_realms::Machine;
-use quorate_tables::checkpoint::ColdLeaves;
 use quorate_tables::table::LeafRequest;
 use quorate_tables::{Command, PrefetchSet};
 
-use super::Apply;
+use super::context::Context;
 use crate::message::{ReadItem, Reads};
 
 /// The stage stops prefetching leaves for queued batches after this many batches in a row have
@@ -26,25 +23,6 @@ const PREFETCH_QUERIES: usize = 64;
 const PARKED_QUERIES_MAX: usize = 4096;
 /// Prefetching for queued batches pauses while this many leaves are requested.
 const REQUESTED_LEAVES_MAX: usize = 1024;
-/// The number of inner nodes that eviction visits per turn is the excess over the memory budget, in
-/// bytes, divided by this constant.
-const EXCESS_BYTES_PER_NODE: u64 = 32 << 10;
-const EVICTION_NODES_MIN: u64 = 8;
-const EVICTION_NODES_MAX: u64 = 512;
-/// A turn stops evicting after this many leaves. Evicting them takes about a third of a
-/// millisecond.
-const EVICTIONS_PER_TURN: usize = 1024;
-/// A turn evicts at most this many blocks of the history, which is more than a turn of a command
-/// adds.
-const HISTORY_BLOCKS_PER_TURN: usize = 10;
-/// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty
-/// leaves can then remain. The first sweep may be partial, and the second clears every
-/// recently-used mark.
-const IDLE_SWEEPS_MAX: u8 = 3;
-const SPILL_RETRY_INTERVAL: Nanos = Nanos(50_000_000);
-const SPILL_ATTEMPTS_BEFORE_ERROR: u64 = 100;
-/// See `Apply::eviction_threshold`.
-const HEADROOM_BYTES_MAX: u64 = 256 << 20;
 
 /// An operation that is blocked on leaves. At most one command and one query are blocked at a time.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +31,251 @@ pub(super) enum Waiter {
     Query,
 }
 
-/// The leaves that were requested from the storage stage and have not arrived.
+/// Whether a query can be served now.
+#[derive(PartialEq, Eq)]
+pub(super) enum Readiness {
+    Ready,
+    /// The query is set aside until its leaf is loaded. Later queries proceed.
+    Parked,
+    /// The query must wait, and blocks the queries behind it.
+    Blocked,
+}
+
+/// All leaves that a command has named are in memory.
+pub(super) struct CommandLeaves {
+    /// Whether the command is sure to need no other leaf.
+    pub is_exact: bool,
+}
+
+/// Keeps commands and queries from blocking the thread with reads from the disk. An operation that
+/// needs an evicted leaf waits until the checkpoint stage has loaded it.
+#[derive(Default)]
+pub(super) struct Paging {
+    activity: Activity,
+    requests: LeafRequests,
+    parked: ParkedReads,
+    /// The leaves of the operation that is being prepared. The buffer is reused.
+    leaves: PrefetchSet,
+    /// Leaves have been requested for all batches up to this index.
+    prefetched_index: Index,
+    /// The log index at which a command last needed an evicted leaf, either when it was applied or
+    /// when its leaves were prefetched.
+    last_miss_index: Index,
+    /// The offsets of the lost leaves. Commands wait for them, but queries do not.
+    lost_offsets: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Activity {
+    /// All of this state has always been in memory, so its read caches are empty.
+    #[default]
+    Never,
+    /// Some leaves are evicted, or soon will be.
+    Active,
+    /// All leaves are in memory again.
+    Ended,
+}
+
+impl Paging {
+    /// Whether commands and queries must check for their leaves first.
+    #[inline]
+    pub fn is_active(&self) -> bool {
+        self.activity == Activity::Active
+    }
+
+    pub fn activate(&mut self) {
+        self.activity = Activity::Active;
+    }
+
+    pub fn update_activity(&mut self, machine: &Machine, is_memory_low: bool) {
+        if machine.evicted_count() > 0 || is_memory_low || machine.history().evicted_bytes() > 0 {
+            self.activity = Activity::Active;
+        } else if self.is_active() {
+            self.activity = Activity::Ended;
+        }
+    }
+
+    /// Forgets all requests, and resumes all parked reads.
+    pub fn on_state_replaced(&mut self) {
+        self.parked.resume_all();
+        *self = Paging { parked: take(&mut self.parked), ..Paging::default() };
+    }
+
+    pub fn blocks(&self, waiter: Waiter) -> bool {
+        !self.requests.awaited(waiter).is_empty()
+    }
+
+    // Commands.
+
+    /// Requests the evicted leaves that a command needs. Returns `None` if the command must wait.
+    pub fn prepare_command(&mut self, cx: &Context, command: &Command<'_>) -> Option<CommandLeaves> {
+        let must_follow_reads = self.has_resumed_reads() && !cx.machine.is_partially_applied();
+        if self.blocks(Waiter::Command) || must_follow_reads {
+            return None;
+        }
+
+        self.leaves.clear();
+        let is_exact = cx.machine.request_leaves(command, &mut self.leaves);
+        if self.leaves.is_empty() {
+            return Some(CommandLeaves { is_exact });
+        }
+
+        self.last_miss_index = self.last_miss_index.max(cx.batches.applied());
+        self.requests.request_urgent(Some(Waiter::Command), &self.leaves);
+        None
+    }
+
+    /// Prefetches the leaves of one more queued batch while earlier batches are applied. Returns
+    /// false if no batch was prefetched.
+    pub fn prefetch_next_batch(&mut self, cx: &Context) -> bool {
+        let applied = cx.batches.applied();
+        let expects_misses =
+            self.is_active() && applied.0 <= self.last_miss_index.0 + PREFETCH_IDLE_BATCHES;
+        if !expects_misses || self.requests.is_full() {
+            return false;
+        }
+
+        let position = self.prefetched_index.0.saturating_sub(applied.0) as usize;
+        let Some((index, commands)) = cx.batches.unapplied_commands(position) else { return false };
+
+        self.leaves.clear();
+        for command in Command::decode_all(commands) {
+            cx.machine.request_leaves(&command, &mut self.leaves);
+        }
+        if !self.leaves.is_empty() {
+            self.last_miss_index = index;
+        }
+        self.requests.prefetch(&self.leaves);
+        self.prefetched_index = index;
+        true
+    }
+
+    // Queries.
+
+    /// See `Machine::trim_read_cache`.
+    #[inline]
+    pub fn trim_read_cache(&self, cx: &mut Context) -> bool {
+        self.activity != Activity::Never && cx.machine.unshared_mut().trim_read_cache()
+    }
+
+    /// Requests the evicted leaves that the query at position `index` of `reads` needs, and returns
+    /// whether the query can run now.
+    #[inline]
+    pub fn prepare_query(&mut self, machine: &Machine, reads: &Reads, index: usize) -> Readiness {
+        if !self.is_active() {
+            Readiness::Ready
+        } else if self.blocks(Waiter::Query) {
+            Readiness::Blocked
+        } else {
+            self.request_for_query(machine, reads, index)
+        }
+    }
+
+    fn request_for_query(&mut self, machine: &Machine, reads: &Reads, index: usize) -> Readiness {
+        let item = reads.items[index];
+        let query = reads.query(index);
+        self.leaves.clear();
+        let is_single_key = self.add_query_leaves(machine, &item, query);
+        self.leaves.retain(|leaf| !self.lost_offsets.contains(&leaf.offset()));
+
+        match self.leaves[..] {
+            [] => Readiness::Ready,
+            // An evicted leaf cannot change, so the read returns the same result later as it would
+            // now.
+            [leaf] if is_single_key && !self.parked.is_full() => {
+                self.requests.request_urgent(None, &self.leaves);
+                let read = ParkedRead { edge_id: reads.edge_id, item, query: query.to_vec() };
+                self.parked.park(leaf.offset(), read);
+                Readiness::Parked
+            }
+            _ => {
+                self.requests.request_urgent(Some(Waiter::Query), &self.leaves);
+                self.prefetch_queries(machine, reads, index + 1);
+                Readiness::Blocked
+            }
+        }
+    }
+
+    /// Prefetches the leaves of some queries from position `start` on.
+    fn prefetch_queries(&mut self, machine: &Machine, reads: &Reads, start: usize) {
+        self.leaves.clear();
+        for index in (start..reads.items.len()).take(PREFETCH_QUERIES) {
+            if self.leaves.len() < PREFETCH_QUERIES {
+                self.add_query_leaves(machine, &reads.items[index], reads.query(index));
+            }
+        }
+        self.requests.prefetch(&self.leaves);
+    }
+
+    /// Adds the evicted leaves of a query to `leaves`. Returns true if it reads a single key.
+    fn add_query_leaves(&mut self, machine: &Machine, item: &ReadItem, query: &[u8]) -> bool {
+        machine.request_query_leaves(item.realm, &item.query(query), &mut self.leaves)
+    }
+
+    /// Whether the leaves of parked reads have been loaded. These reads must be served before the
+    /// next command, which might change those leaves.
+    pub fn has_resumed_reads(&self) -> bool {
+        !self.parked.resumed.is_empty()
+    }
+
+    pub fn pop_resumed_reads(&mut self) -> Option<Reads> {
+        self.parked.resumed.pop()
+    }
+
+    // The checkpoint stage.
+
+    /// Sends this turn's requests for leaves.
+    pub fn send_requests(&mut self, cx: &mut Context) {
+        if let Some(event) = self.requests.take_unsent() {
+            cx.checkpoint.send(event);
+        }
+    }
+
+    /// Resumes the operations that wait for the leaves at these offsets.
+    pub fn on_loaded(&mut self, offsets: &[u64]) {
+        for &offset in offsets {
+            if self.requests.complete(offset) {
+                self.parked.resume(offset);
+            }
+        }
+    }
+
+    /// Marks the leaves of the next command and the next read as recently used. Otherwise loading
+    /// one of these leaves could evict another.
+    pub fn touch_awaited_leaves(&mut self, cx: &Context, next_read: Option<(ReadItem, &[u8])>) {
+        let commands = cx.batches.unapplied_commands(0);
+        let next_command = commands.and_then(|(_, mut commands)| Command::decode(&mut commands));
+        if let Some(command) = next_command {
+            cx.machine.request_leaves(&command, &mut self.leaves);
+        }
+        if let Some((item, query)) = next_read {
+            self.add_query_leaves(&cx.machine, &item, query);
+        }
+        self.leaves.clear();
+    }
+
+    /// Restarts the node if a client waits for a damaged leaf that no peer has supplied.
+    pub fn on_repair_overdue(&self, cx: &mut Context, offset: u64) {
+        let is_awaited = self.requests.is_awaited(offset) || self.parked.awaits(offset);
+        if is_awaited && !self.lost_offsets.contains(&offset) {
+            cx.restart_or_halt();
+        }
+    }
+
+    /// Lets the queries that wait for these leaves run, and fail.
+    pub fn set_lost_offsets(&mut self, offsets: BTreeSet<u64>) {
+        self.requests.stop_waiting(Waiter::Query, &offsets);
+        offsets.iter().for_each(|offset| self.parked.resume(*offset));
+        self.lost_offsets = offsets;
+    }
+
+    /// Whether the next command waits for a lost leaf.
+    pub fn awaits_lost_leaf(&self) -> bool {
+        !self.lost_offsets.is_disjoint(self.requests.awaited(Waiter::Command))
+    }
+}
+
+/// The leaves that were requested from the checkpoint stage and have not arrived.
 #[derive(Default)]
 struct LeafRequests {
     offsets: BTreeSet<u64>,
@@ -65,8 +287,16 @@ struct LeafRequests {
 }
 
 impl LeafRequests {
-    fn is_blocked(&self, waiter: Waiter) -> bool {
-        !self.awaited_offsets[waiter as usize].is_empty()
+    fn awaited(&self, waiter: Waiter) -> &BTreeSet<u64> {
+        &self.awaited_offsets[waiter as usize]
+    }
+
+    fn is_awaited(&self, offset: u64) -> bool {
+        self.awaited_offsets.iter().any(|offsets| offsets.contains(&offset))
+    }
+
+    fn is_full(&self) -> bool {
+        self.offsets.len() >= REQUESTED_LEAVES_MAX
     }
 
     /// Requests leaves that will be needed soon.
@@ -83,431 +313,74 @@ impl LeafRequests {
             self.awaited_offsets[waiter as usize].extend(leaves.iter().map(LeafRequest::offset));
         }
     }
+
+    fn take_unsent(&mut self) -> Option<StateEvent> {
+        if self.unsent.is_empty() && self.unsent_urgent.is_empty() {
+            return None;
+        }
+        Some(StateEvent::Want { leaves: take(&mut self.unsent), urgent: take(&mut self.unsent_urgent) })
+    }
+
+    /// Records the arrival of a leaf. Returns false if it was not requested.
+    fn complete(&mut self, offset: u64) -> bool {
+        let was_requested = self.offsets.remove(&offset);
+        if was_requested {
+            self.awaited_offsets.iter_mut().for_each(|offsets| _ = offsets.remove(&offset));
+        }
+        was_requested
+    }
+
+    fn stop_waiting(&mut self, waiter: Waiter, offsets: &BTreeSet<u64>) {
+        self.awaited_offsets[waiter as usize].retain(|offset| !offsets.contains(offset));
+    }
 }
 
+/// Reads of single keys that later requests may overtake while their leaves are loaded.
 #[derive(Default)]
-pub(super) struct Paging {
-    requests: LeafRequests,
-    /// Whether commands and queries must check for their leaves first, because some leaves are
-    /// evicted or soon will be.
-    is_active: bool,
-    prefetch: PrefetchSet,
-    /// Leaves have been requested for all batches up to this index.
-    prefetched_index: Index,
-    /// The log index at which a command last needed an evicted leaf, either when it was applied or
-    /// when its leaves were prefetched.
-    last_miss_index: Index,
-    /// Single-key reads that wait for a leaf, keyed by the leaf's offset. Each entry is (edge id,
-    /// item, query).
-    parked_reads: BTreeMap<u64, Vec<(u8, ReadItem, Vec<u8>)>>,
-    parked_count: usize,
-    /// Parked reads whose leaf has been loaded. They are served before the next command, which
-    /// might change that leaf.
-    pub resumed_reads: Vec<Reads>,
-    /// Whether the storage stage has yet to answer a `StateEvent::Cold`.
-    is_evicting: bool,
-    /// The number of sweeps left before eviction pauses.
-    remaining_sweeps: u8,
-    /// Whether eviction skips the leaves that read views share.
-    skips_shared: bool,
-    has_warned_about_memory: bool,
-    /// Set while the batch waits for disk space: the time of the next attempt to spill, and the
-    /// number of attempts.
-    pub spill_wait: Option<(Nanos, u64)>,
-    /// The offsets of the lost leaves. Commands wait for them, but queries do not.
-    lost_offsets: BTreeSet<u64>,
+struct ParkedReads {
+    /// Keyed by the offset of the leaf.
+    waiting: BTreeMap<u64, Vec<ParkedRead>>,
+    waiting_count: usize,
+    /// The reads whose leaf has been loaded, in one message for each edge.
+    resumed: Vec<Reads>,
 }
 
-impl Paging {
-    /// Restarts the eviction sweeps, because more leaves may have become evictable.
-    pub fn resume_eviction(&mut self) {
-        self.remaining_sweeps = IDLE_SWEEPS_MAX;
-    }
-
-    /// Resumes the operations that wait for the leaves at these offsets.
-    pub fn on_loaded(&mut self, offsets: &[u64]) {
-        for offset in offsets {
-            if self.requests.offsets.remove(offset) {
-                self.requests
-                    .awaited_offsets
-                    .iter_mut()
-                    .for_each(|awaited_offsets| _ = awaited_offsets.remove(offset));
-                self.resume_reads(*offset);
-            }
-        }
-        self.resume_eviction();
-    }
-
-    pub fn set_lost_offsets(&mut self, offsets: BTreeSet<u64>) {
-        self.requests.awaited_offsets[Waiter::Query as usize]
-            .retain(|offset| !offsets.contains(offset));
-        offsets.iter().for_each(|offset| self.resume_reads(*offset));
-        self.lost_offsets = offsets;
-    }
-
-    pub fn awaits_lost_leaf(&self) -> bool {
-        !self.lost_offsets.is_disjoint(&self.requests.awaited_offsets[Waiter::Command as usize])
-    }
-
-    fn resume_reads(&mut self, offset: u64) {
-        for (edge_id, item, query) in self.parked_reads.remove(&offset).unwrap_or_default() {
-            self.parked_count -= 1;
-            let index = self
-                .resumed_reads
-                .iter()
-                .position(|reads| reads.edge_id == edge_id)
-                .unwrap_or_else(|| {
-                    self.resumed_reads.push(Reads { edge_id, ..Reads::default() });
-                    self.resumed_reads.len() - 1
-                });
-            self.resumed_reads[index].push(item, &query);
-        }
-    }
+struct ParkedRead {
+    edge_id: u8,
+    item: ReadItem,
+    query: Vec<u8>,
 }
 
-/// Whether a query can be served now.
-#[derive(PartialEq, Eq)]
-pub(super) enum Readiness {
-    Ready,
-    /// The query is set aside until its leaf is loaded. Later queries proceed.
-    Parked,
-    /// The query waits for its leaves and blocks the queries behind it.
-    Blocked,
-}
-
-/// Adds the evicted leaves of the query at `index` to `prefetch`. Returns true if the query reads a
-/// single key.
-fn request_query_leaves(
-    machine: &Machine,
-    reads: &Reads,
-    index: usize,
-    prefetch: &mut PrefetchSet,
-) -> bool {
-    let ReadItem { realm, user, .. } = reads.items[index];
-    machine.request_query_leaves(realm, user, reads.query(index), prefetch)
-}
-
-impl Apply {
-    /// Resets paging after the state has been replaced, and resumes all parked reads.
-    pub(super) fn restart_paging(&mut self) {
-        while let Some((&offset, _)) = self.paging.parked_reads.first_key_value() {
-            self.paging.resume_reads(offset);
-        }
-        self.paging = Paging {
-            resumed_reads: std::mem::take(&mut self.paging.resumed_reads),
-            ..Paging::default()
-        };
-        self.paging.resume_eviction();
-        self.update_paging_status();
+impl ParkedReads {
+    fn is_full(&self) -> bool {
+        self.waiting_count >= PARKED_QUERIES_MAX
     }
 
-    pub(super) fn awaits_leaves(&self, waiter: Waiter) -> bool {
-        self.paging.requests.is_blocked(waiter)
+    fn awaits(&self, offset: u64) -> bool {
+        self.waiting.contains_key(&offset)
     }
 
-    /// Applies a command if all leaves that it needs are in memory. Returns `None` if the command
-    /// must wait.
-    pub(super) fn with_leaves<R>(
-        &mut self,
-        command: &Command<'_>,
-        apply: impl FnOnce(&mut Apply) -> R,
-    ) -> Option<R> {
-        if !self.paging.is_active {
-            return Some(apply(self));
-        }
-        let position = self.position();
-        let volume = &self.checkpoint_config.volume;
-        volume.command_index.set(position.index.0);
-        volume.command_offset.set(position.offset);
-        let result = self.load_and_apply(command, apply);
-        self.checkpoint_config.volume.command_index.set(0);
-        result
+    fn park(&mut self, offset: u64, read: ParkedRead) {
+        self.waiting.entry(offset).or_default().push(read);
+        self.waiting_count += 1;
     }
 
-    fn load_and_apply<R>(
-        &mut self,
-        command: &Command<'_>,
-        apply: impl FnOnce(&mut Apply) -> R,
-    ) -> Option<R> {
-        let Paging { requests, prefetch, resumed_reads, last_miss_index, .. } = &mut self.paging;
-        if requests.is_blocked(Waiter::Command)
-            || !resumed_reads.is_empty() && !self.machine.is_partially_applied()
-        {
-            return None;
-        }
-        prefetch.clear();
-        let is_exact = self.machine.request_leaves(command, prefetch);
-        if !prefetch.is_empty() {
-            *last_miss_index = self.applied.max(*last_miss_index);
-            requests.request_urgent(Some(Waiter::Command), prefetch);
-            return None;
-        }
-        let loads_before = self.machine.read_cache_len();
-        let result = apply(self);
-        // Count commands that read a leaf which `request_leaves` did not predict. If
-        // `has_sent_early` is set, the queries that waited for this command have also run and may
-        // have caused that read, so it is not counted.
-        if is_exact && !self.has_sent_early && self.machine.read_cache_len() > loads_before {
-            self.checkpoint_config.volume.checkpoints.prefetch_misses.add(1);
-        }
-        Some(result)
-    }
+    fn resume(&mut self, offset: u64) {
+        for ParkedRead { edge_id, item, query } in self.waiting.remove(&offset).unwrap_or_default() {
+            self.waiting_count -= 1;
 
-    /// Requests the evicted leaves that the query at position `index` of `reads` needs, and returns
-    /// whether the query can run now.
-    pub(super) fn prepare_query(&mut self, reads: &Reads, index: usize) -> Readiness {
-        let Paging {
-            requests,
-            prefetch,
-            parked_reads,
-            parked_count,
-            lost_offsets,
-            is_active: true,
-            ..
-        } = &mut self.paging
-        else {
-            return Readiness::Ready;
-        };
-        if requests.is_blocked(Waiter::Query) {
-            return Readiness::Blocked;
-        }
-        prefetch.clear();
-        let is_single_key = request_query_leaves(&self.machine, reads, index, prefetch);
-        prefetch.retain(|leaf| !lost_offsets.contains(&leaf.offset()));
-        match prefetch[..] {
-            [] => return Readiness::Ready,
-            // An evicted leaf cannot change, so the read returns the same result later as it would
-            // now.
-            [leaf] if is_single_key && *parked_count < PARKED_QUERIES_MAX => {
-                requests.request_urgent(None, prefetch);
-                let read = (reads.edge_id, reads.items[index], reads.query(index).to_vec());
-                parked_reads.entry(leaf.offset()).or_default().push(read);
-                *parked_count += 1;
-                return Readiness::Parked;
-            }
-            _ => requests.request_urgent(Some(Waiter::Query), prefetch),
-        }
-        prefetch.clear();
-        for later_index in (index + 1..reads.items.len()).take(PREFETCH_QUERIES) {
-            if prefetch.len() < PREFETCH_QUERIES {
-                request_query_leaves(&self.machine, reads, later_index, prefetch);
-            }
-        }
-        requests.prefetch(prefetch);
-        Readiness::Blocked
-    }
-
-    /// Restarts the node if a client waits for a damaged leaf that no peer has supplied.
-    pub(super) fn on_repair_overdue(&mut self, offset: u64) {
-        let Paging { requests, parked_reads, lost_offsets, .. } = &self.paging;
-        let is_awaited = requests.awaited_offsets.iter().any(|offsets| offsets.contains(&offset));
-        if (is_awaited || parked_reads.contains_key(&offset)) && !lost_offsets.contains(&offset) {
-            self.halt(self.restart(None));
+            let position = self.resumed.iter().position(|reads| reads.edge_id == edge_id);
+            let index = position.unwrap_or_else(|| {
+                self.resumed.push(Reads { edge_id, ..Reads::default() });
+                self.resumed.len() - 1
+            });
+            self.resumed[index].push(item, &query);
         }
     }
 
-    /// Sends this turn's requests for leaves, and looks for leaves to evict. Returns true if more
-    /// work is ready.
-    pub(super) fn poll_paging(&mut self) -> bool {
-        if self.paging.is_active {
-            self.machine.unshared_mut().clear_read_cache();
+    fn resume_all(&mut self) {
+        while let Some(&offset) = self.waiting.keys().next() {
+            self.resume(offset);
         }
-        let has_more_work =
-            self.prefetch_next_batch() | self.evict_history() | self.find_cold_leaves();
-        let LeafRequests { unsent, unsent_urgent, .. } = &mut self.paging.requests;
-        if !unsent.is_empty() || !unsent_urgent.is_empty() {
-            let leaves = std::mem::take(unsent);
-            let urgent = std::mem::take(unsent_urgent);
-            self.send_to_storage(StateEvent::Want { leaves, urgent });
-        }
-        self.update_paging_status();
-        has_more_work
-    }
-
-    /// Whether the data that cannot be evicted exceeds the budget. The two thresholds keep the
-    /// result from flapping.
-    fn is_memory_full(&self) -> bool {
-        let CheckpointConfig { limits, volume, .. } = &self.checkpoint_config;
-        match volume.is_memory_full.read() {
-            _ if limits.memory_budget == 0 => false,
-            0 => {
-                self.paging.remaining_sweeps == 0
-                    && limits.excess_bytes() > limits.memory_budget / 8
-            }
-            _ => limits.excess_bytes() > limits.memory_budget / 16,
-        }
-    }
-
-    fn update_paging_status(&mut self) {
-        let volume = &self.checkpoint_config.volume;
-        let evicted_count = self.machine.evicted_count();
-        self.paging.is_active = evicted_count > 0
-            || self.checkpoints.progress.is_memory_low
-            || self.machine.history().evicted_bytes() > 0;
-        volume.is_memory_full.set(self.is_memory_full().into());
-        volume.checkpoints.disk_only_leaves.set(evicted_count);
-        volume.checkpoints.disk_only_history_bytes.set(self.machine.history().evicted_bytes());
-        volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
-        volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
-    }
-
-    /// Prefetches the leaves of one more queued batch while earlier batches are applied. Returns
-    /// false if no batch was prefetched.
-    fn prefetch_next_batch(&mut self) -> bool {
-        let Paging { requests, prefetch, prefetched_index, last_miss_index, is_active, .. } =
-            &mut self.paging;
-        let queue_position = prefetched_index.0.saturating_sub(self.applied.0) as usize;
-        let expects_misses =
-            *is_active && self.applied.0 <= last_miss_index.0 + PREFETCH_IDLE_BATCHES;
-        let Some(batch) = self
-            .queue
-            .get(queue_position)
-            .filter(|_| expects_misses && requests.offsets.len() < REQUESTED_LEAVES_MAX)
-        else {
-            return false;
-        };
-        prefetch.clear();
-        let rest = &batch.body()[if queue_position == 0 { self.cursor.offset } else { 0 }..];
-        Command::decode_all(rest)
-            .for_each(|command| _ = self.machine.request_leaves(&command, prefetch));
-        if !prefetch.is_empty() {
-            *last_miss_index = batch.index();
-        }
-        requests.prefetch(prefetch);
-        *prefetched_index = batch.index();
-        true
-    }
-
-    /// The memory use above which data is evicted. Evicting a page that a read view shares frees
-    /// nothing. A node that evicts therefore keeps some headroom while it has no read view, and
-    /// long reads run within that headroom.
-    fn eviction_threshold(&self) -> u64 {
-        let budget = self.checkpoint_config.limits.memory_budget;
-        let keeps_headroom = self.paging.is_active
-            && self.reads.issued_views.is_empty()
-            && self.machine.evicted_count() > 0;
-        budget - if keeps_headroom { (budget / 8).min(HEADROOM_BYTES_MAX) } else { 0 }
-    }
-
-    /// Evicts the oldest blocks of the history if necessary. Returns true if more may follow.
-    fn evict_history(&mut self) -> bool {
-        if self.paging.spill_wait.is_some_and(|(retry_at, _)| self.now < retry_at) {
-            return false;
-        }
-        let threshold = self.eviction_threshold();
-        let is_within_batch = !self.is_between_batches();
-        let config = &self.checkpoint_config;
-        let mut is_blocked = false;
-        let limits = &config.limits;
-        let history = self.machine.unshared_mut().history_mut();
-        let has_more = (0..HISTORY_BLOCKS_PER_TURN).all(|_| match limits.excess_bytes() {
-            0 if (limits.memory_used)() <= threshold => false,
-            _ if limits.excess_history_bytes(history.resident_bytes()) == 0 => false,
-            // A batch cannot wait for a checkpoint.
-            bytes if is_within_batch && bytes > limits.memory_budget / 16 => {
-                let result = history.spill(|| config.create_spill_file());
-                is_blocked = result.is_err() && limits.memory_budget > 0;
-                result == Ok(true)
-            }
-            _ => history.evict(),
-        });
-        let attempts = self.paging.spill_wait.take().map_or(1, |(_, attempts)| attempts + 1);
-        if is_blocked {
-            self.paging.spill_wait = Some((self.now.plus(SPILL_RETRY_INTERVAL), attempts));
-            self.send_to_storage(StateEvent::SpillBlocked);
-            if attempts == SPILL_ATTEMPTS_BEFORE_ERROR {
-                tracing::error!(
-                    "a large deletion fits neither into memory nor on the disk, so this node \
-                     applies no writes; free disk space, or restart the node with a larger --disk \
-                     or --memory"
-                );
-            }
-        }
-        has_more
-    }
-
-    /// If memory use exceeds the budget, sends candidates for eviction to the storage stage, which
-    /// knows their places on disk. Returns true if the search should continue in the next turn.
-    fn find_cold_leaves(&mut self) -> bool {
-        let threshold = self.eviction_threshold();
-        let limits = &self.checkpoint_config.limits;
-        let paging = &mut self.paging;
-        let excess_bytes = (limits.memory_used)().saturating_sub(threshold);
-        let mut cold = ColdLeaves::default();
-        if excess_bytes == 0 || paging.is_evicting {
-            return false;
-        }
-        // A shared leaf stays in memory until its views end. Evict only as many of these as the
-        // budget will then require.
-        cold.skips_shared = limits.memory_budget > 0
-            && self.reads.issued_views.retained_bytes(&self.machine) >= excess_bytes;
-        if std::mem::replace(&mut paging.skips_shared, cold.skips_shared) && !cold.skips_shared {
-            paging.resume_eviction();
-        }
-        if paging.remaining_sweeps == 0 {
-            return false;
-        }
-        // The short views of the edges must be closed, or all leaves would appear shared.
-        let machine =
-            if cold.skips_shared { &mut *self.machine } else { self.machine.unshared_mut() };
-        for _ in
-            0..(excess_bytes / EXCESS_BYTES_PER_NODE).clamp(EVICTION_NODES_MIN, EVICTION_NODES_MAX)
-        {
-            // Stop at the end of a sweep, so that one call never visits a leaf twice.
-            let is_sweep_done = self.checkpoints.saved_tables.find_cold(machine, &mut cold);
-            paging.remaining_sweeps -= u8::from(is_sweep_done);
-            if is_sweep_done || cold.bytes >= excess_bytes || cold.count() >= EVICTIONS_PER_TURN {
-                break;
-            }
-        }
-        paging.is_evicting = cold.count() > 0;
-        if paging.is_evicting {
-            self.send_to_storage(StateEvent::Cold(cold));
-            return false;
-        }
-        if paging.remaining_sweeps == 0
-            && !paging.skips_shared
-            && limits.memory_budget > 0
-            && limits.excess_bytes() > 0
-            && !std::mem::replace(&mut paging.has_warned_about_memory, true)
-        {
-            tracing::warn!(
-                "this node needs more than its memory budget, even with all unchanged pages \
-                 evicted; compact the history, or raise --memory"
-            );
-        }
-        true
-    }
-
-    pub(super) fn evict(&mut self, cold: &ColdLeaves) {
-        let evicted_before = self.machine.evicted_count();
-        self.touch_awaited_leaves();
-        self.checkpoints.saved_tables.evict(&mut *self.machine, cold);
-        let evicted_count = self.machine.evicted_count() - evicted_before;
-        self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted_count);
-        self.paging.is_evicting = false;
-        if evicted_count > 0 {
-            self.paging.is_active = true;
-            self.paging.resume_eviction();
-        }
-    }
-
-    /// Marks the leaves of the next command and query as recently used. Otherwise loading one of
-    /// these leaves could evict another.
-    fn touch_awaited_leaves(&mut self) {
-        let prefetch = &mut self.paging.prefetch;
-        let next_command = self
-            .queue
-            .front()
-            .and_then(|batch| Command::decode(&mut &batch.body()[self.cursor.offset..]));
-        if let Some(command) = next_command {
-            self.machine.request_leaves(&command, prefetch);
-        }
-        if let Some((reads, index)) =
-            self.reads.current_message.as_ref().filter(|(reads, index)| *index < reads.items.len())
-        {
-            request_query_leaves(&self.machine, reads, *index, prefetch);
-        }
-        prefetch.clear();
     }
 }

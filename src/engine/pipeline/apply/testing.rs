@@ -1,8 +1,9 @@
 //! Hooks of the apply stage for tests and the simulator.
 
-use quorate_realms::{ApplyContext, Machine, register};
-use quorate_tables::{Command, Envelope, RealmId};
 use quorate_wal::Batch;
+use quorate_tables::{Command, Envelope};
+use quorate_api::register::{Registers, self};
+use quorate_api::{ApplyContext, Machine};
 
 use super::Apply;
 
@@ -11,36 +12,35 @@ impl Apply {
     /// replicas.
     pub fn tamper(&mut self) {
         let envelope = Envelope {
-            realm: RealmId::Register as u8,
+            realm: Registers::ID,
             kind: register::WRITE,
             ..Envelope::default()
         };
         let command = Command { envelope, payload: &register::encode_write(0, u64::MAX) };
         let ctx = ApplyContext {
-            index: self.applied,
+            index: self.applied(),
             wall_ms: 0,
-            ticks: self.ticks,
+            ticks: self.leader.ticks(),
             ..ApplyContext::default()
         };
-        let _ = self
-            .machine
-            .apply(&ctx, &command, false, &mut self.effects)
-            .expect("a command of this release");
+        
+        let result = self.outcomes.run(&mut self.cx.machine, &ctx, &command);
+        let _ = result.expect("a command of this release");
     }
 
     /// Closes the views of the edges, as the first write of a turn does.
     pub fn close_views(&mut self) {
-        self.machine.close_views();
+        self.cx.machine.close_views();
     }
 
     /// Lets a test prepare the state directly.
     pub fn machine_mut(&mut self) -> &mut Machine {
-        &mut self.machine
+        &mut self.cx.machine
     }
 
     /// Returns the batches started since the last call. The first call enables recording and
     /// returns an empty list.
     pub fn take_recorded_batches(&mut self) -> Vec<Batch> {
-        self.recorded_batches.replace(Vec::new()).unwrap_or_default()
+        self.cx.batches.take_recorded()
     }
 }

@@ -1,18 +1,22 @@
 //! Tests the apply stage in isolation. The harness holds the other end of each channel.
 
-use quorate_base::channel::channel;
 use quorate_base::{Chain, ClusterId, Epoch};
-use quorate_realms::kv::ops::{Op, Put, WRITE, Write};
-use quorate_realms::tree::acl::{self, AuthIdSet};
-use quorate_realms::tree::jute::Write as _;
-use quorate_realms::tree::ops::{kind, op};
-use quorate_realms::tree::read::Query;
-use quorate_realms::{Progress, QueryBudget, core};
-use quorate_tables::RealmId;
 use quorate_wal::BatchBuilder;
+use quorate_doors::kv::ops::{Op, Put, WRITE, Write};
+use quorate_doors::tree::jute::Write as _;
+use quorate_doors::tree::ops::{kind, op};
+use quorate_doors::tree::read::Query;
+use quorate_doors::tree::Tree;
+use quorate_doors::tree::acl::{AuthIdSet, self};
+use quorate_doors::tree;
+use quorate_doors::kv::{KvStatus, Kv, self};
+use quorate_base::channel::{Rx, Tx, channel};
+use quorate_api::{Effects, Progress, QueryBudget, core};
+use quorate_tables::{Envelope, RealmId};
+use quorate_doors::frames::OpenSession;
 
 use super::*;
-use crate::message::{KeepAlives, ReadItem};
+use crate::message::{EdgeOut, KeepAlives, ReadItem, Reads};
 
 struct Harness {
     apply: Apply,
@@ -26,7 +30,7 @@ struct Harness {
 /// The envelope of a command from the only edge of node 1.
 fn envelope(realm: RealmId, kind: u8) -> Envelope {
     Envelope {
-        realm: realm as u8,
+        realm,
         kind,
         origin: Origin::new(NodeId(1), 0, BootCount(1)),
         ..Envelope::default()
@@ -48,7 +52,7 @@ fn keep_alive(session: u64, time: Nanos, last_index: Index) -> ApplyIn {
         from: NodeId(2),
         time,
         last_index,
-        ids: vec![(RealmId::Tree as u8, session)],
+        ids: vec![(Tree::ID.0, session)],
     })
 }
 
@@ -70,7 +74,7 @@ impl Harness {
             storage: (to_storage, from_storage),
             edges: vec![(edge_out, edge_in)],
         };
-        let apply = Apply::new(Machine::new(), node, BootCount(1), Base::default(), 1024, channels);
+        let apply = Apply::new(Machine::new(&quorate_doors::realms()), node, BootCount(1), Base::default(), 1024, channels);
         Harness {
             apply,
             order: (to_apply, order_rx),
@@ -85,7 +89,7 @@ impl Harness {
     fn commit(&mut self, ticks: Nanos, commands: &[(u8, u64, Vec<u8>)]) {
         let mut builder = BatchBuilder::default();
         for &(kind, session, ref payload) in commands {
-            self.push(&mut builder, Envelope { session, ..envelope(RealmId::Tree, kind) }, payload);
+            self.push(&mut builder, Envelope { session, ..envelope(Tree::ID, kind) }, payload);
         }
         self.seal(1, builder, 0, ticks);
     }
@@ -113,7 +117,7 @@ impl Harness {
     }
 
     fn session_deadlines(&self) -> Vec<(u64, u64)> {
-        self.apply.machine().tree().session_deadlines().collect()
+        self.apply.machine().realm::<Tree>().session_deadlines().collect()
     }
 
     /// Commits one batch that writes these keys in the kv realm.
@@ -124,7 +128,7 @@ impl Harness {
                 Put { key: key.to_be_bytes().to_vec(), value: vec![7; 100], ..Put::default() };
             self.push(
                 &mut builder,
-                envelope(RealmId::Kv, WRITE),
+                envelope(Kv::ID, WRITE),
                 &Write { ops: vec![Op::Put(put)] }.encode(),
             );
         }
@@ -155,15 +159,15 @@ impl Harness {
         // Apply the command to a scratch state machine to learn the session id.
         let envelope = Envelope {
             sequence: self.next_sequence,
-            ..envelope(RealmId::Tree, kind::OPEN_SESSION)
+            ..envelope(Tree::ID, kind::OPEN_SESSION)
         };
         let payload = 10_000i32.to_be_bytes();
         let mut effects = Effects::new(true);
         let ctx = ApplyContext { index: Index(1), wall_ms: 7, ticks, ..ApplyContext::default() };
-        let outcome = Machine::new()
+        let outcome = Machine::new(&quorate_doors::realms())
             .apply(&ctx, &Command { envelope, payload: &payload }, true, &mut effects)
             .unwrap();
-        assert_eq!(outcome, quorate_realms::machine::ApplyResult::Done);
+        assert_eq!(outcome, quorate_api::ApplyResult::Done);
         self.commit(ticks, &[(kind::OPEN_SESSION, 0, payload.to_vec())]);
         u64::from_be_bytes(effects.reply[12..20].try_into().unwrap())
     }
@@ -208,7 +212,7 @@ impl Harness {
 }
 
 fn tree_read() -> ReadItem {
-    ReadItem { realm: RealmId::Tree as u8, ..ReadItem::default() }
+    ReadItem { realm: Tree::ID, ..ReadItem::default() }
 }
 
 /// Encodes a query of /x.
@@ -338,7 +342,7 @@ fn keep_alives_wait_until_their_session_is_applied() {
     harness.apply.turn(Nanos(0));
     assert_eq!(
         take_unknown_sessions(&mut harness),
-        [(from, vec![(RealmId::Tree as u8, session + 1)])]
+        [(from, vec![(Tree::ID.0, session + 1)])]
     );
 }
 
@@ -444,12 +448,12 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
             .map(|key| Op::Put(Put { key: key.to_be_bytes().to_vec(), ..Put::default() }));
         let commands = [
             (
-                RealmId::Core,
+                RealmId::CORE,
                 core::OPEN_SESSION,
                 0,
-                core::OpenSession { window: 4, ttl_ms: 10_000 }.encode().to_vec(),
+                OpenSession { window: 4, ttl_ms: 10_000 }.encode().to_vec(),
             ),
-            (RealmId::Kv, WRITE, 1, Write { ops: ops.collect() }.encode()),
+            (Kv::ID, WRITE, 1, Write { ops: ops.collect() }.encode()),
         ];
         for (realm, kind, session, payload) in commands {
             let mut builder = BatchBuilder::default();
@@ -461,7 +465,7 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
             harness.seal(1, builder, 0, Nanos(0));
         }
         assert!(harness.apply_all() > 1, "the command must take several turns");
-        assert_eq!(harness.apply.machine().kv().revision(), 601);
+        assert_eq!(harness.apply.machine().realm::<Kv>().revision(), 601);
         harness.apply.digest().expect("no batch is partly applied")
     });
     assert_eq!(digests[0], digests[1]);
@@ -511,7 +515,8 @@ fn no_write_waits_for_a_long_listing() {
     let cursor = &mut QueryBudget::default();
     let reply = &mut Vec::new();
     let mut turn_count = 1;
-    while responses.tree_views[0].1.read_step(&responses.bytes, cursor, reply) == Progress::Pending
+    let view = responses.view(0).unwrap().downcast::<tree::ReadView>().unwrap();
+    while view.read_step(&responses.bytes, cursor, reply) == Progress::Pending
     {
         turn_count += 1;
     }
@@ -543,24 +548,24 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
         harness.put(0..800);
         harness.apply_all();
         harness.take_edge_messages();
-        let items = vec![ReadItem { realm: RealmId::Kv as u8, end: 1, ..ReadItem::default() }];
+        let items = vec![ReadItem { realm: Kv::ID, end: 1, ..ReadItem::default() }];
         harness.edge.0.send(Reads {
             edge_id: 0,
             wants_views: false,
             items,
-            queries: vec![quorate_realms::kv::ops::READ_VIEW],
+            queries: vec![quorate_doors::kv::ops::READ_VIEW],
         });
         harness.apply.turn(Nanos(0));
-        let Some(EdgeOut::ReadResponses(mut responses)) = harness.edge.1.try_recv() else {
+        let Some(EdgeOut::ReadResponses(responses)) = harness.edge.1.try_recv() else {
             panic!("no answer")
         };
-        responses.kv_views.remove(0).1
+        responses.view(0).unwrap().downcast::<kv::ReadView>().unwrap()
     });
-    harness.apply.checkpoint_config.limits.memory_budget = 1 << 20;
-    harness.apply.checkpoint_config.limits.memory_used = || 1 << 20;
+    harness.apply.cx.config.limits.memory_budget = 1 << 20;
+    harness.apply.cx.config.limits.memory_used = || 1 << 20;
     harness.apply.turn(seconds(1));
     assert!(harness.edge.1.is_empty());
-    harness.apply.checkpoint_config.limits.memory_used = || 2 << 20;
+    harness.apply.cx.config.limits.memory_used = || 2 << 20;
     harness.apply.turn(seconds(2));
     let Some(EdgeOut::Revoked(revoked)) = harness.edge.1.try_recv() else {
         panic!("nothing is revoked")
@@ -575,10 +580,10 @@ fn authentication_counts_as_enabled_until_the_state_is_recovered() {
     let mut harness = Harness::new();
     harness.apply.set_min_read_index(Index(1));
     harness.apply.turn(Nanos(0));
-    assert!(harness.apply.cluster_view.is_auth_enabled());
+    assert!(harness.apply.cluster_view().is_auth_enabled());
     harness.put(0..1);
     harness.apply.turn(Nanos(0));
-    assert!(!harness.apply.cluster_view.is_auth_enabled());
+    assert!(!harness.apply.cluster_view().is_auth_enabled());
 }
 
 /// Runs a turn, and returns the view that it has opened.

@@ -231,14 +231,15 @@ impl Connections {
 
     pub(super) fn update_gauges(&mut self) {
         let counters = &self.counters;
-        let (writes, bytes) = self.pending.pending_writes();
+        let writes = self.pending.writes.count();
+        let bytes = self.pending.writes.size_bytes();
         counters.connections.set(self.open_count as u64);
         counters.unsent_bytes.set(self.unsent_bytes as u64);
         counters.throttled_connections.set(self.parked_connections.len() as u64);
         counters.writes_pending.set(writes as u64);
         counters.write_bytes_pending.set(bytes as u64);
-        counters.reads_pending.set(self.pending.read_count() as u64);
-        counters.keep_alives_dropped.set(self.pending.keep_alives_dropped);
+        counters.reads_pending.set(self.pending.reads.count() as u64);
+        counters.keep_alives_dropped.set(self.pending.for_order.keep_alives_dropped());
     }
 
     /// Returns the connection, or `None` if it is closed.
@@ -329,13 +330,13 @@ impl Connections {
             .filter(|connection| connection.link.close_reason.is_none())?;
         let session = connection.session.as_mut()?;
         let unsent_before = connection.link.unsent_bytes();
-        let issued_before = self.pending.issued_count;
+        let issued_before = self.pending.issued_count();
         let mut cx =
             Cx::new(self.now, conn, self.is_serving, &mut connection.link, &mut self.pending);
         let result = f(session, &mut cx);
         connection.request_count = connection
             .request_count
-            .saturating_add((self.pending.issued_count - issued_before) as u32);
+            .saturating_add((self.pending.issued_count() - issued_before) as u32);
         self.unsent_bytes += connection.link.unsent_bytes() - unsent_before;
         let work = connection.link.unsent_bytes() - unsent_before
             + std::mem::take(&mut self.pending.work_spent);
@@ -361,7 +362,7 @@ impl Connections {
 
     /// Handles a completed send. Returns true if more work was waiting for it.
     pub(super) fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) -> bool {
-        self.pending.recycle_buffer(buffer);
+        self.pending.buffers.recycle(buffer);
         let Some(connection) = find_connection(&mut self.slots, conn) else { return false };
         self.unsent_bytes -= std::mem::take(&mut connection.sending_bytes);
         connection.usage.responses -= connection.sending_capacity;
@@ -395,11 +396,11 @@ impl Connections {
     /// Starts at most one send for each connection with pending output, and finishes closing
     /// connections.
     pub(super) fn flush(&mut self, doors: &mut Doors, net: &mut impl Net) {
-        self.pending.authenticated.drain(..).for_each(|conn| net.mark_authenticated(conn));
-        for (conn, reason) in std::mem::take(&mut self.pending.timed_out) {
+        self.pending.notices.authenticated.drain(..).for_each(|conn| net.mark_authenticated(conn));
+        for (conn, reason) in std::mem::take(&mut self.pending.notices.timed_out) {
             self.log_timeout(conn, reason);
         }
-        for (conn, reason) in std::mem::take(&mut self.pending.evicted) {
+        for (conn, reason) in std::mem::take(&mut self.pending.notices.evicted) {
             self.with_session(conn, |_, cx| cx.close(reason));
         }
         let mut dirty_connections = std::mem::take(&mut self.dirty_connections);
@@ -432,7 +433,7 @@ impl Connections {
             net.send_vectored(conn, buffer);
         }
         if connection.link.unsent_bytes() == 0 && connection.link.owns_buffer() {
-            self.pending.recycle_buffer(connection.link.discard_output());
+            self.pending.buffers.recycle(connection.link.discard_output());
         }
         self.update_send_blocked(conn);
         self.update_usage(doors, conn, net);
@@ -472,7 +473,7 @@ impl Connections {
     /// Removes the session from its door. Later replies are dropped.
     fn end_session(&mut self, doors: &mut Doors, conn: ConnId) {
         let Some(connection) = find_connection(&mut self.slots, conn) else { return };
-        self.pending.recycle_buffer(std::mem::take(&mut connection.input));
+        self.pending.buffers.recycle(std::mem::take(&mut connection.input));
         if let Some(mut session) = connection.session.take() {
             doors.on_closed(&mut session, conn);
         }
@@ -487,7 +488,7 @@ impl Connections {
             self.unsent_bytes -= connection.unsent_bytes();
             self.memory.usage = self.memory.usage - connection.usage;
             self.memory.has_closed_connection = true;
-            self.pending.recycle_buffer(connection.link.discard_output());
+            self.pending.buffers.recycle(connection.link.discard_output());
             self.slots[conn.slot as usize] = None;
         }
     }

@@ -9,7 +9,7 @@ use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent, Turn}
 use quorate_base::{BootCount, ConnId, Index, Nanos, NodeId, Origin, SendBuffer};
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind};
 use quorate_doors::{Doors, RequestLimits, native};
-use quorate_realms::kv::ops::{Op, Put};
+use quorate_doors::kv::ops::{Op, Put};
 
 use crate::edge::{ConnectionLimits, Edge, EdgeChannels};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};

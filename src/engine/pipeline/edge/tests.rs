@@ -2,8 +2,9 @@
 
 use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_doors::{WriteHeader, native, zk};
-use quorate_realms::kv::ops::{Query, Range};
 use quorate_tables::Command;
+use quorate_doors::kv::ops::{Query, Range};
+use quorate_doors::kv::Kv;
 
 use super::harness::{Harness, conn, frame, put};
 use super::*;
@@ -331,7 +332,7 @@ fn operators_see_the_most_expensive_clients() {
 
     admin_handle.send(EdgeCommand::Disconnect(conn(1_700)));
     let header = WriteHeader {
-        realm: RealmId::Kv,
+        realm: Kv::ID,
         kind: 1,
         feature: 0,
         principal: 0,

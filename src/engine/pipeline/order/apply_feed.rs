@@ -3,11 +3,11 @@
 
 use quorate_base::channel::Tx;
 use quorate_base::{Index, Nanos, PAGE};
-use quorate_realms::loss::DropCommand;
 use quorate_replica::log::Log;
 use quorate_tables::Command;
 use quorate_wal::message::WalIn;
 use quorate_wal::{Batch, flag};
+use quorate_api::loss::DropCommand;
 
 use super::{APPLY_REQUEST_ID, Order};
 use crate::message::ApplyIn;

@@ -1,9 +1,9 @@
 //! Proposes commands to the log, and requests read indexes for linearizable reads.
 
 use quorate_base::{Index, Nanos};
-use quorate_realms::CurrentView;
 use quorate_replica::Msg;
 use quorate_wal::{BatchBuilder, flag};
+use quorate_api::CurrentView;
 
 use crate::message::{ApplyIn, EdgeOut, Reads};
 use crate::order::{Order, Proposal};

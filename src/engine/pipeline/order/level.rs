@@ -3,9 +3,9 @@
 //! and downgraded if necessary.
 
 use quorate_base::Nanos;
-use quorate_realms::core;
-use quorate_realms::machine::{OLDEST_LEVEL, STORAGE_LEVEL};
 use quorate_tables::{Envelope, RealmId};
+use quorate_api::core;
+use quorate_api::level::{OLDEST_LEVEL, STORAGE_LEVEL};
 
 use super::Order;
 
@@ -45,7 +45,7 @@ impl FeatureLevel {
         }
         self.proposed = next_level;
         let envelope = Envelope {
-            realm: RealmId::Core as u8,
+            realm: RealmId::CORE,
             kind: core::RAISE_LEVEL,
             // A build that does not support this level halts when it reaches this command.
             feature: next_level,
@@ -75,7 +75,7 @@ impl Order {
             && !std::mem::replace(&mut self.level.has_proposed_limits, true)
         {
             let mut command = Vec::new();
-            Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() }
+            Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() }
                 .write(&limits.encode(), &mut command);
             self.queue.push_internal(now, 1, command);
         }

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use quorate_base::{Epoch, Nanos};
-use quorate_realms::loss::{CommandPosition, DropCommand, LostRange};
-use quorate_realms::machine::STORAGE_LEVEL;
-use quorate_realms::reject;
 use quorate_tables::Command;
 use quorate_wal::{BatchBuilder, flag};
+use quorate_api::loss::{CommandPosition, DropCommand, LostRange};
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_api::reject;
 
 use super::{Order, Proposal};
 use crate::message::{AdminResponse, LossReport};

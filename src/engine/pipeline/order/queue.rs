@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::{Nanos, Origin};
-use quorate_realms::reject;
 use quorate_tables::{Command, ENVELOPE_BYTES, PAYLOAD_MAX};
 use quorate_wal::{BATCH_HEADER_BYTES, BATCH_MAX, BatchBuilder};
+use quorate_api::reject;
 
 use crate::message::Proposals;
 

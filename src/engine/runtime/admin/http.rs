@@ -7,12 +7,11 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use quorate_base::{Incarnation, Member, Role, Step};
-use quorate_codecs::date;
 use quorate_doors::probe::CHECK_HEADER;
-use quorate_observe::MetricsWriter;
 use quorate_pipeline::message::{AdminResponse, Status};
 use quorate_tls::CertInfo;
 use serde_json::json;
+use quorate_observe::{date, MetricsWriter};
 
 use crate::admin::node_client::NodeError;
 

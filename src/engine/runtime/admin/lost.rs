@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_base::{Index, NodeId, checksum};
 use quorate_pipeline::message::{AdminRequest, Status};
-use quorate_realms::loss::{self, CommandPosition, LostRange, OnDamage};
 use serde_json::{Value, json};
+use quorate_api::loss::{CommandPosition, LostRange, OnDamage, self};
 
 use super::Backend;
 use super::http::{self, Reply};

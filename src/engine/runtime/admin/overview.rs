@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use quorate_base::{Member, NodeId, Role, host_of};
-use quorate_codecs::date;
 use serde_json::{Value, json};
+use quorate_observe::date;
 
 use super::findings;
 use super::http::{self, FileStatus};

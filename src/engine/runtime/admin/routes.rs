@@ -43,7 +43,7 @@ pub enum Route {
     /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's
     /// password for etcd.
     MoveData,
-    MoveCommand(quorate_mover::MoveCommand),
+    MoveCommand(quorate_etcd::mover::MoveCommand),
     /// The key ranges of which no member has an intact copy.
     Lost,
     /// Drops these ranges, if their list still has this id.
@@ -141,7 +141,7 @@ pub const ENDPOINTS: [Endpoint; 25] = [
     endpoint("GET /move", Some(Permission::View), |_, _| Ok(Route::Move)),
     endpoint("GET /move/data", Some(Permission::ReadAll), |_, _| Ok(Route::MoveData)),
     endpoint("POST /move/ID", Some(Permission::Operate), |name, query| {
-        let command = quorate_mover::MoveCommand::parse(name, query)
+        let command = quorate_etcd::mover::MoveCommand::parse(name, query)
             .map_err(|error| BadRequest(error.to_string()))?;
         Ok(Route::MoveCommand(command))
     }),

@@ -2,7 +2,7 @@
 
 use clap::FromArgMatches;
 use quorate_doors::{etcd::HistoryRetention, zk};
-use quorate_realms::kv::ops::{Retention, StoragePolicy};
+use quorate_kv::ops::{Retention, StoragePolicy};
 
 use super::*;
 

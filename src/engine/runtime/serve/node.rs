@@ -17,9 +17,9 @@ use quorate_pipeline::loop_stages::LoopStages;
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
-use quorate_realms::WorkLimits;
 use quorate_replica::Replica;
 use quorate_wal::Params;
+use quorate_api::WorkLimits;
 
 use super::Storage;
 use super::security::Security;

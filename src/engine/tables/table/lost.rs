@@ -9,7 +9,7 @@ use super::inner::{Children, Inner, Node};
 use super::leaf::Leaf;
 use super::{FIRST_GENERATION, Key, Table, page, record_hash};
 use crate::checkpoint::IndexedLeaf;
-use crate::loss::{KeyRange, LostRange};
+use crate::loss::{KeyRange, KeyStyle, LostRange};
 
 impl Table {
     /// Returns the keys that lead to this leaf, or `None` if the table no longer needs its copy on
@@ -26,6 +26,7 @@ impl Table {
             first_key: first_key.into(),
             checksum,
             record_count,
+            style: KeyStyle::default(),
         })
     }
 

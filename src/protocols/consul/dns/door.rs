@@ -7,11 +7,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Endpoints, Listener};
 use quorate_base::{ConnId, Identity, Nanos, Rng};
-use quorate_door::{
-    Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason,
-    TlsMode, Usage,
-};
-use quorate_realms::catalog::{QUERY_STATE, State};
+use quorate_api::door::{Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, SessionAccess, StopReason, TlsMode, Usage};
 
 use super::answer::{
     build_response, cname_target, truncated_response, wants_addresses, with_cname_target,
@@ -24,7 +20,8 @@ use super::remote::{self, RemoteResolver};
 use super::resolver::Resolver;
 use super::session::{LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
-use crate::ops::read_catalog;
+use crate::realm::{QUERY_STATE, State};
+use crate::door::ops::read_catalog;
 
 /// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and
 /// their clients retry.
@@ -332,11 +329,10 @@ impl Door for Dns {
         _: u64,
         response: ReadResult<'_>,
     ) {
-        let (Some(question), ReadResult::CatalogView(state)) = (session.question.take(), response)
-        else {
+        let Some((question, state)) = session.question.take().zip(response.view::<State>()) else {
             return cx.close("the catalog cannot be read");
         };
-        self.serve_session(session, cx, question, Some(state));
+        self.serve_session(session, cx, question, Some(&state));
     }
 
     fn on_internal_read(
@@ -346,9 +342,9 @@ impl Door for Dns {
         sessions: &mut impl SessionAccess<Session>,
     ) {
         self.is_reading = false;
-        match response {
-            ReadResult::CatalogView(state) => self.state = Some(state.clone()),
-            _ => self.pending_datagrams.clear(), // The clients will retry.
+        match response.view() {
+            Some(state) => self.state = Some(state),
+            None => self.pending_datagrams.clear(), // The clients will retry.
         }
         self.serve_pending(sessions);
     }

@@ -7,8 +7,8 @@ use domain::base::iana::{Rcode, Rtype};
 use domain::base::{Message, MessageBuilder, Name};
 use quorate_base::ports::{Endpoints, Listener};
 use quorate_base::{ConnId, Nanos};
-use quorate_door::{Cx, HasDoorId};
 use ring::hmac;
+use quorate_api::door::{Cx, HasDoorId};
 
 use super::answer::Alias;
 use super::question::{DATAGRAM_MAX, Question};

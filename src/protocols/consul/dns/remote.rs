@@ -3,15 +3,15 @@
 
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_codecs::http1::percent_encode;
-use quorate_realms::catalog::State;
 use serde_json::{Value, json};
 
 use super::answer::build_response;
 use super::question::Question;
 use super::recursors::Destination;
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::datacenters::{CallHandle, CallPlan};
-use crate::prepared::{PreparedQuery, REMOTE_EXECUTE};
+use crate::realm::State;
+use crate::door::datacenters::{CallHandle, CallPlan};
+use crate::door::prepared::{PreparedQuery, REMOTE_EXECUTE};
 
 /// The query parameters of a remote lookup. They limit the number of instances and let any server
 /// respond.

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{Nanos, Rng, parse_duration_or_zero};
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::records::{Node, Service};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::topics::Topic;
-use quorate_realms::catalog::{SERVER_SERVICE, State};
 use serde_json::Value;
 
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
-use crate::coordinates::Point;
-use crate::instance_health::{HealthReader, InstanceHealth};
-use crate::prepared::PreparedQuery;
-use crate::records::parse_fields;
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Node, Service};
+use crate::realm::rules::{Access, Resource};
+use crate::realm::topics::Topic;
+use crate::realm::{SERVER_SERVICE, State};
+use crate::door::coordinates::Point;
+use crate::door::instance_health::{HealthReader, InstanceHealth};
+use crate::door::prepared::PreparedQuery;
+use crate::door::records::parse_fields;
 
 /// The maximum number of cached names.
 const CACHED_NAMES_MAX: usize = 1000;

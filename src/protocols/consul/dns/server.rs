@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Origin, keys};
-use quorate_door::{Host, ListenAddresses, NodeSettings};
-use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
+use quorate_api::door::{Host, ListenAddresses, NodeSettings};
 
 use super::door::Dns;
 use super::rate::RateLimiter;
 use super::session::LISTENER;
 use super::types::Config;
-use crate::config::AclMode;
+use crate::realm::permissions::{ANONYMOUS, Caller};
+use crate::door::config::AclMode;
 
 keys! {
     /// The settings of the DNS door.
@@ -50,7 +50,7 @@ pub struct Server {
     wall_ms: fn() -> u64,
 }
 
-impl quorate_door::Server for Server {
+impl quorate_api::door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Dns;
@@ -73,7 +73,7 @@ impl quorate_door::Server for Server {
             let message = format!("{text:?} is neither ADDRESS nor ADDRESS:PORT, such as 1.1.1.1");
             address.map_err(|_| config_error("consul-dns-recursors", message))
         };
-        let datacenters = node.args_of::<crate::server::Args>().datacenters()?;
+        let datacenters = node.args_of::<crate::door::server::Args>().datacenters()?;
         let config = Config {
             datacenter: datacenters.local_name.clone(),
             datacenters,
@@ -93,7 +93,7 @@ impl quorate_door::Server for Server {
                 .map(parse_recursor)
                 .collect::<Result<_, _>>()?,
             rate_limit: args.consul_dns_rate_limit.unwrap_or(0),
-            caller: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
+            caller: match node.args_of::<crate::door::server::Args>().consul_acl.unwrap_or_default() {
                 AclMode::Off => None,
                 acl_mode => {
                     Some(Caller { token: ANONYMOUS, default_allow: acl_mode == AclMode::Allow })

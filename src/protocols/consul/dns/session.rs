@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 use quorate_base::ports::Listener;
-use quorate_door::{Cx, HasDoorId};
+use quorate_api::door::{Cx, HasDoorId};
 
 use super::question::Question;
 

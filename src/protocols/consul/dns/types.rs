@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::Rcode;
-use quorate_realms::catalog::permissions::Caller;
 use serde_json::Value;
 
-use crate::datacenters::{self, Datacenters};
-use crate::secrets::SharedToken;
+use crate::realm::permissions::Caller;
+use crate::door::datacenters::{Datacenters, self};
+use crate::door::secrets::SharedToken;
 
 /// The configuration of the DNS door.
 #[derive(Clone, Debug)]

@@ -10,16 +10,16 @@ pub mod telemetry;
 
 use std::sync::atomic::Ordering;
 
-use quorate_realms::Member;
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::records::{CRITICAL, Node};
-use quorate_realms::catalog::tables::TableId;
+use quorate_api::Member;
 
-use crate::config::{AclMode, VERSION};
-use crate::prelude::*;
-use crate::records::parse_fields;
-use crate::request::Via;
-use crate::{filter_fields, host};
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{CRITICAL, Node};
+use crate::realm::tables::TableId;
+use crate::door::config::{AclMode, VERSION};
+use crate::door::prelude::*;
+use crate::door::records::parse_fields;
+use crate::door::request::Via;
+use crate::door::{filter_fields, host};
 
 /// The member status codes of Serf, Consul's gossip library.
 const ALIVE: u64 = 1;

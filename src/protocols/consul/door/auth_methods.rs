@@ -2,14 +2,14 @@
 //! which permissions they get.
 
 use quorate_base::checksum::hash128;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::records::{Grant, Id};
-use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
 
-use crate::acl::{belongs_to_method, find_record, put_record, respond_with_record};
-use crate::claims::{BindingRule, Verifier};
-use crate::prelude::*;
-use crate::records::{parse_fields, parse_uuid};
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Grant, Id};
+use crate::realm::{ACL_NOT_FOUND, format_uuid};
+use crate::door::acl::{belongs_to_method, find_record, put_record, respond_with_record};
+use crate::door::claims::{BindingRule, Verifier};
+use crate::door::prelude::*;
+use crate::door::records::{parse_fields, parse_uuid};
 
 /// The maximum size in bytes of an auth method or a binding rule. Any client can make a server
 /// parse these records by attempting a login.

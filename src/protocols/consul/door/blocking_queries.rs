@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_base::ConnId;
-use quorate_door::watch::{Handle, IntervalTree};
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::topics::Notification;
+use quorate_kv::watch::{Handle, IntervalTree};
 
-use crate::lists::prefix_end;
-use crate::request::Request;
+use crate::realm::State;
+use crate::realm::topics::Notification;
+use crate::door::lists::prefix_end;
+use crate::door::request::Request;
 
 #[derive(Default)]
 pub struct BlockingQueries {
@@ -223,7 +223,7 @@ mod tests {
             is_http10: false,
         };
         let request =
-            Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find)
+            Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::door::routes::find)
                 .unwrap();
         let mut encoded_change = Vec::new();
         Notification::Key(b"a").write(&mut encoded_change);

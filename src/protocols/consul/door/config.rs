@@ -6,13 +6,13 @@ use std::str::FromStr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use quorate_door::probe::{Cidr, Probe};
-use quorate_door::{ConnectionCounts, NodeMetrics};
+use quorate_api::door::probe::{Cidr, Probe};
+use quorate_api::door::{ConnectionCounts, NodeMetrics};
 
-use crate::datacenters::Datacenters;
-use crate::inbox::ProbeInbox;
-use crate::json::JsonObject;
-use crate::secrets::Secrets;
+use crate::door::datacenters::Datacenters;
+use crate::door::inbox::ProbeInbox;
+use crate::door::json::JsonObject;
+use crate::door::secrets::Secrets;
 
 /// The Consul release that this door is compatible with.
 pub const VERSION: &str = "1.14.11";

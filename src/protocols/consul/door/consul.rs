@@ -6,26 +6,20 @@ use std::sync::Arc;
 
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_door::{
-    ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews,
-    SessionAccess, TlsMode, Usage,
-};
-use quorate_realms::catalog::{QUERY_AND_WATCH, State};
 use quorate_tables::RealmId;
+use quorate_api::door::{ClientInfo, Consistency, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage};
 
-use crate::blocking_queries::SharedResult;
-use crate::config::Config;
-use crate::edge::EdgeState;
-use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
-use crate::long_response::LongResponse;
-use crate::ops::{
-    ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH,
-    TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops,
-};
-use crate::probes::Maintainer;
-use crate::progress::Progress;
-use crate::reply::NodeStatus;
-use crate::session::Session;
+use crate::door::blocking_queries::SharedResult;
+use crate::door::config::Config;
+use crate::door::edge::EdgeState;
+use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
+use crate::door::long_response::LongResponse;
+use crate::door::ops::{ApplyResult, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REFRESH, TOKEN_REGISTRATION, TOKEN_RENEWALS, abort_restore, read_catalog, write_ops};
+use crate::door::probes::Maintainer;
+use crate::door::progress::Progress;
+use crate::door::reply::NodeStatus;
+use crate::door::session::Session;
+use crate::realm::{Catalog, QUERY_AND_WATCH, State};
 
 const TOO_MANY_CONNECTIONS: &str =
     "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
@@ -133,7 +127,7 @@ impl Consul {
             match &outcome {
                 Ok(Progress::Wait(_)) => return,
                 Ok(Progress::Continue) if long_response.reply.body.len() < SHARED_RESPONSE_MAX => {
-                    cx.spend(crate::lists::SLICE_WORK);
+                    cx.spend(crate::door::lists::SLICE_WORK);
                     self.shared_response = Some((group_id, long_response));
                     return;
                 }
@@ -301,17 +295,15 @@ impl Door for Consul {
     ) {
         let new_id = self.edge.generate_id();
         if let Some(maintainer) = self.maintainer.as_mut().filter(|_| token == TOKEN_MAINTAINER) {
-            let state =
-                if let ReadResult::CatalogView(state) = response { Some(state) } else { None };
-            return maintainer.on_state(state, new_id, &self.edge.config, sessions);
+            return maintainer.on_state(response.view().as_ref(), new_id, &self.edge.config, sessions);
         }
         self.is_reading = false;
-        match response {
-            ReadResult::CatalogView(state) => {
-                self.state = Some(state.clone());
+        match response.view() {
+            Some(state) => {
+                self.state = Some(state);
                 self.edge.blocking_queries.on_state();
             }
-            _ => self.read_state(sessions),
+            None => self.read_state(sessions),
         }
     }
 
@@ -354,7 +346,7 @@ impl Door for Consul {
         timer: u64,
         sessions: &mut impl SessionAccess<Session>,
     ) {
-        if realm == RealmId::Catalog
+        if realm == Catalog::ID
             && let Some(payload) = self.edge.refreshes.take_payload(timer)
         {
             sessions.with_door_context(|cx| write_ops(cx, TOKEN_REFRESH, &payload));
@@ -362,7 +354,7 @@ impl Door for Consul {
     }
 
     fn serves(&self, realm: RealmId) -> bool {
-        realm == RealmId::Catalog
+        realm == Catalog::ID
     }
 
     fn announce(&mut self, _: &mut Cx<'_>) {
@@ -389,7 +381,7 @@ impl Door for Consul {
         if self.edge.refreshes.deadline() <= now {
             let round = self.edge.refreshes.take_round(now);
             sessions.with_door_context(|cx| {
-                round.iter().for_each(|(_, timer)| cx.keep_alive(RealmId::Catalog, *timer))
+                round.iter().for_each(|(_, timer)| cx.keep_alive(Catalog::ID, *timer))
             });
             for (conn, _) in round {
                 sessions.with_session(conn, |session, cx| session.on_refresh(cx));

@@ -1,14 +1,14 @@
 //! The context of a handler: the node's configuration, its cluster view, and the caller's
 //! permissions.
 
-use quorate_door::ClusterView;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::permissions::{ANONYMOUS, Authorizer, Caller};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::{ACL_NOT_FOUND, State};
+use quorate_api::door::ClusterView;
 
-use crate::config::{AclMode, Config};
-use crate::error::ApiError;
+use crate::realm::acl::AclKind;
+use crate::realm::permissions::{ANONYMOUS, Authorizer, Caller};
+use crate::realm::rules::{Access, Resource};
+use crate::realm::{ACL_NOT_FOUND, State};
+use crate::door::config::{AclMode, Config};
+use crate::door::error::ApiError;
 
 /// A handler's view of the node and of the caller's permissions.
 pub struct Context<'a> {

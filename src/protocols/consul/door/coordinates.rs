@@ -1,12 +1,12 @@
 //! `/v1/coordinate/`: network coordinates, which estimate round-trip times between nodes. The
 //! `near` parameter sorts by them.
 
-use quorate_realms::catalog::SERVER_SERVICE;
-use quorate_realms::catalog::records::Coordinate;
-use quorate_realms::catalog::tables::TableId;
 use serde_json::Value;
 
-use crate::prelude::*;
+use crate::realm::SERVER_SERVICE;
+use crate::realm::records::Coordinate;
+use crate::realm::tables::TableId;
+use crate::door::prelude::*;
 
 /// The number of dimensions of the coordinates that Consul's agents compute.
 const DIMENSIONS: usize = 8;
@@ -38,7 +38,7 @@ impl Point {
 
     /// The coordinate of a node, or `None` if the catalog has no coordinate for it.
     pub fn for_node(state: &State, node: &str) -> Option<Point> {
-        let fields = crate::records::parse_fields(state.coordinate(node)?.body);
+        let fields = crate::door::records::parse_fields(state.coordinate(node)?.body);
         Point::parse(fields.get("Coord")?.as_object()?)
     }
 

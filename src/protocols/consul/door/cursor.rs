@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_codecs::filter::Filter;
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use ring::digest::{Context, SHA256};
+
+use crate::codecs::filter::Filter;
 
 /// The progress of a response that lists many records and is written over several turns.
 #[derive(Debug, Default)]

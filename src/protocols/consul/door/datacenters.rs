@@ -10,11 +10,11 @@ use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
 use quorate_codecs::http1::{put_body, put_header};
 use quorate_codecs::response::{BodyStatus, HEADERS_MAX, take_head};
-use quorate_door::probe::{AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions};
-use quorate_door::{Budget, Charge};
 use serde_json::Value;
+use quorate_api::door::probe::{AddressPolicy, Endpoint, Event, Probe, ProbeProtocol, Step, TlsOptions};
+use quorate_api::door::{Budget, Charge};
 
-use crate::pool::{Slot, SlotPool};
+use crate::door::pool::{Slot, SlotPool};
 
 pub const DEFAULT_NAME: &str = "dc1";
 /// Marks a request that a server of another datacenter has forwarded.
@@ -76,7 +76,7 @@ pub enum ParseError {
 
 /// Validates a datacenter's name, and returns it in lower case.
 pub fn parse_name(text: &str) -> Result<String, ParseError> {
-    let is_valid = !text.is_empty() && crate::schema::has_simple_chars(text);
+    let is_valid = !text.is_empty() && crate::door::schema::has_simple_chars(text);
     is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| ParseError::Name(text.into()))
 }
 
@@ -183,7 +183,7 @@ impl Datacenters {
     }
 
     /// Lets the calls use the node's threads and memory.
-    pub fn attach(&mut self, host: &quorate_door::Host) {
+    pub fn attach(&mut self, host: &quorate_api::door::Host) {
         self.probe = Some(host.probe);
         self.budget = host.forward_budget.clone();
         self.slots.limit = host.forward_threads;

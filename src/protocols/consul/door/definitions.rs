@@ -4,8 +4,8 @@
 use quorate_base::Nanos;
 use serde_json::Value;
 
-use crate::json::JsonObject;
-use crate::schema::{self, format_duration, parse_duration};
+use crate::door::json::JsonObject;
+use crate::door::schema::{format_duration, parse_duration, self};
 
 /// The maximum stored size of a check's output, in bytes.
 pub const OUTPUT_MAX: usize = 4096;

@@ -7,10 +7,10 @@ use quorate_base::{ConnId, Rng};
 use quorate_codecs::gzip::Compressor;
 use ring::hmac;
 
-use crate::blocking_queries::BlockingQueries;
-use crate::config::Config;
-use crate::refreshes::RefreshBatcher;
-use crate::renewals::RenewalBatcher;
+use crate::door::blocking_queries::BlockingQueries;
+use crate::door::config::Config;
+use crate::door::refreshes::RefreshBatcher;
+use crate::door::renewals::RenewalBatcher;
 
 pub struct EdgeState {
     pub config: Arc<Config>,

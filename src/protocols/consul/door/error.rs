@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use quorate_codecs::http1;
 
-use crate::config::AclMode;
+use crate::door::config::AclMode;
 
 pub const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 

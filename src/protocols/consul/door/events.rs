@@ -2,12 +2,12 @@
 //! the same order.
 
 use quorate_base::work;
-use quorate_codecs::pattern;
-use quorate_realms::catalog::format_uuid;
-use quorate_realms::catalog::records::{Event, Id};
 
-use crate::json::put_base64;
-use crate::prelude::*;
+use crate::codecs::pattern;
+use crate::realm::format_uuid;
+use crate::realm::records::{Event, Id};
+use crate::door::json::put_base64;
+use crate::door::prelude::*;
 
 /// The maximum total size in bytes of an event's name, payload and filters. Consul has the same
 /// limit.

@@ -2,13 +2,13 @@
 //! instance matches.
 
 use quorate_base::checksum::hash64;
-use quorate_realms::catalog::tables::TableId;
 
-use crate::coordinates::Point;
-use crate::health::put_health;
-use crate::prelude::*;
-use crate::prepared::{META, PreparedQuery};
-use crate::records::parse_fields;
+use crate::realm::tables::TableId;
+use crate::door::coordinates::Point;
+use crate::door::health::put_health;
+use crate::door::prelude::*;
+use crate::door::prepared::{META, PreparedQuery};
+use crate::door::records::parse_fields;
 
 /// The maximum size in bytes of a query that another datacenter sends. It is small because the
 /// query is parsed again in each turn.

@@ -1,15 +1,14 @@
 //! `/v1/health/`: checks, and service instances with their checks.
 
-use quorate_codecs::filter::parse_bool;
-use quorate_realms::catalog::records::{Check, Node, Service};
-use quorate_realms::catalog::tables::{TableId, key};
-
-use crate::catalog::{matches_node_meta, matches_tags};
-use crate::instance_health::HealthReader;
-use crate::lists::RowWriter;
-use crate::prelude::*;
-use crate::records::{put_check, put_node, put_service};
-use crate::{coordinates, filter_fields};
+use crate::codecs::filter::parse_bool;
+use crate::realm::records::{Check, Node, Service};
+use crate::realm::tables::{TableId, key};
+use crate::door::catalog::{matches_node_meta, matches_tags};
+use crate::door::instance_health::HealthReader;
+use crate::door::lists::RowWriter;
+use crate::door::prelude::*;
+use crate::door::records::{put_check, put_node, put_service};
+use crate::door::{coordinates, filter_fields};
 
 /// Adds a row for the check, if the caller may read its node and its service.
 fn add_check(

@@ -7,21 +7,21 @@ use std::net::IpAddr;
 
 use quorate_base::checksum::{hash64, hash128};
 use quorate_base::{ClusterId, NodeId};
-use quorate_door::{ClusterView, secret};
-use quorate_realms::Member;
-use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::records::{Check, Coordinate, Node, Service};
-use quorate_realms::catalog::rules::{Access, Resource};
-use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
 use serde_json::Value;
+use quorate_api::door::{ClusterView, secret};
+use quorate_api::Member;
 
-use crate::config::{AclMode, VERSION};
-use crate::context::Context;
-use crate::definitions::Registrant;
-use crate::error::ApiError;
-use crate::json::JsonObject;
-use crate::ops::Ops;
-use crate::request::{Request, Via};
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{Check, Coordinate, Node, Service};
+use crate::realm::rules::{Access, Resource};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE, State, format_uuid};
+use crate::door::config::{AclMode, VERSION};
+use crate::door::context::Context;
+use crate::door::definitions::Registrant;
+use crate::door::error::ApiError;
+use crate::door::json::JsonObject;
+use crate::door::ops::Ops;
+use crate::door::request::{Request, Via};
 
 /// The network coordinate that a server has until a client updates it.
 pub const DEFAULT_COORDINATE: &str =
@@ -323,7 +323,7 @@ impl Registrant {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Config;
+    use crate::door::Config;
 
     #[test]
     fn addresses_map_to_distinct_hosts_unless_configured_as_one() {

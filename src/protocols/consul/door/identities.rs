@@ -3,9 +3,9 @@
 use quorate_base::checksum::hash128;
 use serde_json::{Map, Value, json};
 
-use crate::policies::compile;
-use crate::prelude::*;
-use crate::schema::hashed_body;
+use crate::door::policies::compile;
+use crate::door::prelude::*;
+use crate::door::schema::hashed_body;
 
 struct Template {
     name: &'static str,
@@ -211,9 +211,8 @@ pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadRes
 
 #[cfg(test)]
 mod tests {
-    use quorate_realms::catalog::rules::{AccessLevel, Resource, Rule};
-
     use super::*;
+    use crate::realm::rules::{AccessLevel, Resource, Rule};
 
     #[test]
     fn a_service_identity_may_register_its_service() {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::records::{CRITICAL, PASSING};
+use crate::realm::State;
+use crate::realm::records::{CRITICAL, PASSING};
 
 /// The statuses among the checks of an instance and of its node.
 #[derive(Clone, Copy, Default)]

@@ -1,11 +1,11 @@
 //! `/v1/kv/`: the key-value store.
 
 use quorate_base::parse_duration_or_zero;
-use quorate_realms::catalog::records::Entry;
 
-use crate::lists::prefix_end;
-use crate::prelude::*;
-use crate::records::{parse_uuid, put_entry};
+use crate::realm::records::Entry;
+use crate::door::lists::prefix_end;
+use crate::door::prelude::*;
+use crate::door::records::{parse_uuid, put_entry};
 
 /// The maximum size of a value in bytes.
 pub const VALUE_MAX: usize = 512 << 10;

@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use quorate_codecs::filter::{Fields, Filter};
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::tables::{TableId, key};
 use quorate_tables::Table;
 
-use crate::cursor::{ListCursor, Rank, SortedRow};
-use crate::error::server_error;
-use crate::json::put_text;
-use crate::progress::{Progress, ReadResult};
-use crate::reply::Reply;
-use crate::request::Request;
+use crate::codecs::filter::{Fields, Filter};
+use crate::realm::State;
+use crate::realm::tables::{TableId, key};
+use crate::door::cursor::{ListCursor, Rank, SortedRow};
+use crate::door::error::server_error;
+use crate::door::json::put_text;
+use crate::door::progress::{Progress, ReadResult};
+use crate::door::reply::Reply;
+use crate::door::request::Request;
 
 /// The maximum number of records that one turn converts to JSON rows. Each row may also read a few
 /// related records.

@@ -4,7 +4,7 @@ use quorate_base::Nanos;
 use quorate_observe::recent_log::{self, LogLine};
 use tracing::Level;
 
-use crate::json::ObjectWriter;
+use crate::door::json::ObjectWriter;
 
 /// The interval at which the log is polled.
 pub const POLL_INTERVAL: Nanos = Nanos(200_000_000);

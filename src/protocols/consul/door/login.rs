@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 
-use quorate_realms::catalog::ACL_NOT_FOUND;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::records::Grant;
 use serde_json::json;
 
-use crate::acl::respond_with_record;
-use crate::auth_methods::{find_method, grants_of_method, require_unchanged};
-use crate::claims::{BindingRule, Verifier};
-use crate::identities::identity_rules;
-use crate::prelude::*;
-use crate::records::parse_fields;
-use crate::schema::hashed_body;
+use crate::realm::ACL_NOT_FOUND;
+use crate::realm::acl::AclKind;
+use crate::realm::records::Grant;
+use crate::door::acl::respond_with_record;
+use crate::door::auth_methods::{find_method, grants_of_method, require_unchanged};
+use crate::door::claims::{BindingRule, Verifier};
+use crate::door::identities::identity_rules;
+use crate::door::prelude::*;
+use crate::door::records::parse_fields;
+use crate::door::schema::hashed_body;
 
 const BODY_MAX: usize = 64 << 10;
 

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use quorate_base::Nanos;
-use quorate_door::ClusterView;
-use quorate_realms::catalog::State;
-use quorate_realms::loss::Unreadable;
+use quorate_api::door::ClusterView;
+use quorate_api::loss::Unreadable;
 
-use crate::config::Config;
-use crate::error::ApiError;
-use crate::permissions;
-use crate::progress::{Progress, ReadResult};
-use crate::reply::{Encoding, Reply};
-use crate::request::Request;
-use crate::routes::{self, Action};
+use crate::realm::State;
+use crate::door::config::Config;
+use crate::door::error::ApiError;
+use crate::door::permissions;
+use crate::door::progress::{Progress, ReadResult};
+use crate::door::reply::{Encoding, Reply};
+use crate::door::request::Request;
+use crate::door::routes::{Action, self};
 
 /// A client is disconnected if its response takes longer than this, because the response keeps an
 /// old state in memory.

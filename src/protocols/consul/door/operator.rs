@@ -1,15 +1,15 @@
 //! `/v1/operator/`: the Raft configuration, autopilot and the keyring.
 
 use quorate_base::{ChangeOutcome, MemberChange, NodeId};
-use quorate_realms::Member;
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::records::{AutopilotConfig, CRITICAL};
 use serde_json::Map;
+use quorate_api::Member;
 
-use crate::config::VERSION;
-use crate::error::LEADERSHIP_LOST;
-use crate::host::{display_address, member_uuid};
-use crate::prelude::*;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{AutopilotConfig, CRITICAL};
+use crate::door::config::VERSION;
+use crate::door::error::LEADERSHIP_LOST;
+use crate::door::host::{display_address, member_uuid};
+use crate::door::prelude::*;
 
 struct Server<'a> {
     id: String,

@@ -1,18 +1,18 @@
 //! Catalog writes: the operations that a request appends to the log, and their result.
 
-use quorate_door::{Consistency, Cx, WriteHeader};
-use quorate_realms::catalog::fields::FieldReader;
-use quorate_realms::catalog::ops::{self, CONDITION_FAILED, Op, REJECTED, RESULTS_DROPPED};
-use quorate_realms::catalog::permissions::Caller;
-use quorate_realms::catalog::records::Id;
-use quorate_realms::catalog::restore::encode_stage_restore;
-use quorate_realms::catalog::{ACL_NOT_FOUND, format_uuid};
-use quorate_realms::reply::{self, Status};
-use quorate_tables::{PAYLOAD_MAX, RealmId};
+use quorate_api::door::{Consistency, Cx, WriteHeader};
+use quorate_frames::reply::{Status, self};
+use quorate_tables::PAYLOAD_MAX;
 
-use crate::error::{ApiError, server_error};
-use crate::reply::Reply;
-use crate::request::Request;
+use crate::realm::fields::FieldReader;
+use crate::realm::permissions::Caller;
+use crate::realm::records::Id;
+use crate::realm::restore::encode_stage_restore;
+use crate::door::error::{ApiError, server_error};
+use crate::door::reply::Reply;
+use crate::door::request::Request;
+use crate::realm::{Catalog, ACL_NOT_FOUND, format_uuid};
+use crate::realm::ops::{CONDITION_FAILED, Op, REJECTED, RESULTS_DROPPED, self};
 
 // The values of the `token` argument of `Cx::write` that identify the outcomes of the door's own
 // writes.
@@ -196,7 +196,7 @@ pub fn respond_empty(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Re
 
 /// Returns the `WriteHeader` for a catalog command of this kind.
 pub fn catalog_header(kind: u8) -> WriteHeader {
-    WriteHeader::new(RealmId::Catalog, kind)
+    WriteHeader::new(Catalog::ID, kind)
 }
 
 /// Submits the payload of an `Ops` to the log.
@@ -213,5 +213,5 @@ pub fn abort_restore(cx: &mut Cx<'_>, id: u64) {
 
 /// Requests a view of the catalog. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`.
 pub fn read_catalog(cx: &mut Cx<'_>, consistency: Consistency, token: u64, query: u8) {
-    cx.read(RealmId::Catalog, consistency, token, |out| out.push(query));
+    cx.read(Catalog::ID, consistency, token, |out| out.push(query));
 }

@@ -2,20 +2,18 @@
 //! that list rows call `Context::can_read` for each row. The realm authorizes writes in log order.
 //! All three checks use `Authorizer`.
 
-use quorate_door::ClusterView;
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::permissions::ANONYMOUS;
+use quorate_api::door::ClusterView;
 
-use crate::config::Config;
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::request::Request;
-
-pub use quorate_realms::catalog::rules::{Access, Resource};
-
-pub use crate::config::AclMode;
-pub use crate::request::Permission;
+use crate::realm::State;
+use crate::realm::acl::AclKind;
+use crate::realm::permissions::ANONYMOUS;
+use crate::door::config::Config;
+use crate::door::context::Context;
+use crate::door::error::ApiError;
+use crate::door::request::Request;
+pub use crate::realm::rules::{Access, Resource};
+pub use crate::door::config::AclMode;
+pub use crate::door::request::Permission;
 
 /// A write's JSON body that exceeds this many bytes is parsed only if the caller has at least one
 /// permission that the request could use.

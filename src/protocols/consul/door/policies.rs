@@ -1,15 +1,15 @@
 //! Compiles policy texts into rules, and defines the built-in policies.
 
-use quorate_codecs::hcl;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::permissions::{ANONYMOUS, reserved_id};
-use quorate_realms::catalog::records::{Grant, Id};
-use quorate_realms::catalog::rules::{AccessLevel, Resource, Rule};
 use serde_json::{Value, json};
 
-use crate::ops::Ops;
-use crate::schema::{self, as_list, hashed_body};
+use crate::codecs::hcl;
+use crate::realm::acl::AclKind;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::permissions::{ANONYMOUS, reserved_id};
+use crate::realm::records::{Grant, Id};
+use crate::realm::rules::{AccessLevel, Resource, Rule};
+use crate::door::ops::Ops;
+use crate::door::schema::{as_list, hashed_body, self};
 
 /// The id of `global-management`, the policy that allows everything.
 pub const MANAGEMENT_POLICY_ID: Id = reserved_id(1);

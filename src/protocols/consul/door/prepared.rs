@@ -2,16 +2,16 @@
 //! DNS door use this module.
 
 use quorate_base::Nanos;
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::records::{Id, Node, Query, Service};
 use serde_json::{Value, json};
 
-use crate::datacenters::{CallPlan, Datacenters};
-use crate::error::{ApiError, server_error};
-use crate::instance_health::HealthReader;
-use crate::json::{JsonObject, put_value, to_json_text};
-use crate::query_templates::TemplateScope;
-use crate::records::{parse_fields, parse_uuid, put_query};
+use crate::realm::State;
+use crate::realm::records::{Id, Node, Query, Service};
+use crate::door::datacenters::{CallPlan, Datacenters};
+use crate::door::error::{ApiError, server_error};
+use crate::door::instance_health::HealthReader;
+use crate::door::json::{JsonObject, put_value, to_json_text};
+use crate::door::query_templates::TemplateScope;
+use crate::door::records::{parse_fields, parse_uuid, put_query};
 
 pub const NOT_FOUND: &str = "Query not found";
 /// The internal endpoint that executes a query definition sent in the request body.
@@ -151,7 +151,7 @@ impl<'a> PreparedQuery<'a> {
             let meta = &parse_fields(body)["Meta"];
             pairs.iter().all(|(name, value)| meta.get(name) == Some(value))
         };
-        let tags = crate::catalog::lowercase_tags(service);
+        let tags = crate::door::catalog::lowercase_tags(service);
         let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
         let is_selected = |tag: &str| {
             tag.strip_prefix('!')

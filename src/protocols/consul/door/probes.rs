@@ -21,27 +21,23 @@ use std::sync::atomic::Ordering;
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_door::probe::AddressPolicy;
-use quorate_door::{Consistency, Cx, SessionAccess};
-use quorate_realms::catalog::ops::Op;
-use quorate_realms::catalog::owners::owners;
-use quorate_realms::catalog::records::{Check, Id, Node};
-use quorate_realms::catalog::topics::Topic;
-use quorate_realms::catalog::{QUERY_STATE, State};
-use quorate_tables::RealmId;
+use quorate_api::door::probe::AddressPolicy;
+use quorate_api::door::{Consistency, Cx, SessionAccess};
 
 use self::alias::AliasScan;
 use self::plan::ProbePlan;
 use self::tracker::{CheckTracker, ProbeSlots};
-use crate::config::{AclMode, Config};
-use crate::context::Context;
-use crate::definitions::OUTPUT_MAX;
-use crate::inbox::ProbeResult;
-use crate::ops::{
-    Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog,
-    write_ops,
-};
-use crate::{host, tokens};
+use crate::realm::ops::Op;
+use crate::realm::owners::owners;
+use crate::realm::records::{Check, Id, Node};
+use crate::realm::topics::Topic;
+use crate::door::config::{AclMode, Config};
+use crate::door::context::Context;
+use crate::door::definitions::OUTPUT_MAX;
+use crate::door::inbox::ProbeResult;
+use crate::door::ops::{Ops, TOKEN_LEAVE, TOKEN_MAINTAINER, TOKEN_PROBE_RESULTS, TOKEN_REGISTRATION, read_catalog, write_ops};
+use crate::door::{host, tokens};
+use crate::realm::{Catalog, QUERY_STATE, State};
 
 /// The interval at which the server reads the catalog and sends a heartbeat. A server counts as
 /// dead after it misses four heartbeats.
@@ -241,7 +237,7 @@ impl Maintainer {
             self.is_node_current || host::with_local_node(&context, is_as_configured);
         match state.server_timer(&self.local_name).filter(|_| !has_rejoined && self.is_node_current)
         {
-            Some(timer) => cx.keep_alive(RealmId::Catalog, timer),
+            Some(timer) => cx.keep_alive(Catalog::ID, timer),
             None => host::register(&context, &mut ops),
         }
         tokens::register_builtins(config, state, &mut ops);

@@ -2,9 +2,9 @@
 
 use quorate_base::Nanos;
 
-use crate::datacenters::CallPlan;
-use crate::error::ApiError;
-use crate::log_tail::LogTail;
+use crate::door::datacenters::CallPlan;
+use crate::door::error::ApiError;
+use crate::door::log_tail::LogTail;
 
 /// The state of a read handler's response, which determines what the session does next.
 #[derive(Debug)]

@@ -1,15 +1,15 @@
 //! `/v1/query`: creates, reads, updates and deletes prepared queries.
 
 use quorate_base::parse_duration_or_zero;
-use quorate_realms::catalog::records::{Id, Query};
-use quorate_realms::catalog::tables::TableId;
 use serde_json::Map;
 
-use crate::execute::execute;
-use crate::prelude::*;
-use crate::prepared::{META, NOT_FOUND, PreparedQuery, render_template};
-use crate::query_permissions;
-use crate::records::{REDACTED, parse_fields, parse_uuid};
+use crate::realm::records::{Id, Query};
+use crate::realm::tables::TableId;
+use crate::door::execute::execute;
+use crate::door::prelude::*;
+use crate::door::prepared::{META, NOT_FOUND, PreparedQuery, render_template};
+use crate::door::query_permissions;
+use crate::door::records::{REDACTED, parse_fields, parse_uuid};
 
 pub fn list(
     request: &Request,

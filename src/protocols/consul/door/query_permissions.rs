@@ -2,15 +2,15 @@
 //! is omitted from lists but can be read by id. A query's token is shown only to callers who may
 //! write ACLs.
 
-use quorate_realms::catalog::records::{Id, Query};
-use quorate_realms::catalog::rules::{Access, Resource};
 use serde_json::Value;
 
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::json::JsonObject;
-use crate::records::{REDACTED, parse_fields, put_query};
-use crate::schema;
+use crate::realm::records::{Id, Query};
+use crate::realm::rules::{Access, Resource};
+use crate::door::context::Context;
+use crate::door::error::ApiError;
+use crate::door::json::JsonObject;
+use crate::door::records::{REDACTED, parse_fields, put_query};
+use crate::door::schema;
 
 /// Returns the name that ACL rules apply to, or `None` for an unnamed query. A template's empty
 /// name counts as a name, because it matches all names.

@@ -4,8 +4,9 @@
 
 use std::cell::Cell;
 
-use quorate_codecs::pattern;
 use serde_json::Value;
+
+use crate::codecs::pattern;
 
 /// The maximum number of bytes that variable expansion may add to one query.
 const EXPANDED_MAX: usize = 64 << 10;

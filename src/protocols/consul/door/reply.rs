@@ -6,17 +6,17 @@ use quorate_base::Nanos;
 use quorate_codecs::chunks::{LAST_CHUNK, put_chunk};
 use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::http1;
-use quorate_door::ClusterView;
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::topics::{Notification, Topic};
+use quorate_api::door::ClusterView;
 
-use crate::config::AclMode;
-use crate::context::Context;
-use crate::cursor::{ArchiveCursor, ListCursor};
-use crate::error::{ApiError, PLAIN_TEXT, put_api_headers};
-use crate::json::{Indenter, put_decimal};
-use crate::progress::Progress;
-use crate::request::Request;
+use crate::realm::State;
+use crate::realm::topics::{Notification, Topic};
+use crate::door::config::AclMode;
+use crate::door::context::Context;
+use crate::door::cursor::{ArchiveCursor, ListCursor};
+use crate::door::error::{ApiError, PLAIN_TEXT, put_api_headers};
+use crate::door::json::{Indenter, put_decimal};
+use crate::door::progress::Progress;
+use crate::door::request::Request;
 
 const JSON: &str = "application/json";
 

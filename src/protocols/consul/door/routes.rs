@@ -4,21 +4,18 @@
 //! endpoint, write a handler with one of the signatures in `Action`, and add its entry here.
 
 use quorate_base::MemberChange;
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::rules::Access::*;
-use quorate_realms::catalog::rules::Resource::*;
 
-use crate::agent::{self, checks, clients, health as agent_health, monitor, services, telemetry};
-use crate::context::Context;
-use crate::error::ApiError;
-use crate::ops::{Ops, WriteResult};
-use crate::progress::ReadResult;
-use crate::reply::Reply;
-use crate::request::{Endpoint, Permission, Request};
-use crate::{
-    acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv,
-    login, operator, queries, sessions, status, tokens, txn, unsupported,
-};
+use crate::realm::State;
+use crate::realm::rules::Access::*;
+use crate::realm::rules::Resource::*;
+use crate::door::{acl, archive, auth_methods, catalog, coordinates, events, execute, health, identities, kv, login, operator, queries, sessions, status, tokens, txn, unsupported};
+use crate::door::agent::{checks, clients, health as agent_health, monitor, services, telemetry, self};
+use crate::door::context::Context;
+use crate::door::error::ApiError;
+use crate::door::ops::{Ops, WriteResult};
+use crate::door::progress::ReadResult;
+use crate::door::reply::Reply;
+use crate::door::request::{Endpoint, Permission, Request};
 
 #[derive(Debug)]
 pub struct Route {

@@ -7,8 +7,8 @@ use quorate_base::{Nanos, parse_duration_or_zero};
 use ring::digest::{Context, SHA256};
 use serde_json::{Map, Value};
 
-use crate::error::{ApiError, decode_error};
-use crate::json::{JsonObject, ObjectWriter, put_text, put_value};
+use crate::door::error::{ApiError, decode_error};
+use crate::door::json::{JsonObject, ObjectWriter, put_text, put_value};
 
 pub struct Field {
     name: &'static str,

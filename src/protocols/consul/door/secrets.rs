@@ -3,9 +3,10 @@
 use std::fmt;
 use std::sync::{Arc, RwLock};
 
-use quorate_realms::catalog::format_uuid;
-use quorate_realms::catalog::records::Id;
 use ring::hmac;
+
+use crate::realm::format_uuid;
+use crate::realm::records::Id;
 
 /// The node's secret material.
 #[derive(Clone, Default)]

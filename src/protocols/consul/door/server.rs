@@ -7,13 +7,13 @@ use std::sync::Arc;
 use quorate_base::keys::{ConfigError, Listen, config_error, default_conns_per_address};
 use quorate_base::ports::Listener;
 use quorate_base::{Origin, keys};
-use quorate_door::probe::Cidr;
-use quorate_door::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
+use quorate_api::door::probe::Cidr;
+use quorate_api::door::{HasDoorId, Host, ListenAddresses, NodeMetrics, NodeSettings, Worker};
 
-use crate::config::{AclMode, Config, ProcessHooks};
-use crate::datacenters::Datacenters;
-use crate::door::Consul;
-use crate::session::Session;
+use crate::door::config::{AclMode, Config, ProcessHooks};
+use crate::door::datacenters::Datacenters;
+use crate::door::consul::Consul;
+use crate::door::session::Session;
 
 pub const LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
 pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
@@ -97,7 +97,7 @@ impl TryFrom<String> for Networks {
 
 pub struct Server(Arc<Config>);
 
-impl quorate_door::Server for Server {
+impl quorate_api::door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Consul;

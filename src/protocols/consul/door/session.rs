@@ -5,27 +5,25 @@ mod forward;
 mod input;
 mod upload;
 
-pub use input::{BODY_MAX, CROSS_SITE_ERROR};
-
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use input::{BODY_MAX, CROSS_SITE_ERROR};
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{RequestReader, insert_close_header};
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_door::{Cx, HasDoorId, RevokedViews, Usage};
+use quorate_api::door::{UNSENT_BYTES_MAX, Cx, HasDoorId, RevokedViews, Usage};
 
-use crate::archive::restore::{Restore, UploadHead};
-use crate::blocking_queries::BlockingQueries;
-use crate::config::AclMode;
-use crate::datacenters::CallHandle;
-use crate::error::ApiError;
-use crate::log_tail::LogTail;
-use crate::long_response::LongResponse;
-use crate::ops::RespondFn;
-use crate::reply::{NodeStatus, Reply};
-use crate::request::Request;
+use crate::door::archive::restore::{Restore, UploadHead};
+use crate::door::blocking_queries::BlockingQueries;
+use crate::door::config::AclMode;
+use crate::door::datacenters::CallHandle;
+use crate::door::error::ApiError;
+use crate::door::log_tail::LogTail;
+use crate::door::long_response::LongResponse;
+use crate::door::ops::RespondFn;
+use crate::door::reply::{NodeStatus, Reply};
+use crate::door::request::Request;
 
 /// The time allowed for receiving a request. A snapshot upload may take longer, but must make
 /// progress in each period of this length.

@@ -1,14 +1,14 @@
 //! `/v1/session/`: Consul sessions, which hold locks on keys.
 
 use quorate_base::{Nanos, parse_duration_or_zero};
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::fields::FieldWriter;
-use quorate_realms::catalog::records::Session;
-use quorate_realms::catalog::tables::TableId;
 use serde_json::{Map, Value, json};
 
-use crate::prelude::*;
-use crate::records::{parse_uuid, put_session};
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::fields::FieldWriter;
+use crate::realm::records::Session;
+use crate::realm::tables::TableId;
+use crate::door::prelude::*;
+use crate::door::records::{parse_uuid, put_session};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;

@@ -1,8 +1,8 @@
 //! `/v1/status/`: the addresses of the leader and its peers. Scripts poll these endpoints until
 //! there is a leader.
 
-use crate::host::display_address;
-use crate::prelude::*;
+use crate::door::host::display_address;
+use crate::door::prelude::*;
 
 pub fn leader(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
     let members = &context.cluster_view.members;

@@ -3,19 +3,19 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_realms::catalog::execute_read;
-use quorate_realms::catalog::fields::FieldReader;
-use quorate_realms::catalog::ops::OpResult;
-use quorate_realms::catalog::records::{Check, Entry, Node, Service};
 use serde_json::Value;
 
-use crate::catalog::{CheckParts, ServiceParts};
-use crate::cursor::ListCursor;
-use crate::definitions::Registrant;
-use crate::kv::VALUE_MAX;
-use crate::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
-use crate::prelude::*;
-use crate::records::{parse_uuid, put_check, put_entry, put_node, put_service};
+use crate::realm::execute_read;
+use crate::realm::fields::FieldReader;
+use crate::realm::ops::OpResult;
+use crate::realm::records::{Check, Entry, Node, Service};
+use crate::door::catalog::{CheckParts, ServiceParts};
+use crate::door::cursor::ListCursor;
+use crate::door::definitions::Registrant;
+use crate::door::kv::VALUE_MAX;
+use crate::door::lists::{BYTES_PER_TURN, SCANS_PER_TURN};
+use crate::door::prelude::*;
+use crate::door::records::{parse_uuid, put_check, put_entry, put_node, put_service};
 
 const OPS_MAX: usize = 128;
 

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_tables::Table;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{ApplyContext, Effects, Progress};
 
 use super::errors::condition_failed;
 use super::fields::FieldReader;
@@ -18,8 +20,6 @@ use super::state::topic_key;
 use super::tables::{TableId, key};
 use super::topics::{Notification, Topic};
 use super::{Catalog, State};
-use crate::reply::{self, Status};
-use crate::{ApplyContext, Effects, Progress};
 
 /// The number of steps in one turn. Each step changes a few records.
 pub(super) const STEPS_PER_TURN: usize = 200;

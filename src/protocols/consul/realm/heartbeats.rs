@@ -5,6 +5,7 @@
 //! id, so it has no effect if a restart was applied first.
 
 use quorate_base::Nanos;
+use quorate_api::{Effects, Progress};
 
 use super::execution::OpOutcome;
 use super::fields::FieldReader;
@@ -12,7 +13,6 @@ use super::records::{CRITICAL, Check};
 use super::tables::{TableId, key};
 use super::topics::Topic;
 use super::{Catalog, SERVER_SERVICE, State, dual_index};
-use crate::{Effects, Progress};
 
 /// A server counts as dead after this time without a heartbeat.
 const SERVER_TIMEOUT: Nanos = Nanos(800_000_000);

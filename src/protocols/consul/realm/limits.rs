@@ -1,13 +1,14 @@
 //! The limits of a transaction that writes. Every member executes such a transaction while other
 //! writes wait, so a small request must not cause much work or a large reply.
 
+use quorate_api::{ApplyContext, WorkLimits};
+
 use super::State;
 use super::execution::OpError;
 use super::ops::{Op, OpResult, Verb};
 use super::permissions::Authorizer;
 use super::rules::Resource;
 use super::tables::{TableId, key};
-use crate::{ApplyContext, WorkLimits};
 
 /// The maximum number of keys that one `get-tree` may return.
 pub const TREE_KEYS_MAX: usize = 1_000;
@@ -39,7 +40,7 @@ pub(super) struct Usage {
 impl Usage {
     pub fn new(ctx: &ApplyContext) -> Usage {
         Usage {
-            is_enforced: ctx.level >= crate::level::LIMITS_LEVEL,
+            is_enforced: ctx.level >= quorate_api::level::LIMITS_LEVEL,
             limits: ctx.limits,
             ..Usage::default()
         }

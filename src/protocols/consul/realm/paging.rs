@@ -2,6 +2,7 @@
 
 use quorate_tables::Command;
 use quorate_tables::loss::awaits_repair;
+use quorate_api::loss::{KeyRange, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable, self};
 
 use super::execution::{Step, session_timer_id};
 use super::fields::FieldReader;
@@ -10,7 +11,6 @@ use super::records::Id;
 use super::tables::TableId;
 use super::topics::Topic;
 use super::{Catalog, State, dual_index};
-use crate::loss::{self, KeyRange, Loss, LostRange, OnDamage, REVISION_JUMP, Unreadable};
 
 fn operations<'a>(command: &Command<'a>) -> impl Iterator<Item = Op<'a>> {
     let mut fields = FieldReader(command.payload);
@@ -23,7 +23,7 @@ pub(super) fn named_keys<'a>(command: &Command<'a>) -> impl Iterator<Item = &'a 
     operations(command).filter_map(|op| if let Op::Key(_, key, _) = op { Some(key) } else { None })
 }
 
-pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
+pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
     let is_owner = |id: &Id| loss.owners.contains(&session_timer_id(id));
     match command.envelope.kind {
         ops::EXPIRE => command.payload.first_chunk().is_some_and(is_owner),
@@ -55,11 +55,6 @@ impl State {
 }
 
 impl Catalog {
-    /// Whether an unfinished command may return to an earlier version of the tables.
-    pub(crate) fn may_roll_back(&self) -> bool {
-        self.execution.is_running
-    }
-
     /// Whether the next key of a step is in a leaf that is being repaired. The leaves of a running
     /// command are not prefetched.
     pub(super) fn awaits_repair(&self, step: &Step) -> bool {
@@ -97,7 +92,7 @@ impl Catalog {
     }
 
     /// The timer ids of the sessions that lock a key in this range.
-    pub(crate) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
+    pub(super) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
         let mut ids = Vec::new();
         self.state.table(TableId::SessionLocks).for_each_record(|lock, _| {
             ids.extend(
@@ -109,7 +104,7 @@ impl Catalog {
         ids
     }
 
-    pub(crate) fn has_ttl_in(&self, keys: &KeyRange) -> bool {
+    pub(super) fn has_ttl_in(&self, keys: &KeyRange) -> bool {
         dual_index::entries_after(self.state.table(TableId::KeyTtls), 0)
             .any(|(_, key)| keys.contains(&key))
     }
@@ -124,7 +119,7 @@ impl Catalog {
     }
 
     /// Raises the index of every prefix, because the dropped keys have no tombstones.
-    pub(crate) fn end_drop(&mut self) {
+    pub(super) fn raise_key_indexes(&mut self) {
         self.view.take();
         self.state.index += REVISION_JUMP;
         self.state.topic_indexes[Topic::Keys as usize] = self.state.index;

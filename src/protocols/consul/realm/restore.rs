@@ -2,6 +2,8 @@
 //! command then rebuilds the catalog from them. Readers see the old state until that command ends.
 
 use quorate_tables::{Table, Timers};
+use quorate_frames::reply::{Status, self};
+use quorate_api::{ApplyContext, Effects, Progress};
 
 use super::acl::AclKind;
 use super::execution::{STEPS_PER_TURN, Step, steps_to_work};
@@ -12,8 +14,6 @@ use super::records::{Check, Coordinate, Node, Service};
 use super::tables::TableId;
 use super::topics::{Notification, TOPIC_COUNT, Topic};
 use super::{Catalog, SERF_CHECK_ID, SERVER_SERVICE, State};
-use crate::reply::{self, Status};
-use crate::{ApplyContext, Effects, Progress};
 
 /// The key in the `RestoreStaging` table that holds the id of the current restore.
 const RESTORE_ID_KEY: &[u8; 1] = b"w";

@@ -1,6 +1,7 @@
 //! Operations on service instances and checks.
 
 use quorate_base::checksum::hash64;
+use quorate_api::level::LOCKS_LEVEL;
 
 use super::execution::{OpError, OpOutcome, Step};
 use super::ops::{OpResult, Verb};
@@ -9,7 +10,6 @@ use super::state::topic_key;
 use super::tables::{TableId, is_valid_name, key};
 use super::topics::{Notification, Topic};
 use super::{Catalog, SERVER_SERVICE};
-use crate::level::LOCKS_LEVEL;
 
 impl Catalog {
     pub(super) fn apply_service_op(

@@ -6,6 +6,8 @@
 //! never lost.
 
 use quorate_base::Nanos;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{Effects, Progress};
 
 use super::Catalog;
 use super::acl::AclKind;
@@ -17,8 +19,6 @@ use super::permissions::Caller;
 use super::records::{CRITICAL, Id, Session};
 use super::tables::{TableId, key};
 use super::topics::Topic;
-use crate::reply::{self, Status};
-use crate::{Effects, Progress};
 
 /// The key in `SessionBindings` that ties a session to a check, or to the node if `check` is empty.
 fn binding_key(node: &str, check: &str, id: &Id) -> Vec<u8> {

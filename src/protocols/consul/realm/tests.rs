@@ -4,15 +4,15 @@ mod limits;
 mod permissions;
 
 use quorate_tables::{Envelope, RealmId};
+use quorate_api::{Realms, core, ApplyResult, Machine};
 
 use super::ops::{CONDITION_FAILED, FLAG_TXN, Op, REJECTED, Verb, WRITE};
 use super::permissions::Caller;
 use super::records::{Check, Entry, Id, Node, Service, Session};
 use super::topics::{Notification, Topic};
 use super::*;
-use crate::core;
-use crate::machine::{ApplyResult, Machine};
-use crate::tests::decode_reply;
+use crate::decode_reply;
+use crate::realm::Catalog;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -28,15 +28,15 @@ struct Harness {
 impl Harness {
     fn new() -> Harness {
         let harness = Harness::unwatched();
-        harness.machine.catalog_view(&[QUERY_AND_WATCH]);
+        harness.machine.realm::<Catalog>().view(&[QUERY_AND_WATCH]);
         harness
     }
 
     /// Creates a harness in which no reader has subscribed to changes.
     fn unwatched() -> Harness {
         let mut harness =
-            Harness { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
-        harness.raise_level(crate::machine::OLDEST_LEVEL);
+            Harness { machine: Machine::new(&Realms::new([Catalog::spec()])), now: SECOND, changes: Vec::new(), turns: 0 };
+        harness.raise_level(quorate_api::level::OLDEST_LEVEL);
         harness.write(&[Op::Node(
             Verb::Set,
             Node { name: "n1", address: "10.0.0.1", ..Node::default() },
@@ -46,7 +46,7 @@ impl Harness {
 
     fn raise_level(&mut self, level: u16) {
         let envelope =
-            Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+            Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
         let command = Command { envelope, payload: &level.to_le_bytes() };
         assert_eq!(self.apply_turn(&command, &mut Effects::default()), ApplyResult::Done);
     }
@@ -89,7 +89,7 @@ impl Harness {
     }
 
     fn state(&self) -> Arc<State> {
-        self.machine.catalog_view(&[QUERY_STATE])
+        self.machine.realm::<Catalog>().view(&[QUERY_STATE])
     }
 
     fn due_commands(&mut self) -> Vec<Vec<u8>> {
@@ -109,7 +109,7 @@ impl Harness {
 
 fn catalog_command(kind: u8, payload: &[u8]) -> Command<'_> {
     Command {
-        envelope: Envelope { realm: RealmId::Catalog as u8, kind, ..Envelope::default() },
+        envelope: Envelope { realm: Catalog::ID, kind, ..Envelope::default() },
         payload,
     }
 }
@@ -297,7 +297,7 @@ fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     let command = catalog_command(WRITE, &payload);
     let mut effects = Effects::new(true);
     assert_eq!(harness.apply_turn(&command, &mut effects), ApplyResult::Pending);
-    assert_eq!(harness.machine.catalog_view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(), 1_000);
+    assert_eq!(harness.machine.realm::<Catalog>().view(&[QUERY_AND_WATCH]).entries(b"a/", b"").count(), 1_000);
     while harness.apply_turn(&command, &mut effects) == ApplyResult::Pending {}
     assert!(
         Notification::decode_all(&effects.changes)
@@ -388,13 +388,13 @@ fn an_unrefreshed_check_turns_critical_and_its_service_is_eventually_removed() {
     harness.machine.on_become_leader(Nanos(harness.now));
     let timer = harness.state().check_ttl_timer("n1", "C").unwrap();
     harness.now += 9 * SECOND;
-    assert!(harness.machine.keep_alive(RealmId::Catalog as u8, timer, Nanos(harness.now)));
+    assert!(harness.machine.keep_alive(Catalog::ID, timer, Nanos(harness.now)));
     harness.now += 9 * SECOND;
     assert!(harness.due_commands().is_empty(), "it was refreshed, and nothing was written");
     harness.now += SECOND;
     let stale_expiries = harness.due_commands();
     assert!(
-        !harness.machine.keep_alive(RealmId::Catalog as u8, timer, Nanos(harness.now)),
+        !harness.machine.keep_alive(Catalog::ID, timer, Nanos(harness.now)),
         "too late"
     );
     harness.write(&[Op::CheckStatus("n1", check)]);

@@ -12,7 +12,7 @@
 //! A large page extends over `overflow` further pages. An element's `position` is the offset from
 //! the start of the element to its key.
 
-use crate::InvalidMeta;
+use crate::bolt::InvalidMeta;
 
 /// The size of a page header.
 pub const HEADER_BYTES: usize = 16;

@@ -26,7 +26,7 @@ use quorate_codecs::etcd::{Lease, Role, User};
 use quorate_codecs::protobuf::Message;
 pub use settings::{Auth, Cluster, Member, Meta};
 
-use crate::InvalidRecord;
+use crate::bolt::InvalidRecord;
 
 pub const KEY: &str = "key";
 pub const LEASE: &str = "lease";

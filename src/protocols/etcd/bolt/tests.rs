@@ -124,11 +124,11 @@ fn hash_kv(
     let revision = revision.unwrap_or(last_revision);
     // So little memory needs several passes.
     let mut hash = HashKv::new(compact_revision, revision, 1 << 10);
-    let mut step = crate::HashStep::NextPass;
+    let mut step = crate::bolt::HashStep::NextPass;
     loop {
         match (step, database.bucket(KEY)?) {
-            (crate::HashStep::Done(crc), _) => return Ok((crc, revision, compact_revision)),
-            (crate::HashStep::NextPass, Some(mut changes)) => {
+            (crate::bolt::HashStep::Done(crc), _) => return Ok((crc, revision, compact_revision)),
+            (crate::bolt::HashStep::NextPass, Some(mut changes)) => {
                 while let Some(change) = changes.next_record(Change::decode)? {
                     hash.add(&change, 0, latest_revisions.contains(&change));
                 }

@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_base::ports::Listener;
 use quorate_base::{Nanos, host_of};
-use quorate_door::NodeMetrics;
-use quorate_door::exchange::MoverChannels;
-use quorate_realms::kv::ops::StoragePolicy;
+use quorate_api::door::NodeMetrics;
+use quorate_kv::ops::StoragePolicy;
 
-use crate::jwt::{Jwt, JwtOptions};
-use crate::state::users::IdleTokens;
+use crate::exchange::MoverChannels;
+use crate::door::jwt::{Jwt, JwtOptions};
+use crate::door::state::users::IdleTokens;
 
 /// This door's id, which must be unique among all doors.
 pub const DOOR_ID: u32 = 2;
@@ -78,10 +78,10 @@ pub struct Config {
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
     /// The memory limit for requests that this node forwards to the source cluster during a move.
-    pub forward_budget: quorate_door::Budget,
+    pub forward_budget: quorate_api::door::Budget,
     /// The queue of the thread that computes hashes and snapshots. Tests have none, so that the
     /// edge does this work.
-    pub scan_queue: Option<Arc<crate::jobs::JobQueue>>,
+    pub scan_queue: Option<Arc<crate::door::jobs::JobQueue>>,
     /// The memory that a hash may use.
     pub hash_bytes_max: usize,
     /// Whether a `HashPermit` exists.

@@ -4,20 +4,17 @@ use std::net::SocketAddr;
 
 use quorate_base::ports::Listener;
 use quorate_base::{ConnId, Identity, Index, Nanos};
-use quorate_door::exchange::ToMover;
-use quorate_door::{
-    ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess,
-    TlsMode, Usage,
-};
 use quorate_tables::RealmId;
+use quorate_api::door::{ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage};
+use quorate_kv::Kv;
 
-use crate::realm::{
-    TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of,
-};
-use crate::services::status;
-use crate::state::edge::Etcd;
-use crate::state::relays::Caller;
-use crate::state::session::Session;
+use crate::exchange::ToMover;
+use crate::door::realm::{TOKEN_IGNORED, TOKEN_LEASE, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, reply_of};
+use crate::door::services::status;
+use crate::door::state::edge::Etcd;
+use crate::door::state::relays::Caller;
+use crate::door::state::session::Session;
+use crate::v2::V2;
 
 /// The maximum number of steps that one turn spends on removing the watches of closed connections.
 const CLEANUPS_PER_TURN: usize = 500;
@@ -234,7 +231,7 @@ impl Door for Etcd {
         changes: &[u8],
         sessions: &mut impl SessionAccess<Session>,
     ) -> bool {
-        if realm == RealmId::V2 {
+        if realm == V2::ID {
             self.v2_waiters.on_changes(changes);
             return true;
         }
@@ -257,7 +254,7 @@ impl Door for Etcd {
     }
 
     fn serves(&self, realm: RealmId) -> bool {
-        matches!(realm, RealmId::Kv | RealmId::V2)
+        matches!(realm, Kv::ID | V2::ID)
     }
 }
 

@@ -3,22 +3,21 @@
 use quorate_base::{ConnId, Nanos};
 use quorate_codecs::http2::PREFACE;
 use quorate_codecs::server::Event;
-use quorate_door::{Consumed, Cx, Outcome, ReadResult, StopReason, watch};
+use quorate_api::door::{Consumed, Cx, Outcome, ReadResult, StopReason};
+use quorate_kv::watch;
 
-use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
-use crate::codec::http1::{Http1, HttpRequest};
-use crate::codec::methods::RequestHeaders;
-use crate::realm::{
-    TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of,
-};
-use crate::respond::output_capacity;
-use crate::services::watch::TOKEN_WATCH_MASK;
-use crate::state::call::{Phase, orphaned_key};
-use crate::state::edge::Etcd;
-use crate::state::history_scan::HASH_POLL_INTERVAL;
-use crate::state::recipe::OrphanedKey;
-use crate::state::session::{Connection, Session};
-use crate::state::v2_waiters::V2Waiters;
+use crate::door::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
+use crate::door::codec::http1::{Http1, HttpRequest};
+use crate::door::codec::methods::RequestHeaders;
+use crate::door::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of};
+use crate::door::respond::output_capacity;
+use crate::door::services::watch::TOKEN_WATCH_MASK;
+use crate::door::state::call::{Phase, orphaned_key};
+use crate::door::state::edge::Etcd;
+use crate::door::state::history_scan::HASH_POLL_INTERVAL;
+use crate::door::state::recipe::OrphanedKey;
+use crate::door::state::session::{Connection, Session};
+use crate::door::state::v2_waiters::V2Waiters;
 
 /// A call that requires a leader fails if the node has had no leader for this long.
 const NO_LEADER_TIMEOUT: Nanos = Nanos(3_000_000_000);
@@ -171,14 +170,15 @@ impl Session {
                 self.on_precheck(door, cx, stream, reply)
             }
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
-            ReadResult::KvView(view) => self.on_view(door, cx, stream, view),
+            ReadResult::View(view, _) => {
+                let view = view.downcast().expect("only the kv realm gives this door a view");
+                self.on_view(door, cx, stream, &view)
+            }
             ReadResult::MemberChange(outcome) => {
                 self.on_member_change_result(door, cx, stream, outcome)
             }
             ReadResult::Unconfirmed
-            | ReadResult::Found(..)
-            | ReadResult::CatalogView(_)
-            | ReadResult::TreeView(..) => Err(TIMED_OUT),
+            | ReadResult::Borrowed(_) | ReadResult::Copied(_) => Err(TIMED_OUT),
         };
         if let Err(rejection) = result {
             self.fail(door, cx, stream, &rejection);

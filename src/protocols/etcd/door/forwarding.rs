@@ -3,17 +3,17 @@
 //! realm, so the services need no code for a move.
 
 use quorate_base::Index;
-use quorate_door::exchange::{RelayResult, ToEdge, ToMover};
-use quorate_door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHeader};
-use quorate_realms::kv::move_state::{ForwardedRequest, MOVE, QUERY};
-use quorate_realms::kv::ops::{self, INTERNAL_USER};
-use quorate_realms::reply::{Reply, Status};
-use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx, Outcome, ReadResult, SessionAccess, WriteHeader};
+use quorate_kv::move_state::{ForwardedRequest, MOVE, QUERY};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{INTERNAL_USER, self};
 
-use crate::realm::{TOKEN_MOVER, kv_command, request_full_view};
-use crate::state::edge::Etcd;
-use crate::state::relays::Caller;
-use crate::state::session::Session;
+use crate::exchange::{RelayResult, ToEdge, ToMover};
+use crate::door::realm::{TOKEN_MOVER, kv_command, request_full_view};
+use crate::door::state::edge::Etcd;
+use crate::door::state::relays::Caller;
+use crate::door::state::session::Session;
 
 impl Etcd {
     /// Forwards the request to the mover if `reply` has the status `Moved`. Returns true if the
@@ -27,9 +27,9 @@ impl Etcd {
 
     /// Sends the mover the read view that it has requested, or tells it that the read has failed.
     pub(crate) fn respond_to_mover(&self, id: u32, response: ReadResult<'_>) {
-        self.relays.send(match response {
-            ReadResult::KvView(view) => ToMover::ReadView { id, view: view.clone() },
-            _ => ToMover::Outcome { id, reply: None },
+        self.relays.send(match response.view() {
+            Some(view) => ToMover::ReadView { id, view },
+            None => ToMover::Outcome { id, reply: None },
         });
     }
 
@@ -105,7 +105,7 @@ fn reissue(cx: &mut Cx<'_>, token: u64, request: &ForwardedRequest<'_>, consiste
     let write_payload = |out: &mut Vec<u8>| out.extend_from_slice(request.payload);
     cx.user = request.user;
     match request.kind {
-        QUERY => cx.read(RealmId::Kv, consistency, token, write_payload),
+        QUERY => cx.read(Kv::ID, consistency, token, write_payload),
         kind => {
             _ = cx.write(
                 &WriteHeader { principal: request.user, ..kv_command(kind) },

@@ -7,24 +7,24 @@ use quorate_base::host_of;
 use quorate_codecs::schema::Schema;
 use quorate_codecs::websocket::ReadResult;
 use quorate_codecs::{DecodeError, json};
-use quorate_door::{Consistency, Consumed, Cx, StopReason};
-use quorate_realms::kv::ops;
 use serde_json::json;
+use quorate_api::door::{Consistency, Consumed, Cx, StopReason};
+use quorate_kv::ops;
 
-use crate::codec::grpc::{self, code, rpc_error};
-use crate::codec::http1::{BODY_MAX, HttpRequest, ParseResult, cors_headers};
-use crate::codec::methods::{Method, RequestHeaders};
-use crate::codec::probes::Probe;
-use crate::codec::records::{Header, member_id};
-use crate::codec::schema::{self, GatewayRoute};
-use crate::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
-use crate::jobs::Job;
-use crate::metrics::Scrape;
-use crate::realm::{TOKEN_PROBE, Totals, ok_reply, read};
-use crate::respond::{JSON, TEXT};
-use crate::state::edge::Etcd;
-use crate::state::http::{HttpStream, Route, V2Request};
-use crate::state::session::Session;
+use crate::door::codec::grpc::{code, rpc_error, self};
+use crate::door::codec::http1::{BODY_MAX, HttpRequest, ParseResult, cors_headers};
+use crate::door::codec::methods::{Method, RequestHeaders};
+use crate::door::codec::probes::Probe;
+use crate::door::codec::records::{Header, member_id};
+use crate::door::codec::schema::{GatewayRoute, self};
+use crate::door::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
+use crate::door::jobs::Job;
+use crate::door::metrics::Scrape;
+use crate::door::realm::{TOKEN_PROBE, Totals, ok_reply, read};
+use crate::door::respond::{JSON, TEXT};
+use crate::door::state::edge::Etcd;
+use crate::door::state::http::{HttpStream, Route, V2Request};
+use crate::door::state::session::Session;
 
 /// The maximum number of JSON values in a request body. It bounds the work of converting the body
 /// to protobuf, which must finish in one turn.

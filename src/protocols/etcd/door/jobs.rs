@@ -12,10 +12,10 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
 
 use quorate_base::ConnId;
 use quorate_observe::MetricsWriter;
-use quorate_realms::kv::ReadView;
+use quorate_kv::ReadView;
 
-use crate::metrics::Scrape;
-use crate::state::history_scan::HistoryPass;
+use crate::door::metrics::Scrape;
+use crate::door::state::history_scan::HistoryPass;
 
 /// The call that waits for a job.
 #[derive(Clone, Copy, Debug)]

@@ -3,21 +3,20 @@
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeRequest;
 use quorate_codecs::protobuf::bytes_field;
-use quorate_door::{Consistency, Cx, PENDING_LISTS_MAX};
-use quorate_realms::kv::ops::AuthOp;
-use quorate_realms::reply::{Reply, Status};
+use quorate_api::door::{Consistency, Cx, PENDING_LISTS_MAX};
+use quorate_kv::ops::AuthOp;
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::KvStatus;
 
-use crate::codec::grpc::{
-    self, AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error,
-};
-use crate::codec::methods::{Method, RequestHeaders};
-use crate::jwt::{self, Claims};
-use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
-use crate::services::auth::decode_user;
-use crate::state::call::{Call, Phase, Request, orphaned_key};
-use crate::state::edge::Etcd;
-use crate::state::session::Session;
-use crate::state::users::USER_CACHE_TTL;
+use crate::door::codec::grpc::{AUTH_OLD_REVISION, COMMON_NAME_IGNORED, NO_LEADER, Rejection, TIMED_OUT, code, rpc_error, self};
+use crate::door::codec::methods::{Method, RequestHeaders};
+use crate::door::jwt::{Claims, self};
+use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
+use crate::door::services::auth::decode_user;
+use crate::door::state::call::{Call, Phase, Request, orphaned_key};
+use crate::door::state::edge::Etcd;
+use crate::door::state::session::Session;
+use crate::door::state::users::USER_CACHE_TTL;
 
 /// The maximum size of a received message in bytes. As in etcd, it is the 1.5 MiB limit for a
 /// request plus 512 KiB.

@@ -17,8 +17,8 @@ pub use node::{Scrape, write_activity, write_node};
 use quorate_base::Nanos;
 use quorate_observe::{Buckets, Counter, counters};
 
-use crate::codec::grpc::code;
-use crate::codec::methods::{METHODS, Method};
+use crate::door::codec::grpc::code;
+use crate::door::codec::methods::{METHODS, Method};
 
 /// The label values for gRPC status codes, indexed by code.
 const CODE_NAMES: [&str; 17] = [

@@ -4,15 +4,16 @@
 //! hold the stream id, and the higher bits select the function that handles the reply. These tokens
 //! are unrelated to auth tokens.
 
-use quorate_door::{Consistency, Cx, Outcome, WriteHeader};
-use quorate_realms::core::{self, Announcement};
-use quorate_realms::kv::ops::{self, Alarm, Op, Query, alarm};
-use quorate_realms::reply::{Reply, Status};
 use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx, Outcome, WriteHeader};
+use quorate_api::core::{Announcement, self};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Alarm, Op, Query, alarm, self};
 
-use crate::codec::grpc::{Rejection, RpcResult, code, rpc_error};
-use crate::codec::write;
-use crate::config::Config;
+use crate::door::codec::grpc::{Rejection, RpcResult, code, rpc_error};
+use crate::door::codec::write;
+use crate::door::config::Config;
 
 /// Marks the token of a write whose outcome is ignored.
 pub(crate) const TOKEN_IGNORED: u64 = 1 << 32;
@@ -53,7 +54,7 @@ pub(crate) fn request_view(
     key: &[u8],
     end: &[u8],
 ) {
-    cx.read(RealmId::Kv, consistency, token, |out| {
+    cx.read(Kv::ID, consistency, token, |out| {
         out.push(ops::READ_VIEW);
         ops::write_range(out, key, end, &ops::RangeParams::default());
     });
@@ -61,12 +62,12 @@ pub(crate) fn request_view(
 
 /// Requests a read view of all keys. The realm grants such a view only to root.
 pub(crate) fn request_full_view(cx: &mut Cx<'_>, token: u64) {
-    cx.read(RealmId::Kv, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
+    cx.read(Kv::ID, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
 }
 
 pub(crate) fn read(cx: &mut Cx<'_>, consistency: Consistency, token: u64, query: Query) {
     let query = query.encode();
-    cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
+    cx.read(Kv::ID, consistency, token, |out| out.extend_from_slice(&query));
 }
 
 /// The realm's reply to a write, or `None` if the outcome is unknown.
@@ -145,7 +146,7 @@ pub fn auth_command(user: u32) -> WriteHeader {
 /// Writes this node's client URLs and name to the log, so that every member can list them. Both are
 /// optional.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {
-    let header = WriteHeader { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
+    let header = WriteHeader { realm: RealmId::CORE, ..kv_command(core::ANNOUNCE) };
     let node = cx.cluster_view().node_id;
     let mut text = config.client_urls.clone().unwrap_or_default();
     text.extend(config.name.iter().flat_map(|name| ["\n", name]));
@@ -154,5 +155,5 @@ pub fn announce(cx: &mut Cx<'_>, config: &Config) {
 
 /// Returns the header for a `kv` command without a user.
 pub fn kv_command(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::Kv, kind, feature: 0, principal: 0, session: 0, request: 0 }
+    WriteHeader { realm: Kv::ID, kind, feature: 0, principal: 0, session: 0, request: 0 }
 }

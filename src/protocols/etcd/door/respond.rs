@@ -3,18 +3,17 @@
 use quorate_base::Nanos;
 use quorate_codecs::protobuf::{Message, put_fields};
 use quorate_codecs::{hpack, json};
-use quorate_door::Cx;
-use quorate_door::watch::UNSENT_BYTES_MAX;
 use serde_json::json;
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
 
-use crate::codec::grpc::{self, Rejection, USER_EMPTY, code};
-use crate::codec::http1::{ExtraHeader, ResponseHead};
-use crate::codec::methods::Method;
-use crate::codec::records::Header;
-use crate::codec::v2_response::{self, V2Error};
-use crate::state::call::Phase;
-use crate::state::http::{HttpStream, Route, V2Request};
-use crate::state::session::Session;
+use crate::door::codec::grpc::{Rejection, USER_EMPTY, code, self};
+use crate::door::codec::http1::{ExtraHeader, ResponseHead};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::Header;
+use crate::door::codec::v2_response::{V2Error, self};
+use crate::door::state::call::Phase;
+use crate::door::state::http::{HttpStream, Route, V2Request};
+use crate::door::state::session::Session;
 
 pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const JSON: &str = "application/json";

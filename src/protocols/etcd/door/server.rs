@@ -7,17 +7,16 @@ use std::sync::{Arc, Mutex};
 
 use quorate_base::keys::{ConfigError, Listen, Size, config_error, default_conns_per_address};
 use quorate_base::{Origin, keys};
-use quorate_door::{
-    ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker,
-};
-use quorate_realms::kv::activity::Activity;
-use quorate_realms::kv::ops::{Retention, StoragePolicy};
+use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Worker};
+use quorate_kv::activity::Activity;
+use quorate_kv::ops::{Retention, StoragePolicy};
+use quorate_kv::Kv;
 
-use crate::config::{CLIENT_LISTENER, Config};
-use crate::jobs::JobQueue;
-use crate::jwt::{Jwt, JwtOptions};
-use crate::metrics::{self, EdgeMetrics};
-use crate::state::edge::Etcd;
+use crate::door::config::{CLIENT_LISTENER, Config};
+use crate::door::jobs::JobQueue;
+use crate::door::jwt::{Jwt, JwtOptions};
+use crate::door::metrics::{EdgeMetrics, self};
+use crate::door::state::edge::Etcd;
 
 /// How much history is kept: `budget`, `all`, a time such as 10h, 30m or 5s, or a number of
 /// revisions.
@@ -124,7 +123,7 @@ pub struct Server {
     activity: Arc<Mutex<(Activity, u64)>>,
 }
 
-impl quorate_door::Server for Server {
+impl quorate_api::door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Etcd;
@@ -160,7 +159,7 @@ impl quorate_door::Server for Server {
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
         let mut config = Config {
-            mover: host.mover.clone(),
+            
             forward_budget: host.forward_budget.clone(),
             ..config.clone()
         };
@@ -195,7 +194,7 @@ impl quorate_door::Server for Server {
 
     fn observe(&self, state: &NodeState<'_>) {
         if self.config.client_urls.is_some() {
-            let kv = state.machine.kv();
+            let kv = state.machine.realm::<Kv>();
             *self.activity.lock().expect("the lock is not poisoned") =
                 (*kv.activity(), kv.auth_revision());
         }

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 
 use quorate_base::Nanos;
 
-use crate::error::{Error, Result};
-use crate::links::{Call, CallSpec};
-use crate::ms;
-use crate::replay::ReplayRequest;
-use crate::send::ECHO;
-use crate::shared::Shared;
-use crate::source::CALL_TIMEOUT;
+use crate::mover::error::{Error, Result};
+use crate::mover::links::{Call, CallSpec};
+use crate::mover::ms;
+use crate::mover::replay::ReplayRequest;
+use crate::mover::send::ECHO;
+use crate::mover::shared::Shared;
+use crate::mover::source::CALL_TIMEOUT;
 
 const DURATION: Nanos = ms(1000);
 const CALLS_MAX: usize = 128;

@@ -3,15 +3,14 @@
 
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{Member, MemberListRequest, rpc};
-use quorate_realms::kv::move_state::{MoveOp, Phase};
-use quorate_realms::kv::ops::AuthSnapshot;
+use quorate_kv::move_state::{MoveOp, Phase};
+use quorate_kv::ops::AuthSnapshot;
 
-use crate::error::{Error, Result};
-use crate::mailbox::MoveCommand;
-use crate::ms;
-use crate::shared::{Shared, join_all};
-use crate::source::MemberStatus;
-use crate::{capacity, fence, leases, load, monitor, report, switch, verification};
+use crate::mover::error::{Error, Result};
+use crate::mover::mailbox::MoveCommand;
+use crate::mover::{ms, capacity, fence, leases, load, monitor, report, switch, verification};
+use crate::mover::shared::{Shared, join_all};
+use crate::mover::source::MemberStatus;
 
 /// The reason with which `finish` closes the rollback.
 pub const FINISHING: &str = "the move is being finished";

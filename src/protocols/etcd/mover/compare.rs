@@ -9,11 +9,11 @@ use quorate_base::Nanos;
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, header_revision, rpc};
 use quorate_codecs::protobuf::Message;
 use quorate_codecs::schema::decode_untrusted;
-use quorate_realms::kv::move_state::{Comparison, MoveOp};
 use serde_json::{Value, json};
+use quorate_kv::move_state::{Comparison, MoveOp};
 
-use crate::ms;
-use crate::shared::Shared;
+use crate::mover::ms;
+use crate::mover::shared::Shared;
 
 /// The maximum number and total size of the queued samples. The queue can fill up because the mover
 /// repeats only one read at a time on etcd. Further samples are then skipped.

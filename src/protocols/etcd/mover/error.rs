@@ -4,8 +4,8 @@ use std::io;
 use std::rc::Rc;
 
 use quorate_base::Nanos;
-use quorate_realms::kv::ops::KEY_MAX;
-use quorate_realms::reply::Status;
+use quorate_kv::ops::KEY_MAX;
+use quorate_frames::reply::Status;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -56,7 +56,7 @@ pub enum Error {
     #[error("the snapshot cannot be stored in the data directory: {0}")]
     Spool(io::Error),
     #[error("etcd's snapshot cannot be read: {0}")]
-    Snapshot(#[from] quorate_bolt::Error),
+    Snapshot(#[from] crate::bolt::Error),
     #[error("the snapshot from {0} does not match its checksum")]
     SnapshotChecksum(Rc<str>),
     #[error(

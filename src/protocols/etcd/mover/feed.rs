@@ -6,10 +6,10 @@
 
 use quorate_codecs::etcd::WatchResponse;
 
-use crate::error::{Error, Result};
-use crate::links::Call;
-use crate::shared::Shared;
-use crate::snapshot::Spool;
+use crate::mover::error::{Error, Result};
+use crate::mover::links::Call;
+use crate::mover::shared::Shared;
+use crate::mover::snapshot::Spool;
 
 pub struct Feed {
     pub member: usize,

@@ -17,13 +17,12 @@ use quorate_codecs::etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, AuthNameRequest,
     AuthUserAddRequest, AuthUserGrantRoleRequest, EmptyRequest, UserAddOptions, rpc,
 };
-use quorate_realms::kv::move_state::MoveOp;
+use quorate_kv::move_state::MoveOp;
 
-use crate::error::{Error, Result};
-use crate::leases;
-use crate::ms;
-use crate::shared::Shared;
-use crate::source::{SEAL_USER, SourceMember};
+use crate::mover::error::{Error, Result};
+use crate::mover::{leases, ms};
+use crate::mover::shared::Shared;
+use crate::mover::source::{SEAL_USER, SourceMember};
 
 /// The seal lock is a role without permissions. Its name is this prefix and the id of the cluster
 /// that holds it.

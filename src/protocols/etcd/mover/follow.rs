@@ -4,17 +4,16 @@
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{WatchResponse, rpc};
-use quorate_realms::kv::KeyChange;
-use quorate_realms::kv::move_state::{MoveOp, Phase};
+use quorate_kv::KeyChange;
+use quorate_kv::move_state::{MoveOp, Phase};
 
-use crate::error::{Error, Result};
-use crate::feed::Feed;
-use crate::load::{self, ChangeBatcher};
-use crate::ms;
-use crate::shared::Shared;
-use crate::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
-use crate::translate::event_record;
-use crate::{fence, history, leases, verification};
+use crate::mover::error::{Error, Result};
+use crate::mover::feed::Feed;
+use crate::mover::{ms, fence, history, leases, verification};
+use crate::mover::load::{ChangeBatcher, self};
+use crate::mover::shared::Shared;
+use crate::mover::source::{CALL_TIMEOUT, PROBE_KEY, probe_request};
+use crate::mover::translate::event_record;
 
 /// The watch is reopened if the copy lags and makes no progress for this long.
 const STALL_TIMEOUT: Nanos = ms(3000);

@@ -5,12 +5,12 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use quorate_codecs::etcd::WatchResponse;
-use quorate_realms::kv::KeyChange;
+use quorate_kv::KeyChange;
 
-use crate::error::{Error, Result};
-use crate::ms;
-use crate::shared::Shared;
-use crate::translate::event_record;
+use crate::mover::error::{Error, Result};
+use crate::mover::ms;
+use crate::mover::shared::Shared;
+use crate::mover::translate::event_record;
 
 /// How many revisions are compared although they are believed to be equal. It exceeds the revisions
 /// of one `ReplayRequest`.

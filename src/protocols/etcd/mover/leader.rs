@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::Phase;
 use tracing::Instrument;
+use quorate_kv::move_state::Phase;
 
-use crate::error::{Error, Result};
-use crate::ms;
-use crate::shared::{LeaderState, Shared};
-use crate::{commands, fence, follow, leases, load, monitor, reverse_replication, verification};
+use crate::mover::error::{Error, Result};
+use crate::mover::{ms, commands, fence, follow, leases, load, monitor, reverse_replication, verification};
+use crate::mover::shared::{LeaderState, Shared};
 
 /// A group of phases that run the same tasks. The tasks restart whenever the mode changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +113,7 @@ async fn run_modes(shared: &Shared) {
                 ..LeaderState::default()
             };
         }
-        let phase = crate::report::phase_name(shared.move_state().phase);
+        let phase = crate::mover::report::phase_name(shared.move_state().phase);
         tracing::info!("move: {phase}");
         let monitor_task = async {
             if mode == Mode::Idle {

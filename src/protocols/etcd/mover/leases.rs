@@ -9,13 +9,13 @@ use quorate_codecs::etcd::{
     EmptyRequest, LeaseGrantRequest, LeaseId, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, rpc,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::move_state::MoveOp;
+use quorate_kv::ReadView;
+use quorate_kv::move_state::MoveOp;
 
-use crate::error::Result;
-use crate::ms;
-use crate::shared::{Shared, join_all};
-use crate::source::CALL_TIMEOUT;
+use crate::mover::error::Result;
+use crate::mover::ms;
+use crate::mover::shared::{Shared, join_all};
+use crate::mover::source::CALL_TIMEOUT;
 
 /// The maximum number of lease calls in flight.
 const CALLS_MAX: usize = 128;

@@ -9,9 +9,9 @@ use std::rc::Rc;
 use quorate_base::Nanos;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 
-use crate::config::Config;
-use crate::error::CallError;
-use crate::ms;
+use crate::mover::config::Config;
+use crate::mover::error::CallError;
+use crate::mover::ms;
 
 pub type LinkId = u64;
 

@@ -4,19 +4,18 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 
 use futures_lite::future::or;
-use quorate_bolt::Database;
-use quorate_bolt::records::{self, Change};
 use quorate_codecs::etcd::{EmptyRequest, SnapshotResponse, rpc};
-use quorate_realms::kv::move_state::MoveOp;
-use quorate_realms::kv::ops::{KEY_MAX, reply_flag};
-use quorate_realms::kv::{KeyChange, put_change};
+use quorate_kv::move_state::MoveOp;
+use quorate_kv::ops::{KEY_MAX, reply_flag};
+use quorate_kv::{KeyChange, put_change};
 
-use crate::error::{Error, Result};
-use crate::feed::Feed;
-use crate::leases;
-use crate::ms;
-use crate::shared::{CommitReply, LoadProgress, Shared};
-use crate::snapshot::{self, ChecksumVerifier, Spool};
+use crate::bolt::Database;
+use crate::bolt::records::{Change, self};
+use crate::mover::error::{Error, Result};
+use crate::mover::feed::Feed;
+use crate::mover::{leases, ms};
+use crate::mover::shared::{CommitReply, LoadProgress, Shared};
+use crate::mover::snapshot::{ChecksumVerifier, Spool, self};
 
 /// The maximum number of changes and of bytes in one command, which keep the time to apply it
 /// short. A command with a single change may exceed `BYTES_MAX`.

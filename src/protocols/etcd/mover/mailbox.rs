@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use quorate_base::Nanos;
 use serde_json::{Value, json};
 
-use crate::error::{Error, Result};
+use crate::mover::error::{Error, Result};
 
 /// The reason why a command is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,7 +70,7 @@ impl Overrides {
 impl MoveCommand {
     /// The default limit on how long a switch or rollback pauses writes. It leaves time to abort
     /// and resume writes within one second.
-    pub const PAUSE_MAX: Nanos = crate::ms(900);
+    pub const PAUSE_MAX: Nanos = crate::mover::ms(900);
     pub const SWITCH: MoveCommand =
         MoveCommand::Switch { overrides: Overrides::NONE, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };

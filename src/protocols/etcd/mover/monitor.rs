@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{EmptyRequest, rpc};
-use quorate_realms::kv::move_state::{MoveOp, Phase};
+use quorate_kv::move_state::{MoveOp, Phase};
 
-use crate::error::Result;
-use crate::ms;
-use crate::shared::Shared;
-use crate::source::{CREDENTIALS_ADVICE, SEAL_USER};
+use crate::mover::error::Result;
+use crate::mover::ms;
+use crate::mover::shared::Shared;
+use crate::mover::source::{CREDENTIALS_ADVICE, SEAL_USER};
 
 pub const INTERVAL: Nanos = ms(400);
 /// The mover raises an alarm if it has not read etcd's revision for this long.
@@ -120,7 +120,7 @@ async fn check_revision(shared: &Shared) -> Result<()> {
     let member = shared.best_member()?;
     let revision = match shared.source_revision(member).await {
         Err(error) if error.contains("corrupt cluster") => {
-            crate::fence::dry_run(shared, member).await?
+            crate::mover::fence::dry_run(shared, member).await?
         } // A fence stops reads too.
         result => result?,
     };
@@ -194,7 +194,7 @@ pub fn silence(shared: &Shared) -> Option<Nanos> {
 pub fn alarm(shared: &Shared) -> Option<String> {
     let state = shared.move_state();
     if state.phase == Phase::None
-        || state.close_reason.as_deref() == Some(crate::commands::FINISHING)
+        || state.close_reason.as_deref() == Some(crate::mover::commands::FINISHING)
     {
         None
     } else if let Some(reason) = &state.close_reason {
@@ -217,6 +217,6 @@ pub fn alarm(shared: &Shared) -> Option<String> {
     } else if silence(shared).is_some() {
         Some("etcd cannot be checked. Restore this cluster's access to it".into())
     } else {
-        crate::report::alarms(shared).pop()
+        crate::mover::report::alarms(shared).pop()
     }
 }

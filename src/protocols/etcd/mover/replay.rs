@@ -12,12 +12,10 @@ use std::ops::RangeInclusive;
 
 use quorate_codecs::etcd::{RequestOp, TxnRequest};
 use quorate_codecs::protobuf::{put_field, put_message};
-use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn,
-};
-use quorate_realms::kv::{KeyChange, ReadView};
+use quorate_kv::ops::{Compare, CompareOp, Delete, Node, Op, Put, RangeParams, Step, Target, Txn};
+use quorate_kv::{KeyChange, ReadView};
 
-use crate::translate::encode_request;
+use crate::mover::translate::encode_request;
 
 /// The maximum number of steps at each nesting level of a transaction. etcd's default limit of 128
 /// operations applies to the sum over all levels.
@@ -84,7 +82,7 @@ impl ReplayRequest {
     /// A request for as many small puts as can be joined. Its compares never hold.
     pub fn probe() -> ReplayRequest {
         let single = |number| {
-            let key = crate::source::PROBE_KEY.to_vec();
+            let key = crate::mover::source::PROBE_KEY.to_vec();
             let compare = Compare {
                 key: key.clone(),
                 end: Vec::new(),

@@ -7,15 +7,14 @@ use std::collections::VecDeque;
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{CompactionRequest, rpc};
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::move_state::MoveOp;
+use quorate_kv::ReadView;
+use quorate_kv::move_state::MoveOp;
 
-use crate::error::{Error, Result};
-use crate::ms;
-use crate::replay::{OrderGuards, ReplayRequest, RevisionChanges};
-use crate::send::{QueuedRequest, Sender};
-use crate::shared::{LeaseSync, Shared};
-use crate::{fence, follow, history, leases, monitor, verification};
+use crate::mover::error::{Error, Result};
+use crate::mover::{ms, fence, follow, history, leases, monitor, verification};
+use crate::mover::replay::{OrderGuards, ReplayRequest, RevisionChanges};
+use crate::mover::send::{QueuedRequest, Sender};
+use crate::mover::shared::{LeaseSync, Shared};
 
 /// The maximum number and total size of the queued requests that etcd has not confirmed yet.
 const QUEUE_MAX: usize = 128;

@@ -13,12 +13,12 @@ use quorate_base::Nanos;
 use quorate_codecs::etcd::{ResponseOp, TxnResponse, header_revision, rpc};
 use quorate_codecs::protobuf::{bytes_field, number_in};
 
-use crate::error::{CallError, Error, Result};
-use crate::links::{Call, CallSpec};
-use crate::ms;
-use crate::replay::ReplayRequest;
-use crate::shared::Shared;
-use crate::source::CALL_TIMEOUT;
+use crate::mover::error::{CallError, Error, Result};
+use crate::mover::links::{Call, CallSpec};
+use crate::mover::ms;
+use crate::mover::replay::ReplayRequest;
+use crate::mover::shared::Shared;
+use crate::mover::source::CALL_TIMEOUT;
 
 /// The maximum number of calls in flight.
 const CALLS_MAX: usize = 128;
@@ -62,7 +62,7 @@ impl QueuedRequest {
             Ok((false, revision)) if revision >= first_revision => {
                 Err(Error::AlreadyReplayed(revision))
             }
-            Ok(_) => Err(Error::Diverged(crate::monitor::foreign_write(first_revision))),
+            Ok(_) => Err(Error::Diverged(crate::mover::monitor::foreign_write(first_revision))),
             Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
                 Err(Error::Diverged(format!(
                     "etcd rejects revision {first_revision}: {}",

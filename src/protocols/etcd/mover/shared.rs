@@ -10,23 +10,23 @@ use std::task::Poll;
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
-use quorate_door::exchange::{AppliedState, MoverChannels, ToEdge, ToMover};
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::move_state::{MoveOp, MoveState};
-use quorate_realms::reply::{Reply, Status};
+use quorate_kv::ReadView;
+use quorate_kv::move_state::{MoveOp, MoveState};
+use quorate_frames::reply::{Reply, Status};
 
-use crate::compare::Samples;
-use crate::config::Config;
-use crate::error::{Error, Result};
-use crate::feed::Feed;
-use crate::links::Links;
-use crate::mailbox::Mailbox;
-use crate::monitor::Findings;
-use crate::ms;
-use crate::relay::ReadBarrier;
-use crate::snapshot::Spool;
-use crate::source::SourceMember;
-use crate::verification::Verified;
+use crate::exchange::{AppliedState, MoverChannels, ToEdge, ToMover};
+use crate::mover::compare::Samples;
+use crate::mover::config::Config;
+use crate::mover::error::{Error, Result};
+use crate::mover::feed::Feed;
+use crate::mover::links::Links;
+use crate::mover::mailbox::Mailbox;
+use crate::mover::monitor::Findings;
+use crate::mover::ms;
+use crate::mover::relay::ReadBarrier;
+use crate::mover::snapshot::Spool;
+use crate::mover::source::SourceMember;
+use crate::mover::verification::Verified;
 
 /// What the driver of the mover (the runtime or the simulator) provides in addition to connections.
 pub struct Services {

@@ -2,13 +2,14 @@
 
 use std::io;
 
-use quorate_bolt::records::{self, Change, Meta, Stored};
-use quorate_bolt::{Database, Error, Source};
 use quorate_codecs::etcd::{Lease, Role, User};
-use quorate_etcd::to_realm_permission;
-use quorate_realms::kv::KeyChange;
-use quorate_realms::kv::ops::{AuthSnapshot, Record};
 use ring::digest::{Context, SHA256};
+use quorate_kv::KeyChange;
+use quorate_kv::ops::{AuthSnapshot, Record};
+
+use crate::bolt::{Database, Error, Source};
+use crate::bolt::records::{Change, Meta, Stored, self};
+use crate::door::to_realm_permission;
 
 /// The length of the checksum at the end of a snapshot.
 const CHECKSUM_BYTES: usize = 32;

@@ -9,12 +9,12 @@ use quorate_codecs::etcd::{
 };
 use quorate_codecs::protobuf::{DecodeError, Message};
 use quorate_codecs::response::{HEADERS_MAX, take_head};
-use quorate_realms::kv::move_state::Phase;
+use quorate_kv::move_state::Phase;
 
-use crate::error::{CallError, Error, Result};
-use crate::links::{Call, CallSpec, Links};
-use crate::ms;
-use crate::shared::{Shared, join_all};
+use crate::mover::error::{CallError, Error, Result};
+use crate::mover::links::{Call, CallSpec, Links};
+use crate::mover::ms;
+use crate::mover::shared::{Shared, join_all};
 
 /// The time limit for an ordinary call.
 pub const CALL_TIMEOUT: Nanos = ms(2000);

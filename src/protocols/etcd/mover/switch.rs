@@ -2,14 +2,13 @@
 //! `switch_back`. Each of their steps is reported with its duration.
 
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::MoveOp;
+use quorate_kv::move_state::MoveOp;
 
-use crate::error::{Error, Result};
-use crate::mailbox::MoveCommand;
-use crate::ms;
-use crate::report::BlockerKind;
-use crate::shared::Shared;
-use crate::{fence, follow, leases, monitor, report, verification};
+use crate::mover::error::{Error, Result};
+use crate::mover::mailbox::MoveCommand;
+use crate::mover::{ms, fence, follow, leases, monitor, verification};
+use crate::mover::report::{BlockerKind, self};
+use crate::mover::shared::Shared;
 
 /// The maximum time that a command waits for the temporary conditions that block it to clear (see
 /// `report::find_blockers`).

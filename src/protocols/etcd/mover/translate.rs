@@ -12,11 +12,10 @@ use quorate_codecs::etcd::{
     RangeResponse, RequestOp, ResponseOp, SortOrder, TxnRequest, TxnResponse, header_revision, rpc,
 };
 use quorate_codecs::protobuf::{fields, number_in, repeated_field};
-use quorate_etcd::Rejection;
-use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag,
-};
-use quorate_realms::reply::{self, Status};
+use quorate_kv::ops::{Compare, CompareOp, Delete, Op, Put, Range, Record, Step, Target, Txn, flag, reply_flag};
+use quorate_frames::reply::{Status, self};
+
+use crate::door::Rejection;
 
 /// Encodes an operation as an etcd request. Returns the gRPC path and the message.
 pub fn encode_request(op: &Op) -> (&'static str, Vec<u8>) {

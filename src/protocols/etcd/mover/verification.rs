@@ -7,14 +7,14 @@
 use futures_lite::future::try_zip;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{HashKvRequest, HashKvResponse, rpc};
-use quorate_etcd::ViewHasher;
-use quorate_realms::kv::move_state::{MoveOp, Verification};
+use quorate_kv::move_state::{MoveOp, Verification};
 
-use crate::error::{Error, Result};
-use crate::links::LinkId;
-use crate::ms;
-use crate::shared::Shared;
-use crate::source::probe_request;
+use crate::door::ViewHasher;
+use crate::mover::error::{Error, Result};
+use crate::mover::links::LinkId;
+use crate::mover::ms;
+use crate::mover::shared::Shared;
+use crate::mover::source::probe_request;
 
 /// The shortest interval between two periodic verifications.
 const INTERVAL_MS: u64 = 300_000;

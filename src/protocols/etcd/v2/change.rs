@@ -1,14 +1,14 @@
 //! Applies changes. Errors are checked in the same order as in etcd 3.5.
 
 use quorate_base::Nanos;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{ApplyContext, Effects};
 
 use super::ops::{self, Action, Change, Event, Node, NodeKind, code, flag};
 use super::{
     EVENT_BYTES_MAX, EVENTS, EVENTS_MAX, EXPIRIES, NODES, OpError, V2, key_to_path, path_prefixes,
     path_to_key,
 };
-use crate::reply::{self, Status};
-use crate::{ApplyContext, Effects};
 
 /// TTLs are capped at this many seconds, about 34 years.
 const TTL_MAX_S: u64 = 1 << 30;

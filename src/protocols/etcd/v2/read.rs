@@ -2,10 +2,11 @@
 
 use std::ops::Bound;
 
+use quorate_frames::reply::{Status, self};
+use quorate_api::{Progress, QueryBudget, QueryCursor};
+
 use super::ops::{self, Action, Event, Query, QueryKind, flag, reply_flag};
 use super::{EVENTS, NODES, V2, key_to_path, path_to_key, write_error};
-use crate::reply::{self, Status};
-use crate::{Progress, QueryBudget, QueryCursor};
 
 /// The maximum size of a reply. It is limited because the door converts each reply to JSON in one
 /// piece.

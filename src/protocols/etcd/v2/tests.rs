@@ -1,9 +1,10 @@
 use quorate_base::Nanos;
+use quorate_api::testing::{apply_all_turns, command, due_commands};
+use quorate_api::{ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 use super::ops::{Action, Change, Event, Query, QueryKind, code, flag, kind, reply_flag};
 use super::{EVENTS_MAX, V2};
-use crate::tests::{apply_all_turns, command, decode_reply, due_commands};
-use crate::{ApplyContext, Effects, Progress, QueryBudget, Realm};
+use crate::decode_reply;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -71,7 +72,7 @@ fn run_query(realm: &V2, kind: QueryKind, flags: u8, path: &str, wait_index: u64
     let mut budget = QueryBudget::default();
     Query { kind, flags, path: path.as_bytes(), wait_index, live_index: 0 }.encode(&mut query);
     // Visit one node per turn, to test resuming at every position.
-    while realm.read_step(&query, &mut budget, &mut out) == Progress::Pending {
+    while realm.execute_query(&query, &mut budget, &mut out) == Progress::Pending {
         budget.visits = 1;
     }
     decode_response(&out)

@@ -16,13 +16,13 @@ use quorate_tables::Table;
 use ring::hmac;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
+use quorate_api::Effects;
+use quorate_frames::reply::{Status, self};
 
 use super::Kv;
 use super::move_state::Phase;
 use super::permissions::UserPermissions;
 use super::store::{META, table_key};
-use crate::Effects;
-use crate::reply::{self, Status};
 
 /// The payload of an `AUTH` command, from an administrator or from a door that authenticates a
 /// client.

@@ -1,15 +1,15 @@
 //! Compacts the history, and decides when the leader proposes that.
 
 use quorate_base::Nanos;
+use quorate_api::Effects;
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_frames::reply::Status;
 
 use super::maintenance::{Retention, alarm};
 use super::store::{KEYS, Store};
 use super::tombstones::TOMBSTONES_MAX;
 use super::version::{Change, entry_revision, split_record};
 use super::{FREES_PER_STEP, Kv, VISITS_PER_TURN};
-use crate::Effects;
-use crate::level::STORAGE_LEVEL;
-use crate::reply::Status;
 
 /// Even when disk space is short, the history may grow to this size.
 const HISTORY_BYTES_MIN: u64 = 2 << 20;

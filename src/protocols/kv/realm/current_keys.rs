@@ -1,19 +1,19 @@
-//! The `kv` realm's part of a `CurrentView`.
+//! The realm's `CurrentView`, from which the edges serve ranges at the current revision.
 
 use std::sync::Arc;
 
-use quorate_base::SharedBytes;
 use quorate_frames::fast_path;
+use quorate_api::{BorrowedReply, CurrentView, QueryBudget};
+use quorate_base::{SendBuffer, SharedBytes};
 
 use super::auth::Auth;
 use super::ops::{self, ArchivedQuery, ArchivedRange, FoundRef, Query};
 use super::read::RangeBuilder;
 use super::store::{KEYS, Store};
 use super::{Kv, QUERY_BASE_VISITS, prefetch_keys};
-use crate::QueryBudget;
 
 /// The newest version of each key, and the permissions that apply to it.
-pub struct CurrentKeys {
+pub(super) struct CurrentKeys {
     store: Store,
     auth: Arc<Auth>,
     query_records: usize,
@@ -27,7 +27,8 @@ fn current_range(query: &[u8]) -> Option<&ArchivedRange> {
 }
 
 impl CurrentKeys {
-    pub(crate) fn new(kv: &Kv) -> Option<CurrentKeys> {
+    /// Returns `None` while the source of a move is the primary.
+    pub fn new(kv: &Kv) -> Option<CurrentKeys> {
         kv.move_state.is_primary().then(|| CurrentKeys {
             store: kv.store.view_of_keys(),
             auth: kv.auth.clone(),
@@ -35,12 +36,8 @@ impl CurrentKeys {
         })
     }
 
-    pub(crate) fn supports(query: &[u8]) -> bool {
+    pub fn supports(query: &[u8]) -> bool {
         current_range(query).is_some()
-    }
-
-    pub(crate) fn prefetch(&mut self, queries: &[&[u8]]) {
-        prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
     /// Returns `None` for a denied query, so that the apply stage reports the error.
@@ -51,30 +48,38 @@ impl CurrentKeys {
         current_range(query).filter(|range| !self.auth.is_enabled() || can_read(range))
     }
 
-    /// Serves a plain read of one key without copying it. Also returns the page that holds the
-    /// value. Returns `None` for all other queries.
-    pub fn get<'a>(
-        &'a self,
-        user: u32,
-        query: &'a [u8],
-    ) -> Option<(FoundRef<'a>, &'a SharedBytes)> {
+    /// Finds the key of a plain read. Returns `None` for all other queries.
+    #[inline]
+    fn get<'a>(&'a self, user: u32, query: &'a [u8]) -> Option<FoundReply<'a>> {
         let key = &self.permitted_range(user, query).filter(|range| range.is_get())?.key;
         let (record, page) = self.store.tables[KEYS].get_resident(key)?;
         let version = record.and_then(|record| self.store.current_version(key, record));
-        Some((
-            FoundRef::single(self.store.revision, version.map(|version| version.record(key))),
-            page,
-        ))
+
+        let found = FoundRef::single(self.store.revision, version.map(|version| version.record(key)));
+        Some(FoundReply { found, page: Some(page) })
+    }
+}
+
+impl CurrentView for CurrentKeys {
+    fn prefetch(&mut self, queries: &[&[u8]]) {
+        prefetch_keys(&mut self.store.tables[KEYS], queries, fast_path::range_key);
     }
 
-    pub(crate) fn read(
+    fn lend(
         &self,
-        user: u32,
-        query: &[u8],
+        query: &quorate_api::Query<'_>,
+        deliver: &mut dyn FnMut(&dyn BorrowedReply),
+    ) -> bool {
+        self.get(query.user, query.bytes).map(|reply| deliver(&reply)).is_some()
+    }
+
+    fn read(
+        &self,
+        query: &quorate_api::Query<'_>,
         budget: &mut QueryBudget,
         out: &mut Vec<u8>,
     ) -> bool {
-        let Some(range) = self.permitted_range(user, query) else { return false };
+        let Some(range) = self.permitted_range(query.user, query.bytes) else { return false };
         let keys = &self.store.tables[KEYS];
         if keys.evicted_count() > 0
             && (!range.end.is_empty() || keys.get_resident(&range.key).is_none())
@@ -88,5 +93,33 @@ impl CurrentKeys {
         builder.finish(range, next_key, revision, out);
         budget.spend(QUERY_BASE_VISITS + self.query_records - visits, out.len());
         true
+    }
+}
+
+/// The result of a range read, which is sent as the archive of a `Found`.
+pub struct FoundReply<'a> {
+    found: FoundRef<'a>,
+    /// The page that holds the value, if it was not copied.
+    page: Option<&'a SharedBytes>,
+}
+
+impl<'a> FoundReply<'a> {
+    /// Parses the realm's usual reply to a range read. Returns `None` if the read has failed.
+    pub fn from_reply(reply: &'a [u8]) -> Option<FoundReply<'a>> {
+        Some(FoundReply { found: FoundRef::from_reply(reply)?, page: None })
+    }
+}
+
+impl BorrowedReply for FoundReply<'_> {
+    fn size_bytes(&self) -> usize {
+        self.found.archive_len()
+    }
+
+    fn revision(&self) -> u64 {
+        self.found.revision
+    }
+
+    fn append_to(&self, out: &mut SendBuffer) {
+        self.found.write_archive(|bytes| out.append(bytes, self.page));
     }
 }

@@ -1,6 +1,10 @@
 //! Deletes keys, ranges and leases. A large range gets a tombstone, and all other keys are deleted
 //! one by one.
 
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{BYTES_PER_VISIT, Effects, Progress};
+
 use super::execution::{Execution, PlanItem, ScanState};
 use super::lease::attachment_key;
 use super::limits::REPLY_BYTES_MAX;
@@ -9,9 +13,6 @@ use super::store::{LATEST, LEASE_KEYS};
 use super::tombstones::{TOMBSTONES_MAX, scan_range};
 use super::version::write_deletion;
 use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, WatchDetail};
-use crate::level::STORAGE_LEVEL;
-use crate::reply::{self, Status};
-use crate::{BYTES_PER_VISIT, Effects, Progress};
 
 /// A key counts as one record for each this many bytes of the average record.
 const BYTES_PER_RECORD: u64 = 4 << 10;

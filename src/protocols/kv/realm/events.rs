@@ -1,6 +1,7 @@
 //! Reads the events of past revisions for watches.
 
 use quorate_tables::table::ScanRange;
+use quorate_frames::reply::{Status, self};
 
 use super::ops::{ArchivedHistoryQuery, PREV_KV, in_range, reply_flag};
 use super::read::RESPONSE_BYTES_MAX;
@@ -8,7 +9,6 @@ use super::store::Store;
 use super::tombstones::{Tombstone, scan_range};
 use super::version::{Change, Version, write_deletion};
 use super::{Kv, WatchDetail};
-use crate::reply::{self, Status};
 
 /// The flag of a history query whose watch has been up to date. Such a query may read history that
 /// was compacted a moment ago.

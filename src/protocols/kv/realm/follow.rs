@@ -5,6 +5,8 @@ use std::ops::Bound;
 
 use quorate_base::{Nanos, work};
 use quorate_tables::History;
+use quorate_frames::reply::Status;
+use quorate_api::{ApplyContext, Effects};
 
 use super::changes::KeyChange;
 use super::lease::{LeaseRecord, ttl_nanos};
@@ -12,8 +14,6 @@ use super::move_state::Verification;
 use super::ops::{KEY_MAX, PutRef, Record, reply_flag};
 use super::store::{KEYS, LEASE_KEYS, LEASES};
 use super::{DELETES_PER_TURN, Kv, WatchDetail};
-use crate::reply::Status;
-use crate::{ApplyContext, Effects};
 
 /// Appends a change for `MoveOp::Load` or `MoveOp::Follow`, encoded as `sub-revision u64 | record`.
 pub fn put_change(change: &KeyChange<'_>, out: &mut Vec<u8>) {

@@ -3,12 +3,12 @@
 //! status `Moved` and repeats the request, so that the door can send it to the source.
 
 use quorate_tables::Command;
+use quorate_api::Effects;
+use quorate_frames::reply::{Status, self};
 
 use super::Kv;
 use super::auth::INTERNAL_USER;
 use super::ops::{ArchivedQuery, Query};
-use crate::Effects;
-use crate::reply::{self, Status};
 
 /// The `ForwardedRequest::kind` of a query.
 pub const QUERY: u8 = 0;
@@ -81,7 +81,7 @@ impl Kv {
     /// returns true. The source serves linearizable queries and queries for a lease's remaining
     /// time.
     #[inline]
-    pub fn try_forward_query(
+    pub(super) fn try_forward_query(
         &self,
         user: u32,
         is_linearizable: bool,

@@ -5,6 +5,8 @@
 //! instead, which is half as long and faster to execute. The reply equals that of the transaction.
 
 use quorate_tables::Command;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{Effects, Progress};
 
 use super::execution::Execution;
 use super::ops::{
@@ -13,8 +15,6 @@ use super::ops::{
 };
 use super::store::LATEST;
 use super::{Kv, VISITS_PER_TURN, visits_to_work};
-use crate::reply::{self, Status};
-use crate::{Effects, Progress};
 
 /// The payload of an `UPDATE` command:
 ///
@@ -170,7 +170,7 @@ mod tests {
     use rkyv::rancor::Failure;
 
     use super::*;
-    use crate::kv::ops::{Delete, Write};
+    use crate::realm::ops::{Delete, Write};
 
     fn random_op(rng: &mut Rng) -> Op {
         let key = vec![rng.next_u64() as u8; *rng.pick(&[1, 3, 30, 700])];

@@ -1,12 +1,12 @@
 //! Builds the realm from imported changes, leases, users and roles.
 
 use quorate_base::Nanos;
+use quorate_frames::reply::Status;
 
 use super::Kv;
 use super::auth::AuthSnapshot;
 use super::changes::KeyChange;
 use super::ops::KEY_MAX;
-use crate::Status;
 
 /// The number of deletions that `finish` frees from the history with each call of
 /// `Kv::free_history`.

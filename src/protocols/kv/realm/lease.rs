@@ -7,14 +7,14 @@ use std::collections::btree_map::Entry;
 
 use quorate_base::{Nanos, work};
 use quorate_tables::Table;
+use quorate_frames::reply::{Status, self};
+use quorate_api::{Effects, Progress};
 
 use super::maintenance::alarm;
 use super::move_state::ForwardedRequest;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
 use super::store::{LEASE_KEYS, LEASES, Store};
 use super::{Kv, VISITS_PER_TURN, visits_to_work};
-use crate::reply::{self, Status};
-use crate::{Effects, Progress};
 
 /// Returns the key of the record in the `LEASE_KEYS` table that attaches `key` to `lease`.
 pub(super) fn attachment_key(lease: u64, key: &[u8]) -> Vec<u8> {

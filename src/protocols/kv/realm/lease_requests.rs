@@ -1,11 +1,11 @@
 //! The requests about leases that the leader answers from its timers, without the log.
 
 use quorate_base::Nanos;
+use quorate_api::Progress;
+use quorate_frames::reply::{Status, self};
 
 use super::permissions::LeaseChecks;
 use super::{Kv, VISITS_PER_TURN, ops};
-use crate::Progress;
-use crate::reply::{self, Status};
 
 /// The first byte of a request that renews leases. The rest, and the reply, are those of an
 /// `ops::RENEW` command.
@@ -17,7 +17,7 @@ pub const TIME_TO_LIVE: u8 = 1;
 impl Kv {
     /// Leader only: answers a request that arrived at the cluster time `now`. After any status but
     /// `Ok`, the sender must use the log. Subtracts the cost from `visits`.
-    pub fn serve_lease_request(
+    pub(super) fn answer_lease_request(
         &mut self,
         request: &[u8],
         now: Nanos,

@@ -1,17 +1,17 @@
-//! Handles lost keys. See `crate::loss`.
+//! Handles lost keys. See `quorate_api::loss`.
 
 use std::ops::Bound;
 
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Command, Table};
+use quorate_api::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 
 use super::Kv;
 use super::ops::{self, ArchivedOp, ArchivedStep, GuardedPut, Write};
 use super::store::{KEYS, LEASE_KEYS, table_key};
 use super::version::split_record;
-use crate::loss::{KeyRange, Loss, LostRange, REVISION_JUMP};
 
-pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
+pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
     let is_history = loss.range.is_history();
     let has_key = |key: &[u8]| !is_history && loss.range.keys.contains(key);
     let has_range = |key: &[u8], end: &[u8]| match end {
@@ -61,7 +61,7 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
 }
 
 impl Kv {
-    pub(crate) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
+    pub(super) fn has_tombstone_in(&self, keys: &KeyRange) -> bool {
         self.store
             .deleted_keys
             .first_from(&keys.start)
@@ -69,7 +69,7 @@ impl Kv {
     }
 
     /// Whether the cleanup of a range tombstone reads a leaf in this range.
-    pub(crate) fn has_range_tombstone_in(&self, keys: &KeyRange) -> bool {
+    pub(super) fn has_range_tombstone_in(&self, keys: &KeyRange) -> bool {
         let mut ranges = self.store.tombstones.iter().map(|tombstone| tombstone.range());
         ranges.any(|range| {
             keys.overlaps(range.from, range.end.unwrap_or_default())
@@ -78,7 +78,7 @@ impl Kv {
     }
 
     /// The keys in a range that are attached to a lease, each with its lease.
-    pub(crate) fn attachments_in(&self, keys: &KeyRange) -> impl Iterator<Item = (u64, Vec<u8>)> {
+    pub(super) fn attachments_in(&self, keys: &KeyRange) -> impl Iterator<Item = (u64, Vec<u8>)> {
         let mut attachment = Vec::new();
         self.store.tables[LEASE_KEYS].ascend(Bound::Unbounded).filter_map(move |(stored_key, _)| {
             stored_key.copy_to(&mut attachment);
@@ -122,7 +122,7 @@ impl Kv {
 
     /// Compacts the whole history, which has no events for the dropped keys. During a move, the
     /// revisions must remain etcd's.
-    pub(crate) fn end_drop(&mut self) {
+    pub(super) fn compact_after_drop(&mut self) {
         if self.move_state.is_primary() && !self.move_state.is_reverse_replicating() {
             self.store.revision += REVISION_JUMP;
             self.compact(self.store.revision).expect("the revision is new");
@@ -130,7 +130,7 @@ impl Kv {
     }
 
     /// Has the effect of a complete compaction, but does not read the history.
-    pub(crate) fn drop_history(&mut self) {
+    pub(super) fn discard_history(&mut self) {
         self.store.history.clear();
         self.store.first_unfreed_change = self.store.history.end();
         self.store.change_bytes = 0;

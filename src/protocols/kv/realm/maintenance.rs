@@ -8,14 +8,14 @@ use quorate_base::Nanos;
 use quorate_tables::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
+use quorate_api::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
+use quorate_frames::reply::{Status, self};
 
 use super::Kv;
 use super::auth::INTERNAL_USER;
 use super::auto_compaction::AutoCompactor;
 use super::ops::{ArchivedNode, ArchivedOp, ArchivedStep, ArchivedTxn, PutRef};
 use super::store::META;
-use crate::level::{LIMITS_LEVEL, OLDEST_LEVEL, STORAGE_LEVEL};
-use crate::reply::{self, Status};
 
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout
 /// of `Query::Totals`.

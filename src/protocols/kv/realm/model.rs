@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::rc::Rc;
 
+use quorate_frames::reply::Status;
+
 use super::ops::*;
-use crate::reply::Status;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelRecord {

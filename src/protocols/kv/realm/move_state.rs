@@ -7,14 +7,14 @@ use quorate_base::{Nanos, work};
 use quorate_tables::Table;
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
+use quorate_frames::reply::{Status, self};
+use quorate_api::{ApplyContext, Effects};
 
 use super::Kv;
 use super::auth::AuthSnapshot;
 pub use super::forward::{ForwardedRequest, QUERY};
 use super::maintenance::Retention;
 use super::store::META;
-use crate::reply::{self, Status};
-use crate::{ApplyContext, Effects};
 
 /// The kind of the commands that the mover proposes. See `MoveOp::encode` for the payload. The
 /// reply body is the new `MoveState`.

@@ -2,6 +2,9 @@
 
 use std::ops::Bound;
 
+use quorate_api::Progress;
+use quorate_frames::reply::Status;
+
 use super::auth::{INTERNAL_USER, Permission};
 use super::lease::attachment_key;
 use super::move_state::Phase;
@@ -10,8 +13,6 @@ use super::ops::{
 };
 use super::store::{LEASE_KEYS, LEASES};
 use super::{Kv, VISITS_PER_TURN};
-use crate::Progress;
-use crate::reply::Status;
 
 /// A half-open range of keys. An end of `None` means no upper bound.
 type KeyRange = (Vec<u8>, Option<Vec<u8>>);

@@ -4,12 +4,12 @@
 //! bytes shorter than the equivalent `ops::WRITE`, and has the same effects and reply.
 
 use quorate_tables::Command;
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_frames::reply::Status;
+use quorate_api::{Effects, Progress};
 
 use super::ops::{ArchivedOp, ArchivedWrite, Op, Put, PutRef};
 use super::{Kv, visits_to_work};
-use crate::level::STORAGE_LEVEL;
-use crate::reply::Status;
-use crate::{Effects, Progress};
 
 /// The payload of a `PUT` command: `key length u16 | key | value`.
 #[derive(Clone, Copy, Debug)]

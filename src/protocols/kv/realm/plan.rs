@@ -7,6 +7,10 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use quorate_api::Progress;
+use quorate_api::level::LOCKS_LEVEL;
+use quorate_frames::reply::Status;
+
 use super::execution::{Execution, PlanItem};
 use super::ops::{
     ArchivedCompare, ArchivedCompareOp, ArchivedOp, ArchivedStep, ArchivedTarget, ArchivedTxn,
@@ -16,9 +20,6 @@ use super::store::{KEYS, LATEST};
 use super::tombstones::scan_range;
 use super::version::Version;
 use super::{Kv, VISITS_PER_TURN};
-use crate::Progress;
-use crate::level::LOCKS_LEVEL;
-use crate::reply::Status;
 
 /// Below `LOCKS_LEVEL`, the maximum number of records that the compares of one transaction may
 /// visit.

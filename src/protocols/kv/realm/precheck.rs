@@ -1,21 +1,101 @@
-//! Runs the permission checks of a command without executing it. See `crate::precheck`.
+//! Answers `Cx::precheck`: runs the permission checks of a command without executing it.
 
-use quorate_tables::Command;
 use rkyv::rancor::Failure;
+use quorate_frames::reply::{Status, self};
+use quorate_api::QueryBudget;
+use quorate_api::core::{RequestState, self};
+use quorate_tables::{RealmId, Command};
 
-use super::ops::{self, AuthOp, MaintenanceOp, Write};
 use super::permissions::{LeaseChecks, UserPermissions};
-use super::{Kv, VISITS_PER_TURN};
-use crate::precheck::PrecheckResult;
-use crate::{QueryBudget, Status, reply};
+use super::{to_status, Kv, VISITS_PER_TURN};
+use super::ops::{AuthOp, MaintenanceOp, Write, self};
 
 /// The cost of verifying a token, in record visits.
 const AUTH_LOOKUP_VISITS: usize = 16;
 
+/// The result of a precheck.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PrecheckResult<'a> {
+    /// The command must not be logged. The field holds its reply.
+    Reply(&'a [u8]),
+    /// The command may be logged.
+    Permitted,
+    /// The command may be logged, and its user may write at least one key as long as users and
+    /// roles stay at `auth_revision`.
+    Writer { auth_revision: u64 },
+}
+
+impl PrecheckResult<'_> {
+    fn write(self, out: &mut Vec<u8>) {
+        match self {
+            PrecheckResult::Reply(reply) => out.extend([0].iter().chain(reply)),
+            PrecheckResult::Permitted => out.push(1),
+            PrecheckResult::Writer { auth_revision } => {
+                out.extend([2].iter().chain(&auth_revision.to_le_bytes()))
+            }
+        }
+    }
+
+    pub fn decode(response: &[u8]) -> Option<PrecheckResult<'_>> {
+        match response.split_first()? {
+            (0, reply) => Some(PrecheckResult::Reply(reply)),
+            (1, _) => Some(PrecheckResult::Permitted),
+            (_, revision_bytes) => Some(PrecheckResult::Writer {
+                auth_revision: u64::from_le_bytes(revision_bytes.try_into().ok()?),
+            }),
+        }
+    }
+}
+
 impl Kv {
+    /// Checks a command of this realm, or one that opens or closes an exactly-once session.
+    pub(super) fn write_precheck_result(
+        &self,
+        command: &Command<'_>,
+        request: RequestState<'_>,
+        budget: &mut QueryBudget,
+        out: &mut Vec<u8>,
+    ) {
+        let mut buffer = Vec::new();
+        let result = if command.envelope.realm != RealmId::CORE && command.envelope.session == 0 {
+            self.check_permissions(command, budget, &mut buffer)
+        } else {
+            self.check_session(command, request)
+        };
+
+        match result {
+            Ok(result) => result.write(out),
+            Err(status) => {
+                buffer.clear();
+                reply::write_status(&mut buffer, status, 0);
+                PrecheckResult::Reply(&buffer).write(out);
+            }
+        }
+    }
+
+    /// Exactly-once sessions have no user. While authentication is enabled, clients can therefore
+    /// only close them, and fetch the results of earlier requests.
+    fn check_session<'a>(
+        &self,
+        command: &Command<'_>,
+        request: RequestState<'a>,
+    ) -> Result<PrecheckResult<'a>, Status> {
+        let envelope = &command.envelope;
+        let is_close = envelope.realm == RealmId::CORE && envelope.kind == core::CLOSE_SESSION;
+        match request {
+            _ if !self.auth.is_enabled() => Ok(PrecheckResult::Permitted),
+            _ if envelope.session == 0 => Err(Status::UserEmpty),
+            RequestState::Rejected(core::reply::Status::SessionExpired) => Err(Status::SessionExpired),
+            _ if is_close => Ok(PrecheckResult::Permitted),
+            RequestState::Cached(result) => Ok(PrecheckResult::Reply(result)),
+            RequestState::Rejected(status) => Err(to_status(status)),
+            RequestState::New => Err(Status::UserEmpty),
+        }
+    }
+
     /// Checks the permissions of a command. A `WRITE` without a payload needs only a valid user.
     /// For a `RENEW`, the payload to check is a single lease id.
-    pub(crate) fn precheck<'a>(
+    pub(super) fn check_permissions<'a>(
         &self,
         command: &Command<'_>,
         query_budget: &mut QueryBudget,

@@ -2,12 +2,13 @@
 
 use std::ops::Bound;
 
+use quorate_frames::reply::{Status, self};
+
 use super::Kv;
 use super::maintenance::{Maintenance, write_alarms};
 use super::ops::{ArchivedQuery, ArchivedRange, ArchivedSort, Query, Record, flag, reply_flag};
 use super::store::{LEASE_KEYS, LEASES, ResumeKey, Store};
 use super::version::Version;
-use crate::reply::{self, Status};
 
 /// A reply is truncated after the record that brings it to this size.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;

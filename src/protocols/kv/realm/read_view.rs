@@ -7,6 +7,8 @@ use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
 use quorate_tables::table::ScanRange;
+use quorate_api::loss::{OnDamage, Unreadable, self};
+use quorate_frames::reply::Status;
 
 use super::Kv;
 use super::auth::Auth;
@@ -14,8 +16,6 @@ use super::lease::LeaseRecord;
 use super::ops::{RangeParams, Record, flag};
 use super::store::{KEYS, LEASE_KEYS, LEASES, META, Store};
 use super::version::{Version, entry_revision};
-use crate::loss::{self, OnDamage, Unreadable};
-use crate::reply::Status;
 
 pub struct ReadView {
     pub(super) store: Store,

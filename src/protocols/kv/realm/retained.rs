@@ -86,13 +86,13 @@ impl Kv {
     /// Whether the node holds compacted history. It must then call `release_history` from time to
     /// time.
     #[inline]
-    pub fn has_retained_history(&self) -> bool {
+    pub(super) fn has_retained_history(&self) -> bool {
         !self.retained.views.is_empty()
     }
 
     /// Releases the compacted history that no watch has read lately. `now` is the node's local
     /// time.
-    pub fn release_history(&mut self, now: Nanos) {
+    pub(super) fn release_history(&mut self, now: Nanos) {
         self.retained.views.retain(|retained| {
             let release_at = retained.release_at.get().unwrap_or(now.plus(RETENTION));
             retained.release_at.set(Some(release_at));
@@ -101,7 +101,7 @@ impl Kv {
     }
 
     /// Releases all compacted history. The watches that still need it are cancelled.
-    pub fn release_all_history(&mut self) {
+    pub(super) fn release_all_history(&mut self) {
         self.retained.views.clear();
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use quorate_tables::table::ScanRange;
 use quorate_tables::{History, Key, Table, TableKey};
+use quorate_frames::reply::Status;
 
 use super::ops::in_range;
 use super::tombstones::{Tombstone, Tombstones, records_in, scan_range};
@@ -16,7 +17,6 @@ use super::version::{
     CHANGE_NUMBER_BYTES, Change, HAS_SUB_REVISION, Version, append_change, append_recreation,
     entry_revision, split_record, version_header,
 };
-use crate::reply::Status;
 
 /// The index of the table of keys in `Store::tables`. The indexes of the other tables follow.
 pub const KEYS: usize = 0;

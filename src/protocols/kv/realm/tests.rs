@@ -1,5 +1,6 @@
 mod eviction;
 mod large;
+mod machine;
 mod maintenance;
 mod moves;
 mod permissions;
@@ -10,15 +11,16 @@ use std::rc::Rc;
 
 use quorate_base::Rng;
 use quorate_tables::Envelope;
+use quorate_api::level::{FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL};
+use quorate_frames::reply::Reply;
+use quorate_api::testing::{apply_all_turns, command, copy_tables, due_commands};
 
 use super::model::decode::{self, to_model_record};
 use super::model::generator::OpGenerator;
 use super::model::{Model, ModelRecord, OpResult};
 use super::ops::*;
 use super::*;
-use crate::level::{FEATURE_LEVEL, LIMITS_LEVEL, OLDEST_LEVEL};
-use crate::reply::Reply;
-use crate::tests::{apply_all_turns, command, copy_tables, decode_reply, due_commands};
+use crate::decode_reply;
 
 fn at_level(level: u16) -> ApplyContext {
     ApplyContext { level, ..ApplyContext::default() }
@@ -518,7 +520,7 @@ fn a_renewal_needs_the_log_while_any_expiry_is_proposed() {
     let mut kv = Kv::new();
     let now = Nanos::from_millis(30_000);
     let request = [&[lease_requests::RENEW][..], &7u64.to_le_bytes(), &[0; 8]].concat();
-    let renew = |kv: &mut Kv| decode_reply(&kv.serve_lease_request(&request, now, &mut 0)).status;
+    let renew = |kv: &mut Kv| decode_reply(&kv.answer_lease_request(&request, now, &mut 0)).status;
     let log_renewal = |kv: &mut Kv, ticks| {
         apply_all_turns(kv, ApplyContext { ticks, ..at_level(2) }, command(RENEW, &request[1..]))
     };

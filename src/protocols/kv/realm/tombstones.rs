@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex};
 use quorate_base::Nanos;
 use quorate_tables::table::ScanRange;
 use quorate_tables::{Key, Table};
+use quorate_api::BYTES_PER_VISIT;
 
 use super::store::{KEYS, META, Store, table_key};
 use super::version::{append_tombstone, split_record};
 use super::{VISITS_PER_TURN, events};
-use crate::BYTES_PER_VISIT;
 
 /// While this many tombstones exist, large deletions proceed key by key.
 pub const TOMBSTONES_MAX: usize = u128::BITS as usize;

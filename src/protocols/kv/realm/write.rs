@@ -6,6 +6,9 @@
 //! because the store's revision advances only at the end.
 
 use quorate_tables::Command;
+use quorate_api::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
+use quorate_api::loss::{OnDamage, Unreadable, self};
+use quorate_frames::reply::{Status, self};
 
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
@@ -17,9 +20,6 @@ use super::ops::{
 use super::read::RangeBuilder;
 use super::store::{LATEST, PreviousRef};
 use super::{VISITS_PER_TURN, WatchDetail, visits_to_work};
-use crate::loss::{self, OnDamage, Unreadable};
-use crate::reply::{self, Status};
-use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
 impl Kv {
     /// Starts or continues a `WRITE`. Each operation is authorized, planned, executed and committed
@@ -370,7 +370,7 @@ impl Kv {
         }
         if execution.scan.is_none()
             && !range.end.is_empty()
-            && self.level >= crate::level::LIMITS_LEVEL
+            && self.level >= quorate_api::level::LIMITS_LEVEL
         {
             if execution.scanned_records >= SCANNED_RECORDS_MAX {
                 let reverse =
@@ -398,7 +398,7 @@ impl Kv {
         // Older feature levels must keep their original size limit, or replicas could diverge.
         // Sorting can shrink a truncated reply so much that an exactly-once session stores it, and
         // stored replies are replicated state.
-        builder.len_limit = match self.level >= crate::level::LIMITS_LEVEL {
+        builder.len_limit = match self.level >= quorate_api::level::LIMITS_LEVEL {
             true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };

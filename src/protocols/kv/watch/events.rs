@@ -1,10 +1,10 @@
 //! Borrowed forms of the encoded events and history pages that are sent to watchers.
 
 use quorate_base::ConnId;
-use quorate_realms::kv::ops::EventGroup;
-use quorate_realms::reply::{Reply, Status};
+use quorate_frames::reply::{Reply, Status};
 
 use super::Handle;
+use crate::realm::ops::EventGroup;
 
 /// A match of one event with one watch. Hits sort by connection first, so that each connection's
 /// events are sent together.

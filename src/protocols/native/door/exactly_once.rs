@@ -5,10 +5,11 @@
 //! the client is gone.
 
 use quorate_base::{ConnId, Nanos};
-use quorate_door::{Cx, Outcome, SessionAccess, WriteHeader};
-use quorate_realms::core::{self, OpenSession};
-use quorate_realms::reply::Status;
 use quorate_tables::RealmId;
+use quorate_api::door::{Cx, Outcome, SessionAccess, WriteHeader};
+use quorate_api::core;
+use quorate_frames::OpenSession;
+use quorate_frames::reply::{Reply, Status};
 
 use super::Native;
 use super::rejection::Rejection;
@@ -121,7 +122,7 @@ impl Native {
 /// Returns the new session's id and its TTL in milliseconds, or `None` if the command failed or its
 /// outcome is unknown.
 fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
-    let body = outcome.reply().filter(|reply| reply.status == Status::Ok)?.body;
+    let body = outcome.reply().and_then(Reply::parse).filter(|reply| reply.status == Status::Ok)?.body;
     let (id, open_bytes) = body.split_first_chunk::<8>()?;
     Some((u64::from_le_bytes(*id), OpenSession::decode(open_bytes)?.ttl_ms))
 }
@@ -138,5 +139,5 @@ fn clamp_ttl(ttl_ms: u32) -> Nanos {
 }
 
 pub(super) fn core_header(kind: u8) -> WriteHeader {
-    WriteHeader::new(RealmId::Core, kind)
+    WriteHeader::new(RealmId::CORE, kind)
 }

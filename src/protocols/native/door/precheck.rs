@@ -3,17 +3,15 @@
 //! the door therefore checks each write first. The frame stays in the connection's input during the
 //! check, which keeps the writes in order.
 
-use quorate_door::{Cx, WriteHeader};
-use quorate_realms::core;
-use quorate_realms::kv::ops;
-use quorate_realms::precheck::PrecheckResult;
-use quorate_realms::reply::{Reply, Status};
-use quorate_tables::RealmId;
+use quorate_api::door::{Cx, WriteHeader};
+use quorate_api::core;
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::{KvStatus, Kv, ops, PrecheckResult};
 
-use crate::exactly_once::core_header;
-use crate::rejection::send_error;
-use crate::session::{PRECHECK_TOKEN, PrecheckState, Session};
-use crate::wire::{self, ErrorCode, Header, RequestKind, ResponseKind};
+use crate::door::exactly_once::core_header;
+use crate::door::rejection::send_error;
+use crate::door::session::{PRECHECK_TOKEN, PrecheckState, Session};
+use crate::door::wire::{ErrorCode, Header, RequestKind, ResponseKind, self};
 
 impl Session {
     /// Starts the permission check if this frame needs one before it is logged. Returns true while
@@ -25,7 +23,7 @@ impl Session {
             let request = header.request_id;
             let write_header = match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) if session == 0 || request != 0 => {
-                    WriteHeader { session, request, ..WriteHeader::new(RealmId::Kv, ops::WRITE) }
+                    WriteHeader { session, request, ..WriteHeader::new(Kv::ID, ops::WRITE) }
                 }
                 Some(RequestKind::OpenSession) => core_header(core::OPEN_SESSION),
                 Some(RequestKind::CloseSession) => {

@@ -3,10 +3,10 @@
 use std::fmt::Display;
 use std::io::Write as _;
 
-use quorate_door::Cx;
-use quorate_realms::reply::Status;
+use quorate_api::door::Cx;
+use quorate_frames::reply::Status;
 
-use crate::wire::{self, ErrorCode, ResponseKind};
+use crate::door::wire::{ErrorCode, ResponseKind, self};
 
 /// Why the door or the realm rejected a frame.
 pub(super) enum Rejection {

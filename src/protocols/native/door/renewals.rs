@@ -4,15 +4,14 @@
 //! renewal. With `wire::CONFIRMED`, the door waits until the leader has restarted the lease's
 //! timer. If the leader cannot do that, the renewal goes through the log.
 
-use quorate_door::{Cx, WriteHeader};
-use quorate_realms::kv::{lease_requests, ops};
-use quorate_realms::machine::STORAGE_LEVEL;
-use quorate_realms::reply::{self, Reply, Status};
-use quorate_tables::RealmId;
+use quorate_api::door::{Cx, WriteHeader};
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_frames::reply::{Reply, Status, self};
+use quorate_kv::{KvStatus, Kv, lease_requests, ops};
 
-use crate::rejection::{Rejection, send_error};
-use crate::session::Session;
-use crate::wire::{self, ErrorCode, ResponseKind};
+use crate::door::rejection::{Rejection, send_error};
+use crate::door::session::Session;
+use crate::door::wire::{ErrorCode, ResponseKind, self};
 
 /// A connection with this many pending renewals must wait with further requests.
 pub(super) const PENDING_RENEWALS_MAX: usize = 128;
@@ -39,7 +38,7 @@ impl Renewal {
 
         // The leader may be ahead, and a later local read must not show an older revision than this
         // response.
-        let revision = cx.cluster_view().live.kv_revision.read();
+        let revision = cx.cluster_view().kv_revision();
         let words = [self.lease, ttl_s, ttl_s.saturating_mul(1000), 0];
         wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, self.request_id, |out| {
             let start = reply::begin(out);
@@ -93,7 +92,7 @@ impl Session {
             return renewal.respond(cx, None);
         }
 
-        cx.write(&WriteHeader::new(RealmId::Kv, ops::RENEW), renewal.request_id, |payload| {
+        cx.write(&WriteHeader::new(Kv::ID, ops::RENEW), renewal.request_id, |payload| {
             renewal.encode(payload)
         });
         self.confirmations.get_or_insert_default().renewals.push(renewal);

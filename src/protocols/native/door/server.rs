@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_base::Origin;
 use quorate_base::keys;
 use quorate_base::keys::{ConfigError, default_conns_per_address};
-use quorate_door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
-use quorate_realms::core;
+use quorate_api::door::{ConnectionCounts, Host, ListenAddresses, NodeSettings};
+use quorate_api::core;
 
 use super::sessions::SessionRegistry;
 use super::{LISTENER, Native};
@@ -44,7 +44,7 @@ pub struct Server {
     sessions: Arc<SessionRegistry>,
 }
 
-impl quorate_door::Server for Server {
+impl quorate_api::door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Native;

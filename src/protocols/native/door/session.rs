@@ -3,23 +3,18 @@
 use std::net::IpAddr;
 
 use quorate_base::{Nanos, work};
-use quorate_door::watch::{
-    self, Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher,
-};
-use quorate_door::{
-    Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader,
-};
-use quorate_realms::kv::ops::{self, GuardedPut, PlainPut, Record};
-use quorate_realms::reply::{self, Reply, Status};
 use quorate_tables::RealmId;
 use rkyv::rancor::Failure;
+use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
+use quorate_frames::reply::{Reply, Status, self};
+use quorate_kv::{FoundReply, Kv};
+use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher, self};
+use quorate_kv::ops::{GuardedPut, PlainPut, Record, self};
 
-use crate::Native;
-use crate::rejection::{Rejection, send_error};
-use crate::renewals::{PENDING_RENEWALS_MAX, Renewal};
-use crate::wire::{
-    self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome,
-};
+use crate::door::Native;
+use crate::door::rejection::{Rejection, send_error};
+use crate::door::renewals::{PENDING_RENEWALS_MAX, Renewal};
+use crate::door::wire::{ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, RequestKind, ResponseKind, Welcome, self};
 
 /// One connection's state. Keep it small, because a node may have many idle connections.
 #[derive(Debug)]
@@ -225,7 +220,7 @@ impl Session {
         let header = |kind| WriteHeader {
             session,
             request: if session == 0 { 0 } else { request_id },
-            ..WriteHeader::new(RealmId::Kv, kind)
+            ..WriteHeader::new(Kv::ID, kind)
         };
         if let Some(put) = PlainPut::from_write(archived_write, cx.cluster_view().level) {
             cx.write(&header(ops::PUT), request_id, |payload| put.write(payload));
@@ -258,9 +253,9 @@ impl Session {
         let token = if needs_revision_check { request_id | CHECK_REVISION_BIT } else { request_id };
         match query {
             ops::ArchivedQuery::Range(_) if flags & wire::ARCHIVED != 0 => {
-                cx.read_range(consistency, token, body)
+                cx.read_in_place(Kv::ID, consistency, token, body)
             }
-            _ => cx.read(RealmId::Kv, consistency, token, |query| query.extend_from_slice(body)),
+            _ => cx.read(Kv::ID, consistency, token, |query| query.extend_from_slice(body)),
         }
         Ok(())
     }
@@ -319,7 +314,7 @@ impl Session {
         body: &[u8],
     ) -> Result<(), Rejection> {
         let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
-        cx.keep_alive(RealmId::Kv, lease);
+        cx.keep_alive(Kv::ID, lease);
         if self.leases.len() < LEASES_MAX && door.lease_holders.insert((lease, cx.conn)) {
             self.leases.push(lease);
         }
@@ -328,7 +323,7 @@ impl Session {
             return Ok(());
         }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
-        cx.read(RealmId::Kv, Consistency::Linearizable, request_id, |out| {
+        cx.read(Kv::ID, Consistency::Linearizable, request_id, |out| {
             out.extend_from_slice(&query)
         });
         Ok(())
@@ -336,7 +331,7 @@ impl Session {
 
     pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, request_id: u64, outcome: Outcome<'_>) {
         if let Some(renewal) = self.take_renewal(request_id) {
-            return renewal.respond(cx, outcome.reply());
+            return renewal.respond(cx, outcome.reply().and_then(Reply::parse));
         }
         match outcome {
             Outcome::Done { reply, .. } => {
@@ -353,6 +348,14 @@ impl Session {
         token: u64,
         result: ReadResult<'_>,
     ) {
+        if let ReadResult::Copied(reply) = result {
+            // The client has asked for an archive. Only a failure keeps its usual format.
+            return match FoundReply::from_reply(reply) {
+                Some(found) => self.on_read_result(door, cx, token, ReadResult::Borrowed(&found)),
+                None => self.on_read_result(door, cx, token, ReadResult::Reply(reply)),
+            };
+        }
+
         let reply = if let ReadResult::Reply(bytes) = result { Some(bytes) } else { None };
         if token == PRECHECK_TOKEN {
             return self.on_precheck(cx, reply);
@@ -387,15 +390,15 @@ impl Session {
             ReadResult::Reply(bytes) => {
                 wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes)
             }
-            ReadResult::Found(found, page) => {
+            ReadResult::Borrowed(found) => {
                 let out = cx.send_buffer();
-                let length = found.archive_len() as u32;
+                let length = found.size_bytes() as u32;
                 out.append(
                     &Header { length, kind: ResponseKind::Found as u8, flags: 0, request_id }
                         .encode(),
                     None,
                 );
-                found.write_archive(|bytes| out.append(bytes, page));
+                found.append_to(out);
             }
             _ => return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),
         }
@@ -413,7 +416,7 @@ impl Session {
             return cx.close("timed out waiting for hello");
         }
         if self.session_id != 0 {
-            cx.keep_alive(RealmId::Core, self.session_id);
+            cx.keep_alive(RealmId::CORE, self.session_id);
         }
         door.watches.resume(self, cx);
         self.set_alarm(cx);
@@ -424,7 +427,7 @@ impl Session {
 fn revision_of(result: ReadResult<'_>) -> Option<u64> {
     match result {
         ReadResult::Reply(mut bytes) => Some(Reply::decode(&mut bytes)?.revision),
-        ReadResult::Found(found, _) => Some(found.revision),
+        ReadResult::Borrowed(found) => Some(found.revision()),
         _ => None,
     }
 }

@@ -195,6 +195,11 @@ pub struct Reply<'a> {
 }
 
 impl<'a> Reply<'a> {
+    /// Decodes the first reply of `bytes`.
+    pub fn parse(mut bytes: &'a [u8]) -> Option<Reply<'a>> {
+        Reply::decode(&mut bytes)
+    }
+
     /// Decodes the first reply of `input`, and advances `input` past it. Returns `None` if the
     /// reply is incomplete or invalid.
     pub fn decode(input: &mut &'a [u8]) -> Option<Reply<'a>> {

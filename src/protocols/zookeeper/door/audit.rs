@@ -2,11 +2,11 @@
 
 use quorate_base::{ANYBODY, Nanos};
 use quorate_observe::AuditEvent;
-use quorate_realms::tree::acl::{AuthIds, Scheme, split_denied_path};
-use quorate_realms::tree::ops::{code, op};
 
 use super::session::Session;
 use super::{Zk, auth, wire};
+use crate::realm::acl::{AuthIds, Scheme, split_denied_path};
+use crate::realm::ops::{code, op};
 
 impl Zk {
     /// Logs a denial. `kind` is the operation or login method. `target` is what the client asked

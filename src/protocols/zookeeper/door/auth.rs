@@ -1,7 +1,8 @@
 //! Converts the credentials in an auth packet to the ids against which ACLs are checked.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use quorate_realms::tree::acl::{AuthIdSet, Scheme};
+
+use crate::realm::acl::{AuthIdSet, Scheme};
 
 /// The result of an auth packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

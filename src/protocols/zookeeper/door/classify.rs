@@ -1,9 +1,9 @@
 //! Validates request records, and decides which requests can be pending together.
 
-use quorate_realms::tree::acl::{self, AuthIds};
-use quorate_realms::tree::jute::{DecodeError, Reader};
-use quorate_realms::tree::keeper::{ListRequest, scans_subtree};
-use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, WatchedPath, op};
+use crate::realm::acl::{AuthIds, self};
+use crate::realm::jute::{DecodeError, Reader};
+use crate::realm::keeper::{ListRequest, scans_subtree};
+use crate::realm::ops::{Change, MultiOp, MultiOps, WatchedPath, op};
 
 /// The class of a request, which determines the other requests that can be in flight at the same
 /// time.

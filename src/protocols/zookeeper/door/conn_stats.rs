@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_realms::tree::ops::op;
+use crate::realm::ops::op;
 
 /// A counter that one edge writes and any thread may read.
 #[derive(Debug, Default)]

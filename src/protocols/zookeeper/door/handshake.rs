@@ -2,17 +2,17 @@
 //! session.
 
 use quorate_base::Nanos;
-use quorate_door::{Consistency, Cx, WriteHeader};
-use quorate_realms::machine::LIMITS_LEVEL;
-use quorate_realms::tree::jute::Reader;
-use quorate_realms::tree::ops::{code, kind};
-use quorate_realms::tree::read::{Query, internal_op};
-use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx, WriteHeader};
+use quorate_api::level::LIMITS_LEVEL;
 
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;
 use super::session::{Phase, Session};
 use super::{Zk, idle_timeout, wire, words, write_header};
+use crate::realm::jute::Reader;
+use crate::realm::ops::{code, kind};
+use crate::realm::read::{Query, internal_op};
+use crate::realm::Tree;
 
 const LIST_POLL_INTERVAL: Nanos = Nanos(5_000_000);
 
@@ -94,7 +94,7 @@ impl Session {
     /// Issues one of the door's own queries, which need no session.
     pub(super) fn read_internal(&self, cx: &mut Cx<'_>, consistency: Consistency, opcode: i32) {
         let query = Query { session: 0, ids: self.ids.bytes(), opcode, record: &[] };
-        cx.read(RealmId::Tree, consistency, 0, |out| query.write(out));
+        cx.read(Tree::ID, consistency, 0, |out| query.write(out));
     }
 
     /// Handles the realm's reply to any step of the handshake.

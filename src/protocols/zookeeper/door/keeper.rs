@@ -1,11 +1,11 @@
 //! The door's support for ClickHouse Keeper clients: feature flags, and watches in a `multiRead`.
 
 use quorate_base::ConnId;
-use quorate_realms::tree::jute::{self, Reader, Stat, Write};
-use quorate_realms::tree::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 
 use super::Zk;
 use super::watches::{WatchKind, mode};
+use crate::realm::jute::{Reader, Stat, Write, self};
+use crate::realm::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 
 /// ClickHouse reads this znode after its handshake. The znode is not stored in the tree.
 const FLAGS_PATH: &[u8] = b"/keeper/feature_flags";

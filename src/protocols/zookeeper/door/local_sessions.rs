@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::{Nanos, NodeId};
-use quorate_door::{Consistency, Cx};
-use quorate_realms::tree::jute::Reader;
-use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, kind, op};
-use quorate_realms::tree::read::internal_op;
+use quorate_api::door::{Consistency, Cx};
 
 use super::session::{Phase, Session};
 use super::{Zk, write_header};
+use crate::realm::jute::Reader;
+use crate::realm::ops::{Change, MultiOp, MultiOps, kind, op};
+use crate::realm::read::internal_op;
 
 /// Where a session is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,16 +1,16 @@
 //! Authenticates a connection with auth packets or SASL, and enforces the required schemes.
 
 use quorate_base::Nanos;
-use quorate_door::Cx;
-use quorate_realms::tree::acl::Scheme;
-use quorate_realms::tree::jute::{Reader, Write as _};
-use quorate_realms::tree::ops::code;
+use quorate_api::door::Cx;
 
 use super::Zk;
 use super::audit::log_success;
 use super::auth::{self, AuthResult};
 use super::sasl::{SaslSuccess, challenge};
 use super::session::Session;
+use crate::realm::acl::Scheme;
+use crate::realm::jute::{Reader, Write as _};
+use crate::realm::ops::code;
 
 impl Session {
     /// Whether the client has authenticated with one of the required schemes, or no scheme is

@@ -7,13 +7,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_door::{Cx, PENDING_LISTS_MAX, RevokedViews};
-use quorate_realms::tree::ReadView;
-use quorate_realms::{Progress, QueryBudget};
+use quorate_api::door::{Cx, PENDING_LISTS_MAX, RevokedViews};
+use quorate_api::{Progress, QueryBudget};
 
 use super::queue::{QueuedRequest, RequestState};
 use super::session::Session;
 use super::{Zk, wire};
+use crate::realm::ReadView;
 
 /// A large response grows in steps of this size.
 const GROWTH_BYTES: usize = 4 << 20;

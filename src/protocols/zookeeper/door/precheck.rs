@@ -7,15 +7,14 @@
 //! request, so the write stays the last item of the queue.
 
 use quorate_base::Nanos;
-use quorate_door::{Consistency, Cx};
-use quorate_realms::tree::ops::op;
-use quorate_realms::tree::precheck;
-use quorate_realms::tree::read::{Query, internal_op};
-use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx};
 
 use super::classify::RequestClass;
 use super::queue::{QueuedRequest, RequestState};
 use super::{Session, Zk, wire};
+use crate::realm::ops::op;
+use crate::realm::read::{Query, internal_op};
+use crate::realm::{HAS_ACLS_GAUGE, Tree, precheck};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PrecheckState {
@@ -40,7 +39,7 @@ impl Session {
     #[inline]
     pub(super) fn hold_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, opcode: i32) -> bool {
         let must_hold = self.precheck == PrecheckState::Needed
-            && (door.has_denied_write || cx.cluster_view().live.has_acls.read() != 0)
+            && (door.has_denied_write || cx.cluster_view().live.gauges(Tree::ID).get(HAS_ACLS_GAUGE) != 0)
             && self.class_of(opcode) == RequestClass::Write
             && opcode != op::CLOSE_SESSION;
         if must_hold {
@@ -63,7 +62,7 @@ impl Session {
                 opcode: internal_op::PRECHECK,
                 record,
             };
-            cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
+            cx.read(Tree::ID, Consistency::Linearizable, 0, |out| query.write(out));
             self.precheck = PrecheckState::Pending;
         }
     }

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 
 use quorate_base::Nanos;
-use quorate_realms::tree::ops::op;
 
 use super::classify::{RequestClass, class_of};
 use super::reconfig::Reconfig;
+use crate::realm::ops::op;
 
 /// A request whose response has not been sent yet.
 #[derive(Debug)]

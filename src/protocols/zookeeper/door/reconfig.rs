@@ -5,17 +5,16 @@
 //! connection's other requests wait meanwhile.
 
 use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
-use quorate_door::{Consistency, Cx, ReadResult, SessionAccess};
-use quorate_realms::tree::config;
-use quorate_realms::tree::jute::Reader;
-use quorate_realms::tree::ops::code;
-use quorate_realms::tree::read::{Query, internal_op};
-use quorate_realms::tree::servers::ServerSpec;
-use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx, ReadResult, SessionAccess};
 
 use super::audit::log_success;
 use super::session::Session;
 use super::{Zk, wire};
+use crate::realm::jute::Reader;
+use crate::realm::ops::code;
+use crate::realm::read::{Query, internal_op};
+use crate::realm::servers::ServerSpec;
+use crate::realm::{Tree, config};
 
 /// The time limit for a membership change. It is short because the client's pings queue behind the
 /// request, and a client disconnects from a server that has been silent for two thirds of the
@@ -200,7 +199,7 @@ impl Session {
             opcode: internal_op::CONFIG,
             record: &[],
         };
-        cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
+        cx.read(Tree::ID, Consistency::Linearizable, 0, |out| query.write(out));
     }
 
     /// Continues a membership change with the result of a configuration read or with the outcome of
@@ -269,9 +268,9 @@ impl Zk {
 #[cfg(test)]
 mod tests {
     use quorate_base::NodeId;
-    use quorate_realms::tree::jute::Write as _;
 
     use super::*;
+    use crate::realm::jute::Write as _;
 
     const THREE_SERVERS: &str =
         "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:participant\nserver.3=c:1:1:participant\n";

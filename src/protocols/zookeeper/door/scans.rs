@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use quorate_base::ConnId;
-use quorate_door::{Outcome, SessionAccess};
+use quorate_api::door::{Outcome, SessionAccess};
 
 use super::{Session, Zk};
 

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use quorate_base::keys;
 use quorate_base::keys::{ConfigError, Listen, config_error};
 use quorate_base::{Nanos, Origin, Permission};
-use quorate_door::{Host, ListenAddresses, NodeSettings, NodeState, Page};
 use quorate_observe::MetricsWriter;
-use quorate_realms::tree::Settings;
-use quorate_realms::tree::acl::Scheme;
+use quorate_api::door::{Host, ListenAddresses, NodeSettings, NodeState, Page};
 
 use super::sasl::Users;
 use super::{
     Config, FRAME_LIMIT, LocalSessionMode, PLAIN_LISTENER, ServerStats, TLS_LISTENER, Zk, jaas,
     pages,
 };
+use crate::realm::Settings;
+use crate::realm::acl::Scheme;
 
 keys! {
     /// The ZooKeeper door's flags and configuration keys.
@@ -179,7 +179,7 @@ pub struct Server {
     proposed_secret: [u8; 32],
 }
 
-impl quorate_door::Server for Server {
+impl quorate_api::door::Server for Server {
     type Args = Args;
     type Config = Config;
     type Door = Zk;

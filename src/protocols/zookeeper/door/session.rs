@@ -10,13 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use quorate_base::Nanos;
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason};
-use quorate_realms::tree::acl::{AuthIdSet, AuthIds, Scheme};
-use quorate_realms::tree::jute::DecodeError;
-use quorate_realms::tree::ops::{code, kind, op};
-use quorate_realms::tree::read::{Query, internal_op};
-use quorate_tables::RealmId;
+use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason};
 
 use super::classify::{
     RequestClass, RequestKind, class_of, classify, is_list, is_watch_op, watched_path,
@@ -29,6 +23,11 @@ use super::queue::{QueuedRequest, RequestState, awaits_only_writes_and_close};
 use super::reconfig::Reconfig;
 use super::watch_ops::CHUNKS_IN_FLIGHT_MAX;
 use super::{Zk, keeper, scans, watch_ops, wire, words, write_header};
+use crate::realm::acl::{AuthIdSet, AuthIds, Scheme};
+use crate::realm::jute::DecodeError;
+use crate::realm::ops::{code, kind, op};
+use crate::realm::read::{Query, internal_op};
+use crate::realm::{ReadView, Tree};
 
 /// The time limit for a new connection to open its session.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10_000_000_000);
@@ -216,7 +215,7 @@ impl Session {
         if consumed_bytes > 0 && self.phase == Phase::Open {
             self.last_received_at = cx.now;
             if self.scope == Scope::Global {
-                cx.keep_alive(RealmId::Tree, self.id);
+                cx.keep_alive(Tree::ID, self.id);
             }
         }
         Consumed { bytes: consumed_bytes, stop: stop_reason }
@@ -451,9 +450,9 @@ impl Session {
     fn issue_query(&self, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) {
         let query = Query { session: self.id, ids: self.ids.bytes(), opcode, record };
         match self.in_flight_class == RequestClass::Quorum {
-            true => cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out)),
+            true => cx.read(Tree::ID, Consistency::Linearizable, 0, |out| query.write(out)),
             false => {
-                cx.read_after(RealmId::Tree, self.last_write_sequence, 0, |out| query.write(out))
+                cx.read_after(Tree::ID, self.last_write_sequence, 0, |out| query.write(out))
             }
         }
     }
@@ -489,9 +488,11 @@ impl Session {
         if self.reconfig().is_some() {
             return self.continue_reconfig(door, cx, result);
         }
-        if let ReadResult::TreeView(view, query) = result {
+        if let ReadResult::View(view, query) = result
+            && let Some(view) = view.downcast::<ReadView>()
+        {
             self.last_reply_zxid = door.observe_zxid(view.zxid());
-            self.start_long_read(door, cx, view, query);
+            self.start_long_read(door, cx, &view, query);
             return self.process_queue(door, cx);
         }
         let ReadResult::Reply(reply) = result else {

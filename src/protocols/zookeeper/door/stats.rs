@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_base::ConnId;
-use quorate_door::{ConnectionCounts, NodeState};
+use quorate_api::door::{ConnectionCounts, NodeState};
 
 use super::conn_stats::{ConnStats, Counter, Latencies};
 use super::listings::{Dump, Listings};
 use super::local_sessions::LocalSessions;
 use super::scans::ScanLock;
+use crate::realm::Tree;
 
 /// The node's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,7 +169,7 @@ impl ServerStats {
             });
             self.mode.store(mode as u8, Ordering::Relaxed);
         }
-        let tree = state.machine.tree();
+        let tree = state.machine.realm::<Tree>();
         let [nodes, ephemerals, bytes, sessions] = tree.stats();
         self.tree.zxid.set(tree.zxid());
         self.tree.nodes.set(nodes);

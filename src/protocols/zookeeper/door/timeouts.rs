@@ -6,11 +6,11 @@
 //! alive.
 
 use quorate_base::Nanos;
-use quorate_door::Cx;
+use quorate_api::door::Cx;
 
-use crate::session::{Phase, Session};
-use crate::words::Word;
-use crate::{Zk, idle_timeout};
+use crate::door::session::{Phase, Session};
+use crate::door::words::Word;
+use crate::door::{Zk, idle_timeout};
 
 /// After this long without a leader, the door closes its connections, so that clients look for a
 /// server that has a leader.

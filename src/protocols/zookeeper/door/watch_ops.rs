@@ -2,14 +2,14 @@
 
 use std::collections::VecDeque;
 
-use quorate_door::Cx;
-use quorate_realms::tree::jute::{Reader, Write, strings};
-use quorate_realms::tree::ops::{code, op};
-use quorate_realms::tree::read::event;
+use quorate_api::door::Cx;
 
 use super::session::Session;
 use super::watches::{WatchKind, mode};
 use super::{Zk, wire};
+use crate::realm::jute::{Reader, Write, strings};
+use crate::realm::ops::{code, op};
+use crate::realm::read::event;
 
 /// The maximum number of watches that are restored with one read of the realm.
 const WATCHES_PER_CHUNK: usize = 16;

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_base::ConnId;
-use quorate_realms::tree::paths;
+
+use crate::realm::paths;
 
 /// The estimated memory use of a watch, excluding its path.
 const WATCH_BYTES: usize = 192;

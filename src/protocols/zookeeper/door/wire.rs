@@ -1,7 +1,7 @@
 //! Frames, handshakes, headers and events of the ZooKeeper protocol. The tree realm encodes the
 //! records of operations.
 
-use quorate_realms::tree::jute::{self, Reader, Write};
+use crate::realm::jute::{Reader, Write, self};
 
 /// The default limit on a frame's body in bytes, the same as ZooKeeper's.
 pub const DEFAULT_FRAME_MAX: u32 = 0xf_ffff;

@@ -2,6 +2,7 @@
 
 use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, Envelope};
+use quorate_api::{ApplyContext, Effects, Progress};
 
 use super::acl::{self, AuthIds, perm};
 use super::changes::{AclOffsets, Change as Event};
@@ -13,7 +14,6 @@ use super::ops::{Change, SetAcl, SetData, VersionedPath, code, kind, op, opcode_
 use super::session::Session;
 use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota, work};
-use crate::{ApplyContext, Effects, Progress};
 
 /// Scanning this many bytes of an ACL costs as much as visiting one record. For comparison, an `ip`
 /// entry has about 20 bytes.
@@ -43,7 +43,7 @@ pub struct RequestContext<'a> {
     pub ticks: Nanos,
     /// The current feature level.
     pub level: u16,
-    pub limits: crate::WorkLimits,
+    pub limits: quorate_api::WorkLimits,
 }
 
 /// The result of a successful operation.

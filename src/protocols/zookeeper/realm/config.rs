@@ -5,11 +5,11 @@
 //! stays empty, as on a standalone ZooKeeper server.
 
 use quorate_base::NodeId;
+use quorate_api::{ApplyContext, Effects, Member};
 
 use super::Tree;
 use super::changes::Change as Event;
 use super::store::table;
-use crate::{ApplyContext, Effects, Member};
 
 pub const PATH: &[u8] = b"/zookeeper/config";
 
@@ -21,14 +21,12 @@ fn address_key(node: NodeId) -> [u8; 7] {
 }
 
 impl Tree {
-    pub fn set_members(&mut self, members: Vec<Member>) {
+    pub(super) fn set_members(&mut self, members: Vec<Member>) {
         self.members = members;
         self.is_config_stale = true;
     }
 
-    pub fn members(&self) -> &[Member] {
-        &self.members
-    }
+    
 
     pub(super) fn announce(&mut self, node: NodeId, address: &[u8]) {
         let meta = &mut self.store.tables[table::META];
@@ -93,11 +91,11 @@ impl Tree {
 mod tests {
     use quorate_base::{Nanos, Origin};
     use quorate_tables::{Command, Envelope};
+    use quorate_api::Realm;
+    use quorate_api::testing::{apply_all_turns, due_commands};
 
     use super::*;
-    use crate::Realm;
-    use crate::tests::{apply_all_turns, due_commands};
-    use crate::tree::ops::kind;
+    use crate::realm::ops::kind;
 
     fn apply(tree: &mut Tree, node: u8, kind: u8, payload: &[u8]) {
         let origin = Origin::new(NodeId(node), 0, quorate_base::BootCount(1));

@@ -1,17 +1,18 @@
-//! The tree realm's part of a `CurrentView`.
+//! The realm's `CurrentView`, from which the edges serve short reads of znodes.
+
+use quorate_api::{CurrentView, Query, Progress, QueryBudget, Realm};
 
 use super::Tree;
 use super::ops::op;
 use super::prefetch::first_path;
 use super::read_view::is_listing;
 use super::store::{table, with_key};
-use crate::{Progress, QueryBudget, Realm};
 
 /// A query that needs more record visits goes to the apply stage.
 const VISITS_MAX: usize = 500;
 
 /// The znodes and their ACLs, without the indexes that are derived from them.
-pub(crate) struct CurrentNodes(Tree);
+pub(super) struct CurrentNodes(Tree);
 
 fn reads_one_node(opcode: i32) -> bool {
     matches!(opcode, op::EXISTS | op::GET_DATA | op::GET_ACL | op::SYNC)
@@ -24,28 +25,6 @@ impl CurrentNodes {
 
     pub fn supports(query: &[u8]) -> bool {
         Tree::query_opcode(query).is_some_and(|opcode| reads_one_node(opcode) || is_listing(opcode))
-    }
-
-    pub fn prefetch(&mut self, queries: &[&[u8]]) {
-        self.0.prefetch_reads(queries);
-    }
-
-    pub fn read(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
-        if !CurrentNodes::supports(query)
-            || self.may_need_disk(query)
-            || self.lists_many_children(query)
-        {
-            return false;
-        }
-        let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };
-        let work_start = self.0.store.work.read();
-        let progress = self.0.execute_query(query, &mut query_budget, out);
-        budget.spend(VISITS_MAX - query_budget.visits, 0);
-        if query_budget.visits == 0 {
-            // A large ACL or value may have cost far more than the limit.
-            budget.spend(self.0.store.work.visits_since(work_start), out.len());
-        }
-        progress == Progress::Done
     }
 
     fn lists_many_children(&self, query: &[u8]) -> bool {
@@ -62,5 +41,30 @@ impl CurrentNodes {
         let path = Tree::query_record(query).and_then(first_path);
         !Tree::query_opcode(query).is_some_and(reads_one_node)
             || path.is_none_or(|path| with_key(path, |key| nodes.get_resident(key).is_none()))
+    }
+}
+
+impl CurrentView for CurrentNodes {
+    fn prefetch(&mut self, queries: &[&[u8]]) {
+        self.0.prefetch_reads(queries);
+    }
+
+    fn read(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> bool {
+        let query = query.bytes;
+        if !CurrentNodes::supports(query)
+            || self.may_need_disk(query)
+            || self.lists_many_children(query)
+        {
+            return false;
+        }
+        let mut query_budget = QueryBudget { visits: VISITS_MAX, resume: None };
+        let work_start = self.0.store.work.read();
+        let progress = self.0.execute_query(query, &mut query_budget, out);
+        budget.spend(VISITS_MAX - query_budget.visits, 0);
+        if query_budget.visits == 0 {
+            // A large ACL or value may have cost far more than the limit.
+            budget.spend(self.0.store.work.visits_since(work_start), out.len());
+        }
+        progress == Progress::Done
     }
 }

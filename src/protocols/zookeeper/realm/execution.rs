@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_tables::Command;
+use quorate_api::{ApplyContext, Effects};
 
 use super::apply::RequestContext;
 use super::changes::Change as Event;
@@ -12,7 +13,6 @@ use super::keeper::SubtreeDeletion;
 use super::multi::MultiState;
 use super::ops::{Change, kind, op};
 use super::{Tree, paths, quota};
-use crate::{ApplyContext, Effects};
 
 /// A command in progress.
 #[derive(Default)]
@@ -54,7 +54,7 @@ pub(super) fn ended_session(command: &Command<'_>) -> Option<u64> {
 
 impl Tree {
     /// Whether a command may delete far more znodes than it names.
-    pub fn may_take_long(&self, command: &Command<'_>) -> bool {
+    pub(super) fn may_delete_many(&self, command: &Command<'_>) -> bool {
         super::ops::opcode_of(command.envelope.kind) == op::REMOVE_RECURSIVE
             || ended_session(command)
                 .is_some_and(|session| self.store.ephemeral_count_of(session) >= MANY_EPHEMERALS)

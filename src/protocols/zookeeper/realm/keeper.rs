@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 pub use lists::ListRequest;
+use quorate_api::QueryCursor;
 
 use super::acl::perm;
 use super::apply::{OpResult, Outcome, RequestContext};
@@ -15,7 +16,6 @@ use super::node::Node;
 use super::ops::{Change, VersionedPath, code, op};
 use super::store::table::NODES;
 use super::{Tree, paths, quota, work};
-use crate::QueryCursor;
 
 /// The number of znodes that one turn checks while it validates the deletion of a subtree.
 const SCANS_PER_TURN: usize = 1000;

@@ -1,8 +1,9 @@
-//! Handles lost znodes. See `crate::loss`.
+//! Handles lost znodes. See `quorate_api::loss`.
 
 use std::collections::BTreeMap;
 
 use quorate_tables::Command;
+use quorate_api::loss::{KeyRange, Loss};
 
 use super::jute::Write;
 use super::node::{Node, NodeMeta};
@@ -11,7 +12,6 @@ use super::prefetch::first_path;
 use super::store::table::{ACLS, NODES};
 use super::store::{OPEN_ACL, READ_ONLY_ACL, Store, with_key};
 use super::{Tree, config, paths};
-use crate::loss::{KeyRange, Loss};
 
 /// The number of digits that a sequential znode has at the end of its name.
 const SEQUENCE_DIGITS: usize = 10;
@@ -21,7 +21,7 @@ fn has_node_or_parent(keys: &KeyRange, path: &[u8]) -> bool {
         && [path, paths::split(path).0].iter().any(|path| with_key(path, |key| keys.contains(key)))
 }
 
-pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
+pub(super) fn is_blocked_by(command: &Command<'_>, loss: &Loss) -> bool {
     let keys = &loss.range.keys;
     let blocks_op = |opcode: i32, path: &[u8]| match opcode {
         _ if !path.starts_with(b"/") => false,
@@ -52,7 +52,7 @@ pub(crate) fn blocks(loss: &Loss, command: &Command<'_>) -> bool {
 
 impl Tree {
     /// The sessions that have an ephemeral znode, or its parent, in this range.
-    pub(crate) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
+    pub(super) fn sessions_in(&self, keys: &KeyRange) -> Vec<u64> {
         self.ephemerals()
             .filter_map(|(id, mut paths)| {
                 paths.any(|path| has_node_or_parent(keys, path)).then_some(id)
@@ -60,7 +60,7 @@ impl Tree {
             .collect()
     }
 
-    pub(crate) fn write_loss_error(&self, out: &mut Vec<u8>) {
+    pub(super) fn write_inconsistency(&self, out: &mut Vec<u8>) {
         out.put_i64(self.zxid as i64);
         out.put_i32(code::DATA_INCONSISTENCY);
     }

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
 use quorate_tables::{Command, Envelope};
+use quorate_api::ApplyContext;
 
 use super::acl::{self, AuthIds, perm};
 use super::jute::{Reader, Stat, Write};
@@ -23,7 +24,6 @@ use super::quota;
 use super::read::event;
 use super::session::{Session, Sessions};
 use super::{Settings, multi, paths};
-use crate::ApplyContext;
 
 /// One version of a znode.
 #[derive(Clone)]

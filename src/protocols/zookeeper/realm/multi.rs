@@ -3,6 +3,9 @@
 
 use std::cmp::Ordering;
 
+use quorate_api::Effects;
+use quorate_api::level::LIMITS_LEVEL;
+
 use super::Tree;
 use super::acl;
 use super::apply::RequestContext;
@@ -11,8 +14,6 @@ use super::jute::Write;
 use super::keeper::SubtreeDeletion;
 use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::{quota, work};
-use crate::Effects;
-use crate::level::LIMITS_LEVEL;
 
 /// The progress of a multi.
 #[derive(Default)]

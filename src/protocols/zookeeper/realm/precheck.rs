@@ -4,6 +4,7 @@
 //! returns the reply that applying it would give.
 
 use quorate_base::Nanos;
+use quorate_api::{BYTES_PER_VISIT, QueryCursor};
 
 use super::acl::{self, AuthIds, perm};
 use super::apply::RequestContext;
@@ -11,7 +12,6 @@ use super::jute::{DecodeError, Reader, Write};
 use super::ops::{Change, MultiOp, MultiOps, code, op};
 use super::store::table;
 use super::{Tree, keeper, multi, paths, work};
-use crate::{BYTES_PER_VISIT, QueryCursor};
 
 /// Encodes the record of the query `internal_op::PRECHECK`. `level` is the current feature level.
 /// `opcode` and `record` are the client's write.

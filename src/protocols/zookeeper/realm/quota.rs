@@ -1,11 +1,12 @@
 //! Quotas. Limits and usage are stored in ordinary znodes under `/zookeeper/quota`, where clients
 //! write and read them.
 
+use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+
 use super::node::Node;
 use super::ops::code;
 use super::store::{Store, WRITES_PER_TURN};
 use super::{paths, work};
-use crate::{BYTES_PER_VISIT, QueryCursor};
 
 pub const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS_NODE: &[u8] = b"zookeeper_limits";

@@ -8,6 +8,8 @@
 //! request order: the type of the missed event, or 0. A `NO_AUTH` response includes the denied path
 //! (see `acl::append_denied_path`).
 
+use quorate_api::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
+
 use super::acl::{self, AuthIds, perm};
 use super::jute::{Reader, Write, strings};
 use super::keeper::ListRequest;
@@ -16,7 +18,6 @@ use super::node::{Node, NodeMeta};
 use super::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 use super::store::table;
 use super::{Tree, config, session};
-use crate::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
 
 /// The types of watch events, with ZooKeeper's numbers.
 pub mod event {

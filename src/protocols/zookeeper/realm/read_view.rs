@@ -5,14 +5,15 @@
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_api::{Progress, QueryBudget};
+use quorate_api::loss::{OnDamage, Unreadable, self};
+
 use super::Tree;
 use super::node::Node;
 use super::ops::op;
 use super::read::internal_op;
 use super::session::{self, Session};
 use super::store::table;
-use crate::loss::{self, OnDamage, Unreadable};
-use crate::{Progress, QueryBudget};
 
 pub struct ReadView {
     tree: Tree,
@@ -43,7 +44,7 @@ pub(super) fn is_listing(opcode: i32) -> bool {
 
 impl Tree {
     /// Returns a view on which to run this query, or `None` if the operation cannot run on a view.
-    pub fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
+    pub(super) fn view_for_query(&self, query: &[u8], visits_per_turn: usize) -> Option<Arc<ReadView>> {
         is_listing(Tree::query_opcode(query)?)
             .then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
     }
@@ -86,7 +87,7 @@ impl ReadView {
         self.tree.zxid
     }
 
-    /// Executes one turn of a query. See `Realm::read_step`.
+    /// Executes one turn of a query. See `Realm::query`.
     pub fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         budget.visits = self.visits_per_turn;
         if self.tree.store.tables[table::NODES].evicted_count() == 0 {
@@ -103,7 +104,7 @@ impl ReadView {
                 if error == Unreadable::Repairing {
                     return Progress::Pending;
                 }
-                tree.write_loss_error(out);
+                tree.write_inconsistency(out);
                 Progress::Done
             },
         )

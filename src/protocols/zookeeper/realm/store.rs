@@ -8,10 +8,10 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_tables::{Key, Table};
+use quorate_api::{BYTES_PER_VISIT, QueryCursor};
 
 use super::node::{Node, NodeKind, NodeMeta};
 use super::{acl, paths, quota, work};
-use crate::{BYTES_PER_VISIT, QueryCursor};
 
 /// The id of the built-in open ACL, which nearly every znode uses. The built-in ACLs have no entry
 /// in the ACL table.

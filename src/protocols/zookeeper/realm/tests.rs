@@ -7,14 +7,14 @@ mod world;
 
 use quorate_base::Nanos;
 use world::*;
+use quorate_api::Realm;
+use quorate_api::testing::due_commands;
 
 use super::acl::{self, Scheme, perm};
 use super::jute::{Reader, Stat, Write};
 use super::ops::{code, kind, op};
 use super::store::table;
 use super::{EXPIRING_NODES_MAX, Settings};
-use crate::Realm;
-use crate::tests::due_commands;
 
 #[test]
 fn a_fresh_tree_matches_zookeeper() {

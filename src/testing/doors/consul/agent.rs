@@ -1,9 +1,8 @@
 //! Tests of the agent endpoints, called from the server's host and from other hosts.
 
 use quorate_observe::recent_log::{self, LogLine};
-use quorate_realms::catalog::QUERY_STATE;
-use quorate_tables::RealmId;
 use tracing::Level;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
 
 use super::*;
 
@@ -27,7 +26,7 @@ fn an_unchanged_refresh_is_not_logged() {
     world.now.0 += 9 * SECOND;
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     assert!(world.logged_commands.is_empty(), "{:?}", world.logged_commands);
-    let server_timer = world.machine().catalog_view(&[QUERY_STATE]).server_timer("node-1").unwrap();
+    let server_timer = world.machine().realm::<Catalog>().view(&[QUERY_STATE]).server_timer("node-1").unwrap();
     let mut keep_alives = std::mem::take(&mut world.keep_alives);
     keep_alives.retain(|(_, timer)| *timer != server_timer);
     let [(realm, timer)] = keep_alives[..] else {
@@ -37,7 +36,7 @@ fn an_unchanged_refresh_is_not_logged() {
     // The leader now reports that the check's TTL had already expired. The door has acknowledged
     // the update, so it must write the update to the log after all.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
-    world.send_to_edge(EdgeOut::Expired(vec![(RealmId::Catalog as u8, timer)]));
+    world.send_to_edge(EdgeOut::Expired(vec![(Catalog::ID, timer)]));
     world.run_until_idle();
     assert_eq!(world.logged_commands.len(), 1, "{:?}", world.logged_commands);
     put(&mut world, conn, "check/warn/service:web", "");

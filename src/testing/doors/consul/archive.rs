@@ -2,11 +2,11 @@
 
 use std::io::Write;
 
-use quorate_codecs::msgpack::Value;
-use quorate_codecs::tar;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
-use quorate_realms::catalog::QUERY_STATE;
-use quorate_realms::catalog::tables::TableId;
+use quorate_consul::codecs::msgpack::Value;
+use quorate_base::tar;
+use quorate_consul::realm::tables::TableId;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
 
 use super::*;
 
@@ -163,7 +163,7 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     }
     let archive = save(&mut world, conn);
     let count_staged_records = |world: &World| {
-        world.machine().catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len()
+        world.machine().realm::<Catalog>().view(&[QUERY_STATE]).table(TableId::RestoreStaging).len()
     };
     let start_upload = |world: &mut World| {
         let conn = connect(world, 2);

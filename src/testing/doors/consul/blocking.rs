@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use quorate_base::Rng;
-use quorate_realms::core::RAISE_LEVEL;
-use quorate_realms::machine::LOCKS_LEVEL;
 use quorate_tables::{Envelope, RealmId};
 use serde_json::json;
+use quorate_api::core::RAISE_LEVEL;
+use quorate_api::level::LOCKS_LEVEL;
 
 use super::lists::put_keys;
 use super::*;
@@ -205,7 +205,7 @@ impl Waiter {
 
 fn raise_level(world: &mut World, level: u16) {
     let envelope =
-        Envelope { realm: RealmId::Core as u8, kind: RAISE_LEVEL, ..Envelope::default() };
+        Envelope { realm: RealmId::CORE, kind: RAISE_LEVEL, ..Envelope::default() };
     world.apply_command(envelope, &level.to_le_bytes());
 }
 

@@ -1,8 +1,9 @@
 //! Tests of patterns and registrations that once took the memory or the time of the whole node.
 
 use quorate_codecs::http1::percent_encode;
-use quorate_codecs::pattern;
 use serde_json::json;
+use quorate_consul::codecs::pattern;
+use quorate_consul::realm::Catalog;
 
 use super::probes::wait_for_probes;
 use super::*;
@@ -100,7 +101,7 @@ fn aliases_of_many_checks_are_evaluated_in_short_turns() {
     wait_for_probes(&mut world, conn, 1);
     assert!(world.cost.longest_ms() < TURN_MS_MAX, "{}", world.cost);
 
-    let state = world.machine().catalog_view(&[quorate_realms::catalog::QUERY_STATE]);
+    let state = world.machine().realm::<Catalog>().view(&[quorate_consul::realm::QUERY_STATE]);
     for id in 0..40 {
         let alias = state.check("n", &format!("alias-{id}")).unwrap();
         assert_eq!((alias.status, alias.output), ("warning", "Aliased check \"4999\" failing: "));

@@ -1,6 +1,6 @@
 //! Tests of prepared queries, events, coordinates and the operator endpoints.
 
-use quorate_codecs::pattern;
+use quorate_consul::codecs::pattern;
 
 use super::*;
 

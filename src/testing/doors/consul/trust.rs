@@ -7,9 +7,9 @@ use quorate_doors::consul::permissions::AclMode;
 use quorate_doors::consul::secrets::Secrets;
 use quorate_doors::consul::{Config, dns};
 use quorate_doors::probe::{Event, Step};
-use quorate_realms::catalog::QUERY_STATE;
-use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
 use serde_json::json;
+use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
+use quorate_consul::realm::{Catalog, QUERY_STATE};
 
 use super::probes::wait_for_probes;
 use super::{PROBES, config, connect, parse, receive, setup, setup_with};
@@ -235,7 +235,7 @@ fn a_prepared_query_runs_with_its_own_token() {
             caller: Some(Caller { token: ANONYMOUS, default_allow: false }),
             ..dns::Config::default()
         };
-        let state = world.machine().catalog_view(&[QUERY_STATE]);
+        let state = world.machine().realm::<Catalog>().view(&[QUERY_STATE]);
         let mut resolver = dns::resolver::Resolver::default();
         let result = resolver.resolve(
             &dns::Lookup::PreparedQuery(name.into()),

@@ -1,8 +1,9 @@
 //! Tests of locks and elections, mostly with clients that disconnect or lack permissions.
 
 use quorate_codecs::protobuf::{bytes_field, number_in};
-use quorate_realms::kv::ops::{Op, Put, WRITE};
-use quorate_tables::{Envelope, RealmId};
+use quorate_kv::ops::{Op, Put, WRITE};
+use quorate_tables::Envelope;
+use quorate_kv::Kv;
 
 use super::http::post;
 use super::users::enable_auth;
@@ -165,7 +166,7 @@ fn a_late_unlock_does_not_release_a_later_lock() {
     // has read the revision.
     let claim = Op::Put(Put { key: b"k/beef".to_vec(), ..Put::default() });
     world.apply_command(
-        Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() },
+        Envelope { realm: Kv::ID, kind: WRITE, ..Envelope::default() },
         &claim.encode(),
     );
     assert_eq!(status_codes(&client.exchange(&mut world, &[])), [14]);

@@ -3,9 +3,9 @@
 
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
 use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
-use quorate_realms::Status;
-use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{Op, Put};
+use quorate_frames::reply::Status;
+use quorate_frames::OpenSession;
+use quorate_kv::ops::{Op, Put};
 
 use super::resource_usage::publish_auth_enabled;
 use super::users::enable_auth;
@@ -192,7 +192,7 @@ fn only_the_right_password_and_its_token_reach_the_log() {
 #[test]
 fn a_key_may_begin_with_any_byte() {
     let (mut world, mut client) = setup();
-    let key = [quorate_realms::kv::ops::READ_VIEW, 1];
+    let key = [quorate_kv::ops::READ_VIEW, 1];
     client.call(&mut world, PUT, &pair(&key, b"value"));
     let (response, _, error) = client.call(&mut world, RANGE, &pair(&key, b""));
     assert_eq!(bytes_field(bytes_field(&response, 2), 5), b"value", "{error}");

@@ -6,6 +6,7 @@ use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_codecs::protobuf::{bytes_field, fields, number_in};
 use quorate_doors::etcd::{Config, Jwt, JwtOptions};
+use quorate_kv::Kv;
 
 use super::http::{exchange, post};
 use super::*;
@@ -144,10 +145,10 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     hpack::put_header(&mut block, (0, b"authorization"), &sign_token(b"secret", revision - 1));
     put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS, 1);
     world.exchange(client.conn, &[std::mem::take(&mut out), block].concat());
-    let revision_before = world.machine().kv().revision();
+    let revision_before = world.machine().realm::<Kv>().revision();
     client.grpc.write_message(&mut out, 1, b"\x0a\x01a", true);
     world.exchange(client.conn, &out);
-    assert_eq!(world.machine().kv().revision(), revision_before);
+    assert_eq!(world.machine().realm::<Kv>().revision(), revision_before);
 }
 
 /// Checks that the limit on buffered input ends a streaming call whose token lookup never
@@ -169,7 +170,7 @@ fn a_call_buffers_limited_input_while_its_token_is_looked_up() {
 
 #[test]
 fn a_list_of_leases_keeps_its_user_on_later_pages() {
-    use quorate_realms::kv::ops::{Grant, Op};
+    use quorate_kv::ops::{Grant, Op};
     let mut world = world();
     for lease in 1..=1500 {
         world.install_snapshot(&Op::Grant(Grant { lease, ttl_s: 60 }).encode());

@@ -6,11 +6,10 @@ use quorate_base::{ConnId, Nanos, Rng};
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, Hello, REQUEST_MAX, RequestKind, ResponseKind};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{
-    self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record,
-};
-use quorate_realms::reply::{Reply, Status};
+use quorate_frames::OpenSession;
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record, self};
 
 use crate::world::{World, native_frame};
 
@@ -272,7 +271,7 @@ fn writes_and_events_happen_exactly_once() {
             if client.watch_id.is_some() {
                 let first_revision = *client.seen_revisions.first().unwrap_or(&2);
                 let expected: Vec<u64> =
-                    (first_revision..=world.machine().kv().revision()).collect();
+                    (first_revision..=world.machine().realm::<Kv>().revision()).collect();
                 assert_eq!(
                     client.seen_revisions, expected,
                     "seed {seed} client {slot}: events lost or repeated"

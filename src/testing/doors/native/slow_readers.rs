@@ -4,7 +4,7 @@ use quorate_base::ConnId;
 use quorate_doors::RequestLimits;
 use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
-use quorate_realms::kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Range};
+use quorate_kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Range};
 
 use crate::world::World;
 

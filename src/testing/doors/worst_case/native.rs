@@ -2,10 +2,8 @@
 
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::native::wire::{self, RequestKind};
-use quorate_realms::kv::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step,
-    Target, Txn, Write, flag,
-};
+use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Sort, Step, Target, Txn, Write, flag};
+use quorate_kv::Kv;
 
 use super::{Case, Harness};
 
@@ -209,7 +207,7 @@ fn compaction(harness: &mut Harness) {
     // expensive part.
     fill(harness, client, "d", 1, 1, 0);
     harness.start_measuring();
-    let revision = harness.world.machine().kv().revision();
+    let revision = harness.world.machine().realm::<Kv>().revision();
     write(harness, client, vec![Op::Compact { revision }]);
     harness.world.run_timers(Nanos(1));
 }

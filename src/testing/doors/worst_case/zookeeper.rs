@@ -2,9 +2,9 @@
 
 use quorate_base::{ConnId, Nanos};
 use quorate_doors::zk;
-use quorate_realms::tree::acl;
-use quorate_realms::tree::jute::Write as _;
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::acl;
+use quorate_zookeeper::realm::jute::Write as _;
+use quorate_zookeeper::realm::ops::op;
 
 use super::{Case, Harness};
 use crate::zk::records::*;

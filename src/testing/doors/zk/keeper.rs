@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use quorate_doors::zk::{Config, ServerStats};
-use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::jute::{Reader, Stat, Write};
-use quorate_realms::tree::ops::{code, op};
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_zookeeper::realm::jute::{Reader, Stat, Write};
+use quorate_zookeeper::realm::ops::{code, op};
+use quorate_zookeeper::realm::Tree;
 
 use super::records::*;
 use super::requests::{Client, Frame, watch_events, world_with_client};
@@ -198,7 +199,7 @@ fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
 fn a_write_waits_for_only_one_of_many_recursive_removals() {
     let (mut world, mut writer) = setup();
     let mut removers = [(); 3].map(|()| Client::new(&mut world));
-    let zxid_before = world.machine().tree().zxid() as i64;
+    let zxid_before = world.machine().realm::<Tree>().zxid() as i64;
     let failing_multi = multi_record(&[
         (op::REMOVE_RECURSIVE, path_and_int("/t", 100)),
         (op::CHECK, path_and_int("/none", -1)),

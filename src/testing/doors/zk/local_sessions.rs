@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
-use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::ops::{code, op};
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_zookeeper::realm::ops::{code, op};
+use quorate_zookeeper::realm::Tree;
 
 use super::records::*;
 use super::requests::Client;
@@ -19,15 +20,15 @@ fn world(local_sessions: LocalSessionMode) -> World {
 fn a_local_session_is_upgraded_by_its_first_ephemeral_node() {
     let mut world = world(LocalSessionMode::Upgrade);
     let mut client = Client::new(&mut world);
-    assert_eq!(world.machine().tree().zxid(), 0, "a local session is not logged");
+    assert_eq!(world.machine().realm::<Tree>().zxid(), 0, "a local session is not logged");
     assert_eq!(client.call(&mut world, op::CREATE, &create_record("/a")).err, 0);
-    assert!(!world.machine().tree().has_session(client.session));
+    assert!(!world.machine().realm::<Tree>().has_session(client.session));
     client.send(&mut world, op::CREATE, &ephemeral_record("/a/e"));
     let last_xid = client.send(&mut world, op::GET_EPHEMERALS, &buffer("/"));
     let replies = client.receive_all(&mut world);
     assert!(replies.len() == 2 && replies.iter().all(|frame| frame.err == 0), "{replies:?}");
     assert_eq!((replies[1].xid, &replies[1].body[..4]), (last_xid, &[0, 0, 0, 1][..]));
-    assert!(world.machine().tree().has_session(client.session));
+    assert!(world.machine().realm::<Tree>().has_session(client.session));
     // The session now closes like a global session, which deletes its ephemeral znode.
     assert_eq!(client.call(&mut world, op::CLOSE_SESSION, &[]).err, 0);
     let mut other_client = Client::new(&mut world);
@@ -99,5 +100,5 @@ fn a_local_session_that_moves_to_another_edge_loses_its_old_connection() {
     );
     client.send(&mut old_edge, op::CREATE, &create_record("/late"));
     old_edge.run_until_idle();
-    assert_eq!((old_edge.take_output(client.conn).1, old_edge.machine().tree().zxid()), (true, 0));
+    assert_eq!((old_edge.take_output(client.conn).1, old_edge.machine().realm::<Tree>().zxid()), (true, 0));
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use md5::{Digest, Md5};
 use quorate_doors::zk::sasl::Users;
 use quorate_doors::zk::{Config, ServerStats};
-use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::acl::Scheme;
-use quorate_realms::tree::jute::Reader;
-use quorate_realms::tree::ops::{code, op};
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_zookeeper::realm::acl::Scheme;
+use quorate_zookeeper::realm::jute::Reader;
+use quorate_zookeeper::realm::ops::{code, op};
 
 use super::records::*;
 use super::requests::{Client, Frame, parse_frames};

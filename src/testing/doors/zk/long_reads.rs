@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::ops::op;
 
 use super::records::*;
 use super::requests::{Client, parse_frames, world_with_client};

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate_doors::watch::UNSENT_BYTES_MAX;
 use quorate_doors::zk::{Config, ServerStats, wire};
-use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::acl;
-use quorate_realms::tree::ops::{code, op};
+use quorate_doors::UNSENT_BYTES_MAX;
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_zookeeper::realm::acl;
+use quorate_zookeeper::realm::ops::{code, op};
 
 use super::records::*;
 use super::requests::{Client, parse_frames, world, world_with_client};

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use quorate_doors::zk::{Config, LocalSessionMode, ServerStats, wire};
-use quorate_realms::Machine;
-use quorate_realms::machine::LIMITS_LEVEL;
-use quorate_realms::tree::Tree;
-use quorate_realms::tree::ops::op;
 use quorate_tables::snapshot::{EncodeStep, Loader};
+use quorate_api::Machine;
+use quorate_api::level::LIMITS_LEVEL;
+use quorate_zookeeper::realm::Tree;
+use quorate_zookeeper::realm::ops::op;
 
 use super::records::*;
 use super::requests::Client;

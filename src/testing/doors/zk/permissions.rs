@@ -4,8 +4,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use quorate_doors::zk::{Config, auth};
-use quorate_realms::tree::jute::Write;
-use quorate_realms::tree::ops::{code, op};
+use quorate_zookeeper::realm::jute::Write;
+use quorate_zookeeper::realm::ops::{code, op};
 
 use super::records::*;
 use super::requests::{Client, Frame};

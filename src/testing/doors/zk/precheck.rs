@@ -1,6 +1,6 @@
 //! Tests that writes for which the client has no permission do not enter the log.
 
-use quorate_realms::tree::ops::{code, op};
+use quorate_zookeeper::realm::ops::{code, op};
 
 use super::permissions;
 use super::records::*;

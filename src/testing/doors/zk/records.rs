@@ -1,8 +1,8 @@
 //! Encodes the handshakes and the request records of a ZooKeeper client.
 
 use quorate_doors::zk::wire;
-use quorate_realms::tree::acl;
-use quorate_realms::tree::jute::Write;
+use quorate_zookeeper::realm::acl;
+use quorate_zookeeper::realm::jute::Write;
 
 pub const EPHEMERAL: i32 = 1;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
 use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::jute::{Reader, Stat};
-use quorate_realms::tree::ops::{code, kind, op};
 use quorate_tables::Envelope;
+use quorate_api::level::OLDEST_LEVEL;
+use quorate_zookeeper::realm::jute::{Reader, Stat};
+use quorate_zookeeper::realm::ops::{code, kind, op};
 
 use super::malformed::call_in_new_session;
 use super::records::*;

@@ -7,9 +7,9 @@ use quorate_base::{ConnId, Nanos};
 use quorate_doors::ClusterView;
 use quorate_doors::zk::{Config, PLAIN_LISTENER, ServerStats, Zk};
 use quorate_pipeline::message::EdgeOut;
-use quorate_realms::core;
-use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_tables::{Envelope, RealmId};
+use quorate_api::core;
+use quorate_api::level::OLDEST_LEVEL;
 
 use crate::world::World;
 
@@ -34,7 +34,7 @@ pub fn world_with_door(door: Zk, edge_id: u8, level: u16) -> World {
 impl World {
     pub fn set_level(&mut self, level: u16) {
         let envelope =
-            Envelope { realm: RealmId::Core as u8, kind: core::RAISE_LEVEL, ..Envelope::default() };
+            Envelope { realm: RealmId::CORE, kind: core::RAISE_LEVEL, ..Envelope::default() };
         self.apply_command(envelope, &level.to_le_bytes());
         self.send_to_edge(EdgeOut::ClusterView(
             ClusterView { level, ..ClusterView::default() }.into(),

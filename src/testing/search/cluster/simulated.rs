@@ -17,19 +17,20 @@ use quorate_base::{
     Rng, Role,
 };
 use quorate_doors::etcd::{self, Etcd, JobQueue};
-use quorate_doors::exchange::MoverChannels;
 use quorate_doors::{Args, Host, NodeSettings, NodeState, Servers, consul, consul_dns, native, zk};
 use quorate_pipeline::apply::Apply;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
-use quorate_realms::Machine;
 use quorate_sim::atlas::FaultAtlas;
 use quorate_sim::disk::{self, VirtualDisk};
 use quorate_sim::machine::{VirtualPorts, with_event};
 use quorate_sim::net::{NetTask, OwnedNetEvent, VirtualNet, address, caller_id};
 use quorate_wal::{self as wal, ExpectedOwner, Params};
+use quorate_etcd::exchange::MoverChannels;
+use quorate_api::Machine;
+use quorate_kv::Kv;
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
@@ -421,7 +422,7 @@ impl SimCluster {
 
     /// The state machine of the running node with the highest applied index.
     pub fn newest_state(&self) -> &Machine {
-        let progress = |apply: &&Apply| (apply.applied(), apply.machine().kv().revision());
+        let progress = |apply: &&Apply| (apply.applied(), apply.machine().realm::<Kv>().revision());
         self.apply_stages().max_by_key(progress).expect("a node runs").machine()
     }
 

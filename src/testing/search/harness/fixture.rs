@@ -13,8 +13,8 @@ use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::node::{CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
-use quorate_realms::kv::ops::{self, AuthOp, Grant, Op, Permission};
 use quorate_wal::{ExpectedOwner, Params};
+use quorate_kv::ops::{AuthOp, Grant, Op, Permission, self};
 
 pub const CLUSTER: ClusterId = ClusterId(1);
 pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
@@ -167,7 +167,7 @@ pub(crate) fn build_core(
     // docs/tuning.md recommends.
     if setup.keys.is_some_and(|(_, count)| count >= 1_000_000) {
         tuning.order.work_limits =
-            Some(quorate_realms::WorkLimits { atomic_records_max: 100_000, ..Default::default() });
+            Some(quorate_api::WorkLimits { atomic_records_max: 100_000, ..Default::default() });
     }
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);

@@ -7,9 +7,9 @@ use quorate_codecs::client::GrpcClient;
 use quorate_codecs::etcd::{PutRequest, RequestOp, TxnRequest, rpc};
 use quorate_codecs::protobuf::Message;
 use quorate_doors::zk::wire::write_frame;
-use quorate_realms::tree::acl::OPEN;
-use quorate_realms::tree::jute::Write;
-use quorate_realms::tree::ops::op;
+use quorate_zookeeper::realm::acl::OPEN;
+use quorate_zookeeper::realm::jute::Write;
+use quorate_zookeeper::realm::ops::op;
 
 use crate::fixture::consul_put;
 use crate::{Event, Node, Protocol};

@@ -14,8 +14,9 @@ use quorate_pipeline::layout::Stage;
 use quorate_pipeline::message::{EdgeIn, EdgeOut, Proposals};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stages::LastTurns;
-use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_tables::{Envelope, RealmId};
+use quorate_api::level::ADVERTISED_LEVEL;
+use quorate_kv::Kv;
 
 use crate::fixture::{self, Protocol, Setup};
 use crate::heap;
@@ -164,7 +165,7 @@ impl Node {
         node.run_until("reach the newest feature level", |node| {
             node.core.order.level() == ADVERTISED_LEVEL
         });
-        node.commit(RealmId::Kv, &fixture::setup_commands(setup.has_auth));
+        node.commit(Kv::ID, &fixture::setup_commands(setup.has_auth));
         if let Some((protocol, count)) = setup.keys {
             crate::keys::write(&mut node, protocol, count, setup.value_bytes);
         }

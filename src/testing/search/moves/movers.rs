@@ -8,10 +8,8 @@ use quorate_base::Nanos;
 use quorate_codecs::etcd::WatchResponse;
 use quorate_codecs::http2::{frame, parse_frame};
 use quorate_codecs::protobuf::fields;
-use quorate_mover::{
-    Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool,
-};
 use serde_json::Value;
+use quorate_etcd::mover::{Config, Endpoint, IoRequest, LinkId, Mailbox, MoveCommand, Mover, Services, Spool};
 
 use super::TARGET;
 use crate::cluster::simulated::{self, SimCluster, WALL_MS};
@@ -19,13 +17,13 @@ use crate::cluster::{Cluster, Conn, INITIAL_NODES, Port};
 
 struct MemorySpool(Vec<u8>);
 
-impl quorate_bolt::Source for MemorySpool {
+impl quorate_etcd::bolt::Source for MemorySpool {
     fn length(&self) -> u64 {
         self.0.len() as u64
     }
 
     fn read(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
-        quorate_bolt::Source::read(&mut &self.0[..], offset, buf)
+        quorate_etcd::bolt::Source::read(&mut &self.0[..], offset, buf)
     }
 }
 

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use quorate_realms::kv::move_state::Phase;
+use quorate_kv::move_state::Phase;
+use quorate_kv::Kv;
 
 use super::TARGET;
 use crate::cluster::simulated::SimCluster;
@@ -38,7 +39,7 @@ impl Oracle {
     /// Checks that both clusters have the same changes at each revision, and that neither skips a
     /// revision. This implies that at most one cluster accepted each write.
     pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<()> {
-        let move_state = clusters[TARGET].newest_state().kv().move_state();
+        let move_state = clusters[TARGET].newest_state().realm::<Kv>().move_state();
         let failure =
             move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref());
         if let Some(error) = move_state.close_reason.as_ref().or(failure) {
@@ -46,9 +47,9 @@ impl Oracle {
         }
         self.is_target_open = clusters[TARGET]
             .machines()
-            .all(|machine| machine.kv().move_state().phase != Phase::None);
+            .all(|machine| machine.realm::<Kv>().move_state().phase != Phase::None);
         for (side, cluster) in clusters.iter().enumerate() {
-            let kv = cluster.newest_state().kv();
+            let kv = cluster.newest_state().realm::<Kv>();
             if side == TARGET && matches!(move_state.phase, Phase::None | Phase::Loading) {
                 continue;
             }

@@ -6,8 +6,9 @@ use anyhow::{Result, ensure};
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{AuthenticateRequest, Rpc, rpc};
 use quorate_codecs::protobuf::Message;
-use quorate_mover::MoveCommand;
 use serde_json::Value;
+use quorate_etcd::mover::MoveCommand;
+use quorate_kv::Kv;
 
 use super::{Nanos, SOURCE, TARGET, TIMEOUT, World, clients};
 use crate::cluster::{Cluster, Conn, INITIAL_NODES, Port};
@@ -20,7 +21,7 @@ pub type Response<T> = std::result::Result<T, String>;
 
 impl World<'_> {
     pub(super) fn target_has_key(&self, key: &str) -> bool {
-        self.clusters[TARGET].newest_state().kv().read_view().record(key.as_bytes()).is_some()
+        self.clusters[TARGET].newest_state().realm::<Kv>().read_view().record(key.as_bytes()).is_some()
     }
 
     /// Advances the simulation without the random clients and their oracle.

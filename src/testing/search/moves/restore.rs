@@ -3,8 +3,9 @@
 //! A switch must not succeed until the target has loaded the source's data again.
 
 use anyhow::{Context, Result, ensure};
-use quorate_mover::{MoveCommand, Overrides};
-use quorate_realms::kv::move_state::Phase;
+use quorate_etcd::mover::{MoveCommand, Overrides};
+use quorate_kv::move_state::Phase;
+use quorate_kv::Kv;
 
 use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World};
 use crate::cluster::INITIAL_NODES;
@@ -98,7 +99,7 @@ impl World<'_> {
         // A write may time out and still take effect, for example if its node catches up by a
         // snapshot.
         let has_key =
-            self.clusters[SOURCE].newest_state().kv().read_view().record(key.as_bytes()).is_some();
+            self.clusters[SOURCE].newest_state().realm::<Kv>().read_view().record(key.as_bytes()).is_some();
         ensure!(has_key, "the source cluster rejects the key `{key}`: {result:?}");
         Ok(())
     }

@@ -2,8 +2,8 @@
 //! whole folders (sets of keys with a common prefix) in single requests.
 
 use quorate_base::Rng;
-use quorate_realms::kv::model::generator::OpGenerator;
-use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Op, Put, Query, Range, Write, flag};
+use quorate_kv::model::generator::OpGenerator;
+use quorate_kv::ops::{Delete, Grant, HistoryQuery, Op, Put, Query, Range, Write, flag};
 
 /// Workload parameters shared by all clients of a world.
 #[derive(Default)]

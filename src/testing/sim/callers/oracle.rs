@@ -10,14 +10,15 @@ use std::rc::Rc;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::checksum::hash128;
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
-use quorate_realms::core;
-use quorate_realms::kv::model::{Model, ModelRecord, OpResult, decode};
-use quorate_realms::kv::ops::{self, GuardedPut, Op, PlainPut, Query, Range, Write};
-use quorate_realms::reply::{Reply, Status};
-use quorate_realms::{ApplyContext, tree};
 use quorate_tables::{Command, RealmId};
 use quorate_wal::{Batch, flag};
 use rkyv::rancor::Failure;
+use quorate_api::{core, ApplyContext};
+use quorate_kv::model::{Model, ModelRecord, OpResult, decode};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_zookeeper::realm::{Tree, self as tree};
+use quorate_kv::ops::{GuardedPut, Op, PlainPut, Query, Range, Write, self};
 
 /// The expected result of a write.
 struct ExpectedWrite {
@@ -118,14 +119,14 @@ impl ModelOracle {
                 let realm = RealmId::from_byte(command.envelope.realm);
                 let level = self.level;
                 ensure!(
-                    level >= quorate_realms::machine::OLDEST_LEVEL
-                        || !matches!(realm, Some(RealmId::Kv | RealmId::Tree)),
+                    level >= quorate_api::level::OLDEST_LEVEL
+                        || !matches!(realm, Some(Kv::ID | Tree::ID)),
                     "49: batch {index} has a client's command at feature level {level}"
                 );
                 match realm {
-                    Some(RealmId::Core) => self.on_core(header.ticks, &command)?,
-                    Some(RealmId::Kv) => self.on_kv(header.ticks, &command)?,
-                    Some(RealmId::Tree) => {
+                    Some(RealmId::CORE) => self.on_core(header.ticks, &command)?,
+                    Some(Kv::ID) => self.on_kv(header.ticks, &command)?,
+                    Some(Tree::ID) => {
                         let wall_ms = header.wall_ms;
                         let ticks = header.ticks;
                         self.on_tree(
@@ -286,7 +287,7 @@ impl ModelOracle {
     /// Applies the command to `real_tree`. If it is a multi, returns the part that has failed with
     /// `BAD_ARGUMENTS`.
     fn find_over_limit_part(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Option<usize> {
-        use quorate_realms::{Effects, Progress, Realm};
+        use quorate_api::{Effects, Progress, Realm};
         let mut effects = Effects::new(true);
         let mut failed_part = Vec::new();
         match command.envelope.rejected_replies {
@@ -613,7 +614,7 @@ fn reply_size(result: &OpResult) -> usize {
         OpResult::Rejected(_) => 0,
         OpResult::Done => 16,
     };
-    quorate_realms::reply::HEADER_BYTES + body_size
+    quorate_frames::reply::HEADER_BYTES + body_size
 }
 
 /// Like `abbreviate`, with the bytes escaped as ASCII.

@@ -8,7 +8,7 @@ mod zk;
 use std::ops::Range;
 
 use quorate_base::{Nanos, NodeId, Rng};
-use quorate_realms::catalog::QUERY_STATE;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
 
 use super::{ClientConn, FIRST_REMOTE_CLIENT, ProtocolClient};
 use crate::faults::SwarmConfig;
@@ -78,7 +78,7 @@ impl World {
         let healthy_since = callers.healthy_since.get().filter(|_| self.phase == Phase::Converging);
         let shared = &mut callers.shared;
         shared.recipes.stable_since = healthy_since.map(|since| since.max(self.net.disturbed_at));
-        shared.recipes.observe_catalog(process.core.apply.machine().catalog_view(&[QUERY_STATE]));
+        shared.recipes.observe_catalog(process.core.apply.machine().realm::<Catalog>().view(&[QUERY_STATE]));
 
         if let Err(error) = shared.recipes.check(&shared.oracle.tree, self.now) {
             self.fail(error);

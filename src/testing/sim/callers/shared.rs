@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use quorate_base::checksum::hash128;
-use quorate_realms::kv::ops::{GuardedPut, Node, Op, PlainPut, Txn, Write};
+use quorate_kv::ops::{GuardedPut, Node, Op, PlainPut, Txn, Write};
 
 use super::consul::history::ConsulHistory;
 use super::consul::oracle::CatalogOracle;

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_realms::tree::acl::{AuthIdSet, Scheme};
-use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
-use quorate_realms::tree::keeper;
-use quorate_realms::tree::model::{Model, WatchKind};
-use quorate_realms::tree::ops::{code, kind, op, opcode_of};
-use quorate_realms::tree::read::{Query, event};
+use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
+use quorate_zookeeper::realm::jute::{Reader, Stat, Write, strings};
+use quorate_zookeeper::realm::keeper;
+use quorate_zookeeper::realm::model::{Model, WatchKind};
+use quorate_zookeeper::realm::ops::{code, kind, op, opcode_of};
+use quorate_zookeeper::realm::read::{Query, event};
 
 use super::oracle::{abbreviate, abbreviate_bytes};
 use super::shared::SharedState;

@@ -2,9 +2,9 @@
 //! the same few parents, so that their requests conflict.
 
 use quorate_base::Rng;
-use quorate_realms::tree::jute::Write;
-use quorate_realms::tree::ops::op;
-use quorate_realms::tree::{acl, multi};
+use quorate_zookeeper::realm::jute::Write;
+use quorate_zookeeper::realm::ops::op;
+use quorate_zookeeper::realm::{acl, multi};
 
 use crate::zk_session::{create_record, path_and_int_record, read_record, set_data_record};
 

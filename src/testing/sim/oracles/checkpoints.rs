@@ -10,6 +10,7 @@ use quorate_base::ports::File;
 use quorate_pipeline::node::CoreStages;
 use quorate_tables::Table;
 use quorate_wal::pages::{Root, locate};
+use quorate_api::register::Registers;
 
 use super::{Oracles, is_intact};
 use crate::disk::VirtualDisk;
@@ -38,7 +39,7 @@ impl Oracles {
         if counters.failed_deltas.read() > 0 {
             bail!("42: node {node_id} received a delta that does not reproduce the sender's state");
         }
-        let registers = core.apply.machine().registers().table();
+        let registers = core.apply.machine().realm::<Registers>().table();
         let view = self.read_views.entry(node_id).or_default();
         if view.is_none() && registers.evicted_count() > 0 {
             *view = Some((registers.view(), 0));

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
 use quorate_base::{Nanos, Rng};
-use quorate_realms::tree::acl;
-use quorate_realms::tree::jute::{Reader, Stat, Write};
-use quorate_realms::tree::ops::{code, op};
+use quorate_zookeeper::realm::acl;
+use quorate_zookeeper::realm::jute::{Reader, Stat, Write};
+use quorate_zookeeper::realm::ops::{code, op};
 
 use crate::stats::Stats;
 use crate::zk_session::{

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, anyhow, bail};
 use quorate_base::{Epoch, Index, Nanos, NodeId};
+use quorate_zookeeper::realm::Tree;
 
 use crate::faults::{Fault, SwarmConfig};
 use crate::machine::{Machine, Machines};
@@ -135,7 +136,7 @@ impl SessionOracle {
 
     /// Whether a node with the newest state has this session.
     pub fn is_alive(&self, id: u64, machines: &Machines) -> bool {
-        let trees = machines.processes().map(|(_, process)| process.core.apply.machine().tree());
+        let trees = machines.processes().map(|(_, process)| process.core.apply.machine().realm::<Tree>());
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
@@ -158,7 +159,7 @@ impl SessionOracle {
                 self.log_full_at = now;
             }
         }
-        let tree = apply.machine().tree();
+        let tree = apply.machine().realm::<Tree>();
         if tree.zxid() > self.zxid {
             tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", machine.id))?;
             let first_index = self.index.next();

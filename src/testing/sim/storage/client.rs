@@ -7,12 +7,15 @@ use quorate_base::{ConnId, Nanos, NodeId};
 use quorate_doors::native::wire::{Hello, RequestKind, put_frame};
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::message::{EdgeIn, Proposals};
-use quorate_realms::catalog::ops::Verb;
-use quorate_realms::catalog::records::Entry;
-use quorate_realms::kv::ops::{self, Delete, HistoryQuery, Op, Put, Query, Range};
-use quorate_realms::reply::Reply;
-use quorate_realms::{QueryBudget, Status, catalog};
 use quorate_tables::{Envelope, RealmId};
+use quorate_consul::realm::ops::Verb;
+use quorate_consul::realm::records::Entry;
+use quorate_frames::reply::{Reply, Status};
+use quorate_api::QueryBudget;
+use quorate_kv::Kv;
+use quorate_consul::realm::{Catalog, self as catalog};
+use quorate_zookeeper::realm::Tree;
+use quorate_kv::ops::{Delete, HistoryQuery, Op, Put, Query, Range, self};
 
 use super::Script;
 use crate::machine::{IoEvent, Process};
@@ -29,7 +32,7 @@ impl Script<'_> {
     /// Proposes a command, and waits until the leader has applied it. Repeats it if that node
     /// restarts.
     pub fn submit(&mut self, realm: RealmId, kind: u8, payload: &[u8]) -> Result<()> {
-        let session = if realm == RealmId::Tree { SESSION } else { 0 };
+        let session = if realm == Tree::ID { SESSION } else { 0 };
         loop {
             let node = self.leader()?;
             let process =
@@ -60,7 +63,7 @@ impl Script<'_> {
     }
 
     pub fn write(&mut self, op: Op) -> Result<()> {
-        self.submit(RealmId::Kv, ops::WRITE, &op.encode())
+        self.submit(Kv::ID, ops::WRITE, &op.encode())
     }
 
     pub fn put(&mut self, key: u16) -> Result<()> {
@@ -98,7 +101,7 @@ impl Script<'_> {
                     Entry { value: &value, ..Entry::default() },
                 )
                 .write(&mut payload);
-                self.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)?;
+                self.submit(Catalog::ID, catalog::ops::WRITE, &payload)?;
             }
         }
         Ok(())
@@ -169,7 +172,7 @@ impl Script<'_> {
                 .core
                 .apply
                 .machine()
-                .try_read_step(RealmId::Kv as u8, &query, &mut budget, &mut reply)
+                .try_read_step(Kv::ID, &query, &mut budget, &mut reply)
                 .is_some()
             {
                 let Reply { status, body, .. } =
@@ -183,9 +186,9 @@ impl Script<'_> {
 
     pub fn await_applied(&mut self) -> Result<()> {
         self.submit(
-            RealmId::Kv,
+            Kv::ID,
             ops::SET_BUDGET,
-            &quorate_realms::kv::BUDGET_DEFAULT.to_le_bytes(),
+            &quorate_kv::BUDGET_DEFAULT.to_le_bytes(),
         )?; // This changes nothing.
         let index = self.world.oracles.commit_index();
         self.await_all("44: all members serve", |process| process.core.apply.applied() >= index)
@@ -208,7 +211,7 @@ impl Script<'_> {
                     "45: node {node} has a wrong reply for key {key}, with the status {status:?}"
                 );
             }
-            let count = self.process(node).core.apply.machine().kv().counts().0;
+            let count = self.process(node).core.apply.machine().realm::<Kv>().counts().0;
             ensure!(
                 count == self.values.len() as u64,
                 "45: node {node} has {count} keys instead of {}",

@@ -5,17 +5,17 @@ use quorate_base::checksum::hash64;
 use quorate_base::ports::File;
 use quorate_base::{Nanos, NodeId};
 use quorate_pipeline::message::{AdminRequest, LossReport};
-use quorate_realms::Status;
-use quorate_tables::RealmId;
 use quorate_tables::checkpoint::{IndexScan, IndexedLeaf, ReadTask};
 use quorate_wal::pages::{Root, locate};
+use quorate_frames::reply::Status;
+use quorate_kv::Kv;
 
 use super::Script;
 use super::client::key_bytes;
 use crate::disk::VirtualDisk;
 use crate::machine::{CLUSTER, Process};
 
-const KEYS_TABLE: [u8; 2] = [RealmId::Kv as u8, 0];
+const KEYS_TABLE: [u8; 2] = [Kv::ID, 0];
 
 /// Damages the first copy of a checkpoint's index, and the leaves and history blocks for which
 /// `is_hit` returns true.
@@ -120,7 +120,7 @@ impl Script<'_> {
                         && rng.chance(key_chance)
                 }
                 _ if leaf.first_history_entry().is_some() => stops && may_damage(leaf.first_key()),
-                [realm, _] => realm <= RealmId::Kv as u8 && rng.chance(0.5),
+                [realm, _] => realm <= Kv::ID && rng.chance(0.5),
             }
         });
     }
@@ -224,7 +224,7 @@ impl Script<'_> {
         self.put(0)?;
         self.recycle_logs()?;
         let leader = self.leader()?;
-        let kv = self.process(leader).core.apply.machine().kv();
+        let kv = self.process(leader).core.apply.machine().realm::<Kv>();
         let old_revision =
             Some(kv.revision() - 1).filter(|revision| *revision >= kv.compact_revision());
         self.damage(true, |_, leaf| leaf.first_history_entry().is_some());

@@ -5,14 +5,15 @@
 use anyhow::{Result, ensure};
 use quorate_base::{NodeId, Rng, work};
 use quorate_checkpoint::CheckpointLimits;
-use quorate_realms::catalog::ops::Verb;
-use quorate_realms::catalog::records::Entry;
-use quorate_realms::kv::ops::{
-    self, Compare, CompareOp, Delete, Grant, Node, Op, Put, Range, Sort, Step, Target, Txn, Write,
-};
-use quorate_realms::tree::ops::{kind, op};
-use quorate_realms::{WorkLimits, catalog, tree, v2};
-use quorate_tables::RealmId;
+use quorate_consul::realm::ops::Verb;
+use quorate_consul::realm::records::Entry;
+use quorate_zookeeper::realm::ops::{kind, op};
+use quorate_api::WorkLimits;
+use quorate_kv::Kv;
+use quorate_etcd::v2::{V2, self};
+use quorate_consul::realm::{Catalog, self as catalog};
+use quorate_zookeeper::realm::{Tree, self as tree};
+use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, Node, Op, Put, Range, Sort, Step, Target, Txn, Write, self};
 
 use super::Script;
 use super::client::SESSION;
@@ -47,7 +48,7 @@ impl World {
             return;
         };
         self.stats.tombstones =
-            self.stats.tombstones.max(process.core.apply.machine().kv().tombstone_count() as u64);
+            self.stats.tombstones.max(process.core.apply.machine().realm::<Kv>().tombstone_count() as u64);
         if limits.atomic_records_max > 0
             && process.core.apply.longest_command_work() > COMMAND_WORK_MAX
         {
@@ -89,7 +90,7 @@ impl Script<'_> {
             let ops = group_keys(group)
                 .map(|key| Op::Put(Put { key, lease, ..Put::default() }))
                 .collect();
-            self.submit(RealmId::Kv, ops::WRITE, &Write { ops }.encode())?;
+            self.submit(Kv::ID, ops::WRITE, &Write { ops }.encode())?;
         }
         self.check_state_size(GROUP_COUNT * GROUP_RECORDS)?;
         let txn = |compares, then| {
@@ -121,10 +122,10 @@ impl Script<'_> {
         self.put(0)?;
         let leader = self.leader()?;
         self.write(Op::Compact {
-            revision: self.process(leader).core.apply.machine().kv().revision(),
+            revision: self.process(leader).core.apply.machine().realm::<Kv>().revision(),
         })?;
         self.await_all("48: the tombstones are removed", |process| {
-            process.core.apply.machine().kv().tombstone_count() == 0
+            process.core.apply.machine().realm::<Kv>().tombstone_count() == 0
         })
     }
 
@@ -138,11 +139,11 @@ impl Script<'_> {
             payload.extend([&opcode.to_be_bytes()[..], &[0; 5], &record].concat())
         });
         payload.extend([255, 255, 255, 255, 1, 255, 255, 255, 255]);
-        self.submit(RealmId::Tree, op::MULTI as u8, &payload)
+        self.submit(Tree::ID, op::MULTI as u8, &payload)
     }
 
     fn send_tree_commands(&mut self) -> Result<()> {
-        self.submit(RealmId::Tree, kind::UPGRADE_SESSION, &i32::MAX.to_be_bytes())?;
+        self.submit(Tree::ID, kind::UPGRADE_SESSION, &i32::MAX.to_be_bytes())?;
         self.send_multi(op::CREATE, [create_record(b"/d", b"", tree::acl::OPEN, 0)])?;
         for group in 0..GROUP_COUNT {
             let ephemeral_flag = group as i32 % 2;
@@ -154,10 +155,10 @@ impl Script<'_> {
         }
         self.check_state_size(GROUP_COUNT * GROUP_RECORDS / 2)?;
         let removal = path_and_int_record(b"/d", -1);
-        self.submit(RealmId::Tree, op::REMOVE_RECURSIVE as u8, &[&[0, 0][..], &removal].concat())?;
+        self.submit(Tree::ID, op::REMOVE_RECURSIVE as u8, &[&[0, 0][..], &removal].concat())?;
         self.send_multi(op::REMOVE_RECURSIVE, [removal])?;
         let end_kind = *self.rng.pick(&[kind::CLOSE_SESSION, kind::EXPIRE_SESSION]);
-        self.submit(RealmId::Tree, end_kind, &SESSION.to_be_bytes())
+        self.submit(Tree::ID, end_kind, &SESSION.to_be_bytes())
     }
 
     fn send_catalog_commands(&mut self) -> Result<()> {
@@ -166,7 +167,7 @@ impl Script<'_> {
             keys.iter().for_each(|key| {
                 catalog::ops::Op::Key(verb, key, Entry::default()).write(&mut payload)
             });
-            script.submit(RealmId::Catalog, catalog::ops::WRITE, &payload)
+            script.submit(Catalog::ID, catalog::ops::WRITE, &payload)
         };
         (0..GROUP_COUNT)
             .try_for_each(|group| send(self, Verb::Set, group_keys(group).collect()))?;
@@ -187,7 +188,7 @@ impl Script<'_> {
             let mut payload = Vec::new();
             Change { action, flags, ttl_s, path, value: b"", prev_index: 0, prev_value: b"" }
                 .encode(&mut payload);
-            self.submit(RealmId::V2, v2::ops::kind::CHANGE, &payload)
+            self.submit(V2::ID, v2::ops::kind::CHANGE, &payload)
         };
         (0..GROUP_COUNT / 5)
             .flat_map(group_keys)

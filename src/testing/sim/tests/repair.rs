@@ -1,10 +1,11 @@
 //! Damages the checkpoints of all members at once.
 
 use quorate_pipeline::message::{AdminRequest, LossReport, Proposals};
-use quorate_realms::kv::ops::{self, Op, Put};
-use quorate_realms::machine::FEATURE_LEVEL;
 use quorate_tables::checkpoint::IndexedLeaf;
-use quorate_tables::{Envelope, RealmId};
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_tables::Envelope;
+use quorate_kv::Kv;
+use quorate_kv::ops::{Op, Put, self};
 
 use super::*;
 use crate::storage::damage::damage_checkpoint;
@@ -44,7 +45,7 @@ fn submit(world: &mut World, edge_id: u8, op: Op) {
     let origin = quorate_base::Origin::new(NodeId(1), edge_id, process.core.order.replica().boot());
     let mut commands = Vec::new();
     Envelope {
-        realm: RealmId::Kv as u8,
+        realm: Kv::ID,
         kind: ops::WRITE,
         origin,
         sequence: 1,
@@ -73,7 +74,7 @@ fn loss_report(process: &Process) -> LossReport {
 fn members_drop_a_lost_leaf_at_the_same_position() {
     let put =
         |key: u8| Op::Put(Put { key: vec![b'k', key], value: vec![key; 2500], ..Put::default() });
-    let key_count = |process: &Process| process.core.apply.machine().kv().counts().0;
+    let key_count = |process: &Process| process.core.apply.machine().realm::<Kv>().counts().0;
     let mut outcomes = [0, 0];
     // Most worlds do not qualify, and any change of timing alters which ones do.
     for seed in 1..=300 {

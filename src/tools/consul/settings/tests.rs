@@ -1,6 +1,6 @@
 //! Tests the conversion of Consul's keys for a server.
 
-use quorate_codecs::hcl;
+use quorate_consul::codecs::hcl;
 
 use super::super::raw_settings::{RawSettings, read};
 use super::*;

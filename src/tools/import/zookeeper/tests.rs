@@ -4,12 +4,12 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_realms::Realm;
-use quorate_realms::tree::Tree;
-use quorate_realms::tree::acl::{AuthIdSet, Scheme};
-use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
-use quorate_realms::tree::ops::op;
-use quorate_realms::tree::read::Query;
+use quorate_api::Realm;
+use quorate_zookeeper::realm::Tree;
+use quorate_zookeeper::realm::acl::{AuthIdSet, Scheme};
+use quorate_zookeeper::realm::jute::{Reader, Stat, Write, strings};
+use quorate_zookeeper::realm::ops::op;
+use quorate_zookeeper::realm::read::Query;
 
 use super::*;
 

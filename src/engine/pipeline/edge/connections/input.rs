@@ -68,7 +68,7 @@ impl Connections {
             }
             needed_bytes = needed_frame_len(consumed.stop, input.len());
         }
-        self.pending.recycle_buffer(input);
+        self.pending.buffers.recycle(input);
         let mut unconsumed_input = rest;
         let mut input_block = None;
         if !rest.is_empty() {
@@ -204,7 +204,7 @@ fn append_input(input: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests
         return;
     }
     if input.capacity() == 0 {
-        *input = pending.take_buffer();
+        *input = pending.buffers.take();
     }
     input.extend_from_slice(bytes);
 }

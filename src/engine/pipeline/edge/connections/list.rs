@@ -28,7 +28,7 @@ impl Connections {
         for command in self.admin_handle.take_commands() {
             match command {
                 EdgeCommand::Disconnect(conn) => {
-                    self.pending.evicted.push((conn, "an operator closed the connection"))
+                    self.pending.notices.evicted.push((conn, "an operator closed the connection"))
                 }
                 EdgeCommand::Write(header, payload) => self.with_door_context(u32::MAX, |cx| {
                     cx.write(&header, 0, |out| out.extend_from_slice(&payload));

@@ -156,12 +156,12 @@ impl Connections {
     pub(super) fn abandon_reads(&mut self) {
         if self.now < self.memory.next_scan_at
             || !std::mem::take(&mut self.memory.has_closed_connection)
-            || self.pending.read_count() < ABANDON_SCAN_READS_MIN
+            || self.pending.reads.count() < ABANDON_SCAN_READS_MIN
         {
             return;
         }
         self.memory.next_scan_at = self.now.plus(ABANDON_SCAN_INTERVAL);
-        for (read, conn) in self.pending.pending_reads() {
+        for (read, conn) in self.pending.reads.iter() {
             self.memory
                 .abandoned_reads
                 .set(read, conn.slot != INTERNAL_SLOT && self.get(conn).is_none());

@@ -2,9 +2,10 @@
 
 use quorate_base::ports::NetEvent;
 use quorate_doors::native::wire::{self, RequestKind};
-use quorate_realms::kv::ops::{self, AuthOp, Found, Query, Range};
-use quorate_realms::{ApplyContext, Effects, Machine};
-use quorate_tables::{Command, Envelope, RealmId};
+use quorate_tables::{Command, Envelope};
+use quorate_doors::kv::Kv;
+use quorate_doors::kv::ops::{AuthOp, Found, Query, Range, self};
+use quorate_api::{Realm, ApplyContext, Effects, Machine};
 
 use super::*;
 use crate::edge::harness::{Harness, conn, frame, put};
@@ -32,7 +33,7 @@ impl Node {
     fn new(value: &[u8]) -> Node {
         let mut node = Node {
             harness: Harness::with_clients(2),
-            gate: Gate::new(Machine::new()),
+            gate: Gate::new(Machine::new(&quorate_doors::realms())),
             applied: Index(0),
         };
         node.apply(ops::WRITE, &put(value));
@@ -47,7 +48,7 @@ impl Node {
 
     fn apply(&mut self, kind: u8, payload: &[u8]) {
         let command = Command {
-            envelope: Envelope { realm: RealmId::Kv as u8, kind, ..Envelope::default() },
+            envelope: Envelope { realm: Kv::ID, kind, ..Envelope::default() },
             payload,
         };
         let _ = self
@@ -213,10 +214,9 @@ fn a_large_value_is_sent_from_its_page() {
     let mut node = Node::new(&value);
     node.harness.receive(0, &get_frame(RequestKind::ReadLocal).repeat(3));
     node.harness.turn();
-    let view = CurrentView::new(&node.gate);
-    let query = get_query();
-    let page = view.keys.as_ref().unwrap().get(0, &query).unwrap().1.as_ptr_range();
-    drop(view);
+    let keys = &node.gate.realm::<Kv>().tables()[0];
+    let (_, page) = keys.get_resident(b"k").unwrap();
+    let page = page.as_ptr_range();
     // A write must not change the bytes of a send that is in flight.
     node.apply(ops::WRITE, &put(&vec![0; value.len()]));
     let slices_in_page = node

@@ -1,7 +1,7 @@
 //! The parser for filter expressions. `not` has the highest precedence, then `and`, then `or`.
 
 use super::Reason;
-use crate::scanner::Scanner;
+use crate::codecs::scanner::Scanner;
 
 /// The maximum nesting depth of parentheses and `not`. The limit prevents a stack overflow.
 const DEPTH_MAX: u32 = 100;

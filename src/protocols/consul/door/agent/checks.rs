@@ -1,18 +1,18 @@
 //! `/v1/agent/check/`: registers, updates and lists the checks of the client's host.
 
 use quorate_base::Nanos;
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::records::Check;
-use quorate_realms::catalog::tables::TableId;
 use serde_json::json;
 
-use crate::definitions::{CheckDefinition, OUTPUT_MAX};
-use crate::filter_fields;
-use crate::host::Host;
-use crate::prelude::*;
-use crate::records::put_check;
-use crate::request::Via;
-use crate::schema::format_duration;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::Check;
+use crate::realm::tables::TableId;
+use crate::door::definitions::{CheckDefinition, OUTPUT_MAX};
+use crate::door::filter_fields;
+use crate::door::host::Host;
+use crate::door::prelude::*;
+use crate::door::records::put_check;
+use crate::door::request::Via;
+use crate::door::schema::format_duration;
 
 pub fn is_valid_status(status: &str) -> bool {
     matches!(status, "passing" | "warning" | "critical")

@@ -4,13 +4,13 @@
 //! An agent's `serfHealth` check is implemented as a TTL check. A heartbeat therefore only resets a
 //! timer on the leader, and the check turns critical if the agent dies.
 
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::records::{Check, Node};
 use serde_json::json;
 
 use super::services::validate_meta;
-use crate::host::{self, ALIVE_OUTPUT};
-use crate::prelude::*;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{Check, Node};
+use crate::door::host::{ALIVE_OUTPUT, self};
+use crate::door::prelude::*;
 
 /// An agent counts as dead after this many nanoseconds without a heartbeat.
 const HEARTBEAT_TTL_NS: u64 = 10_000_000_000;

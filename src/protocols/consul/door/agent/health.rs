@@ -1,13 +1,12 @@
 //! `/v1/agent/health/service/`: the health of the services on the client's host, as an HTTP status
 //! for load balancers.
 
-use quorate_realms::catalog::SERF_CHECK_ID;
-use quorate_realms::catalog::records::{Check, Service};
-
 use super::services::{self, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use crate::health;
-use crate::prelude::*;
-use crate::records::parse_fields;
+use crate::realm::SERF_CHECK_ID;
+use crate::realm::records::{Check, Service};
+use crate::door::health;
+use crate::door::prelude::*;
+use crate::door::records::parse_fields;
 
 /// The health of a check or a service, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,8 +2,8 @@
 
 use tracing::Level;
 
-use crate::log_tail::LogTail;
-use crate::prelude::*;
+use crate::door::log_tail::LogTail;
+use crate::door::prelude::*;
 
 pub fn stream_log(request: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult {
     let name = request.non_empty_param("loglevel").unwrap_or("INFO".into());

@@ -4,19 +4,19 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_codecs::filter::parse_bool;
-use quorate_realms::catalog::SERVER_SERVICE;
-use quorate_realms::catalog::records::{Check, Service};
-use quorate_realms::catalog::tables::{TableId, key};
 use serde_json::{Map, json};
 
 use super::checks::{CheckRegistration, is_valid_status};
-use crate::catalog::ServiceParts;
-use crate::definitions::CheckDefinition;
-use crate::filter_fields;
-use crate::host::Host;
-use crate::prelude::*;
-use crate::records::parse_fields;
+use crate::codecs::filter::parse_bool;
+use crate::realm::SERVER_SERVICE;
+use crate::realm::records::{Check, Service};
+use crate::realm::tables::{TableId, key};
+use crate::door::catalog::ServiceParts;
+use crate::door::definitions::CheckDefinition;
+use crate::door::filter_fields;
+use crate::door::host::Host;
+use crate::door::prelude::*;
+use crate::door::records::parse_fields;
 
 /// The maximum number of checks in one service registration. They are all parsed in one turn, so
 /// the limit bounds that turn's work.

@@ -4,11 +4,10 @@
 use std::path::Path;
 
 use quorate_base::Nanos;
-use quorate_codecs::date;
-use quorate_observe::SharedHistogram;
 use serde_json::{Value, json};
+use quorate_observe::{date, SharedHistogram};
 
-use crate::prelude::*;
+use crate::door::prelude::*;
 
 /// Reads a system file. Returns an empty string on failure.
 fn read_file(context: &Context<'_>, path: &str) -> String {

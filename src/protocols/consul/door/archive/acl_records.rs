@@ -3,21 +3,21 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_codecs::date;
-use quorate_codecs::msgpack::{Value, put_json, put_map_header, put_raw};
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::acl::AclKind;
-use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::records::{Grant, Id};
 use serde_json::{Map, Value as Json};
+use quorate_observe::date;
 
 use super::format::{number_field, string_field};
-use crate::identities::identity_rules;
-use crate::ops::Ops;
-use crate::policies::compile;
-use crate::records::parse_uuid;
-use crate::schema::{self, hashed_body};
-use crate::{acl, auth_methods};
+use crate::codecs::msgpack::{Value, put_json, put_map_header, put_raw};
+use crate::realm::State;
+use crate::realm::acl::AclKind;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{Grant, Id};
+use crate::door::identities::identity_rules;
+use crate::door::ops::Ops;
+use crate::door::policies::compile;
+use crate::door::records::parse_uuid;
+use crate::door::{acl, auth_methods};
+use crate::door::schema::{hashed_body, self};
 
 /// The number of seconds between the start of year 1, from which Go counts time, and the Unix
 /// epoch.

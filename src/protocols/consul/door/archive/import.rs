@@ -3,10 +3,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_codecs::msgpack::Value;
-use quorate_realms::catalog::ops::{Op, Verb};
-use quorate_realms::catalog::records::{AutopilotConfig, Entry};
-use quorate_realms::catalog::{SERF_CHECK_ID, SERVER_SERVICE};
 use quorate_tables::PAYLOAD_MAX;
 use serde_json::Value as Json;
 
@@ -15,15 +11,19 @@ use super::format::{
     AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION, TOMBSTONE, number_field,
     string_field,
 };
-use crate::catalog::put_registration;
-use crate::coordinates::put_coordinate;
-use crate::definitions::Registrant;
-use crate::kv::VALUE_MAX;
-use crate::ops::Ops;
-use crate::queries::put_definition;
-use crate::records::parse_uuid;
-use crate::schema;
-use crate::sessions::with_session;
+use crate::codecs::msgpack::Value;
+use crate::realm::ops::{Op, Verb};
+use crate::realm::records::{AutopilotConfig, Entry};
+use crate::realm::{SERF_CHECK_ID, SERVER_SERVICE};
+use crate::door::catalog::put_registration;
+use crate::door::coordinates::put_coordinate;
+use crate::door::definitions::Registrant;
+use crate::door::kv::VALUE_MAX;
+use crate::door::ops::Ops;
+use crate::door::queries::put_definition;
+use crate::door::records::parse_uuid;
+use crate::door::schema;
+use crate::door::sessions::with_session;
 
 /// The maximum size in bytes of a chunk of operations. The command that stages a chunk also holds
 /// two numbers.

@@ -5,11 +5,11 @@ use std::io::Write;
 
 use flate2::write::GzDecoder;
 use quorate_codecs::DecodeError;
-use quorate_codecs::msgpack::Value;
-use quorate_codecs::tar::{self, BLOCK_BYTES};
 use ring::digest::{Context, SHA256};
+use quorate_base::tar::{BLOCK_BYTES, self};
 
 use super::import::Importer;
+use crate::codecs::msgpack::Value;
 
 /// The number of compressed bytes that are decoded at a time. It is small because the data can
 /// expand a thousandfold.
@@ -25,7 +25,7 @@ pub enum ArchiveError {
     #[error("failed to decompress snapshot: {0}")]
     Gzip(std::io::Error),
     #[error("failed reading snapshot: {0}")]
-    Tar(DecodeError),
+    Tar(tar::InvalidHeader),
     #[error("failed to decode a record: {0}")]
     Record(DecodeError),
     #[error("failed to read snapshot file: unexpected file {0:?} in snapshot")]

@@ -3,14 +3,14 @@
 //! replace the catalog.
 
 use quorate_codecs::chunks::{Chunk, take_chunk};
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::records::Id;
 
 use super::import::Importer;
 use super::read::ArchiveReader;
-use crate::context::Context;
-use crate::error::{ApiError, server_error};
-use crate::request::Request;
+use crate::realm::State;
+use crate::realm::records::Id;
+use crate::door::context::Context;
+use crate::door::error::{ApiError, server_error};
+use crate::door::request::Request;
 
 /// The target size of the operations staged by one command.
 const SLICE_BYTES: usize = 128 << 10;

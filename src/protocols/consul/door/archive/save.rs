@@ -4,23 +4,21 @@
 
 use std::ops::Bound;
 
-use quorate_codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
-use quorate_codecs::tar;
-use quorate_realms::catalog::format_uuid;
-use quorate_realms::catalog::records::{
-    Check, Coordinate, Entry, Grant, Node, Query, Service, Session,
-};
-use quorate_realms::catalog::tables::TableId;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
+use quorate_base::tar;
 
 use super::acl_records;
 use super::format::{AUTOPILOT, COORDINATES, INDEX, KEY, QUERY, REGISTRATION, SESSION};
-use crate::cursor::ArchiveCursor;
-use crate::host::{display_address, member_uuid};
-use crate::prelude::*;
-use crate::records::{parse_fields, put_check, put_node, put_query, put_service, put_session};
-use crate::schema::parse_duration;
+use crate::codecs::msgpack::{put_json, put_list_header, put_map_header, put_number, put_raw};
+use crate::realm::format_uuid;
+use crate::realm::records::{Check, Coordinate, Entry, Grant, Node, Query, Service, Session};
+use crate::realm::tables::TableId;
+use crate::door::cursor::ArchiveCursor;
+use crate::door::host::{display_address, member_uuid};
+use crate::door::prelude::*;
+use crate::door::records::{parse_fields, put_check, put_node, put_query, put_service, put_session};
+use crate::door::schema::parse_duration;
 
 /// The maximum number of records written in one turn.
 const RECORDS_PER_TURN: usize = 250;
@@ -98,7 +96,7 @@ impl ArchiveCursor {
     /// Writes `meta.json` and the tar header of `state.bin`.
     fn put_meta(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) {
         let cluster_view = context.cluster_view;
-        let server_json = |member: &quorate_realms::Member| {
+        let server_json = |member: &quorate_api::Member| {
             let id = member_uuid(cluster_view.cluster, member.node);
             json!({"Suffrage": u8::from(!member.is_voter), "ID": id, "Address": display_address(member)})
         };

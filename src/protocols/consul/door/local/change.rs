@@ -1,13 +1,13 @@
 //! The requests that change an agent's registrations.
 
 use super::depth::check_depth;
-use crate::agent::checks;
-use crate::agent::services::Registration;
-use crate::catalog::ServiceParts;
-use crate::definitions::CheckDefinition;
-use crate::error::{ApiError, decode_error};
-use crate::json::JsonObject;
-use crate::schema::{self, decode};
+use crate::door::agent::checks;
+use crate::door::agent::services::Registration;
+use crate::door::catalog::ServiceParts;
+use crate::door::definitions::CheckDefinition;
+use crate::door::error::{ApiError, decode_error};
+use crate::door::json::JsonObject;
+use crate::door::schema::{decode, self};
 
 #[derive(Clone, Debug)]
 pub enum Change {

@@ -1,7 +1,7 @@
 //! Limits the JSON nesting depth of registrations. The JSON parser accepts only 127 levels, and
 //! both the agent's state file and the servers' responses nest a registration a few levels deeper.
 
-use crate::error::{ApiError, bad_request};
+use crate::door::error::{ApiError, bad_request};
 
 const REGISTRATION_DEPTH_MAX: usize = 64;
 const PARSER_DEPTH_MAX: usize = 120;

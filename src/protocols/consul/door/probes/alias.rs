@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quorate_realms::catalog::State;
-use quorate_realms::catalog::records::{CRITICAL, Check, PASSING};
-use quorate_realms::catalog::tables::{TableId, key};
 use serde_json::Value;
 
-use crate::records::parse_fields;
+use crate::realm::State;
+use crate::realm::records::{CRITICAL, Check, PASSING};
+use crate::realm::tables::{TableId, key};
+use crate::door::records::parse_fields;
 
 const WARNING: &str = "warning";
 

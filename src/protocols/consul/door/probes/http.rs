@@ -2,12 +2,10 @@
 //! followed as in Go's client. Each redirect needs a new `Step::Connect`, so the runtime checks
 //! every address against the probe's `AddressPolicy`.
 
-use quorate_door::probe::{
-    CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions,
-};
-use quorate_realms::catalog::records::{CRITICAL, PASSING};
+use quorate_api::door::probe::{CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions};
 
-use crate::definitions::OUTPUT_MAX;
+use crate::realm::records::{CRITICAL, PASSING};
+use crate::door::definitions::OUTPUT_MAX;
 
 /// The headers that a check may not set. By changing the framing, a check could make the target
 /// parse the body as a second request, which would lack `CHECK_HEADER`. `Host` is listed because it

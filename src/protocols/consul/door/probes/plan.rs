@@ -2,15 +2,15 @@
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
-use quorate_door::probe::Endpoint;
 use serde_json::Value;
+use quorate_api::door::probe::Endpoint;
 
 use super::http::{HttpProbe, Url, split_host_port, tls_settings};
 use super::protocols::Protocol;
-use crate::definitions::headers_fit;
-use crate::json::JsonObject;
-use crate::records::parse_fields;
-use crate::schema::{parse_duration, string_list, text};
+use crate::door::definitions::headers_fit;
+use crate::door::json::JsonObject;
+use crate::door::records::parse_fields;
+use crate::door::schema::{parse_duration, string_list, text};
 
 /// The timeout of a probe whose check sets none. Scripts use `SCRIPT_TIMEOUT` instead.
 const DEFAULT_TIMEOUT: Nanos = Nanos(10_000_000_000);

@@ -4,12 +4,12 @@ use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{HealthCheckRequest, HealthCheckResponse, ServingStatus, rpc};
 use quorate_codecs::http2::{PREFACE, frame, parse_frame, put_frame_header, put_settings};
 use quorate_codecs::protobuf::Message;
-use quorate_door::probe::{Endpoint, Event, ProbeProtocol, Step};
-use quorate_realms::catalog::records::{CRITICAL, PASSING};
+use quorate_api::door::probe::{Endpoint, Event, ProbeProtocol, Step};
 
 use super::http::{HttpProbe, tail};
-use crate::host::ALIVE_OUTPUT;
-use crate::records::UNREACHABLE_OUTPUT;
+use crate::realm::records::{CRITICAL, PASSING};
+use crate::door::host::ALIVE_OUTPUT;
+use crate::door::records::UNREACHABLE_OUTPUT;
 
 const WARNING: &str = "warning";
 

@@ -3,12 +3,12 @@
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
-use quorate_door::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
-use quorate_realms::catalog::records::{CRITICAL, Check};
+use quorate_api::door::probe::{AddressPolicy, CancelGuard, Probe, RUNNING_MAX};
 
 use super::plan::ProbePlan;
-use crate::host::ALIVE_OUTPUT;
-use crate::pool::SlotPool;
+use crate::realm::records::{CRITICAL, Check};
+use crate::door::host::ALIVE_OUTPUT;
+use crate::door::pool::SlotPool;
 
 /// The minimum interval between writes that change only a check's output and not its status.
 const OUTPUT_SYNC_INTERVAL: Nanos = Nanos(300_000_000_000);
@@ -175,7 +175,7 @@ impl CheckTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::UNREACHABLE_OUTPUT;
+    use crate::door::records::UNREACHABLE_OUTPUT;
 
     fn new_tracker(probe: &str, output: &str) -> CheckTracker {
         let check = Check { status: "passing", output, probe, ..Check::default() };

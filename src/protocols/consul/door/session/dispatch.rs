@@ -5,28 +5,27 @@ use std::sync::Arc;
 
 use quorate_base::{Nanos, work};
 use quorate_codecs::chunks::put_chunk;
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_door::{Consistency, Cx};
-use quorate_realms::catalog::ops::Op;
-use quorate_realms::catalog::rules::Resource;
-use quorate_realms::catalog::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
 use quorate_tables::PAYLOAD_MAX;
+use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx};
 
 use super::{Pending, Session};
-use crate::archive::restore::Restore;
-use crate::config::AclMode;
-use crate::context::Context;
-use crate::edge::EdgeState;
-use crate::error::{ApiError, NO_LEADER, bad_request, server_error};
-use crate::lists::SLICE_WORK;
-use crate::long_response::{LongResponse, SLOW_READER_TIMEOUT};
-use crate::ops::{ApplyResult, Ops, WritePlan, WriteResult, read_catalog, write_ops};
-use crate::progress::{Progress, ReadResult};
-use crate::records::parse_uuid;
-use crate::reply::{NodeStatus, Reply};
-use crate::request::Request;
-use crate::routes::{self, Action};
-use crate::{log_tail, permissions};
+use crate::realm::ops::Op;
+use crate::realm::rules::Resource;
+use crate::realm::{ACL_NOT_FOUND, QUERY_AND_WATCH, QUERY_STATE, State};
+use crate::door::archive::restore::Restore;
+use crate::door::config::AclMode;
+use crate::door::context::Context;
+use crate::door::edge::EdgeState;
+use crate::door::error::{ApiError, NO_LEADER, bad_request, server_error};
+use crate::door::lists::SLICE_WORK;
+use crate::door::long_response::{LongResponse, SLOW_READER_TIMEOUT};
+use crate::door::ops::{ApplyResult, Ops, WritePlan, WriteResult, read_catalog, write_ops};
+use crate::door::progress::{Progress, ReadResult};
+use crate::door::records::parse_uuid;
+use crate::door::reply::{NodeStatus, Reply};
+use crate::door::request::Request;
+use crate::door::{log_tail, permissions};
+use crate::door::routes::{Action, self};
 
 /// How long a request waits for a leader.
 const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
@@ -188,7 +187,7 @@ impl Session {
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
         if request.route.path != "/v1/kv/" {
             cx.spend(request.body.len() * JSON_BYTE_COST);
-            if crate::json::parsed_size(&request.body) > PARSED_MAX {
+            if crate::door::json::parsed_size(&request.body) > PARSED_MAX {
                 return self
                     .reject(cx, &bad_request("the request has too many JSON values; split it"));
             }
@@ -221,7 +220,7 @@ impl Session {
                 self.finish(edge, cx, request, reply, result);
             }
             (Action::Read(handler), Some(state)) => {
-                let result = crate::long_response::run_step(
+                let result = crate::door::long_response::run_step(
                     state,
                     &mut reply,
                     false,

@@ -2,17 +2,17 @@
 
 use quorate_base::Nanos;
 use quorate_codecs::http1::{put_body, put_status};
-use quorate_door::Cx;
+use quorate_api::door::Cx;
 
 use super::dispatch::{JSON_BYTE_COST, PARSED_MAX};
 use super::{Pending, Session};
-use crate::datacenters::{CallHandle, CallPlan, Datacenters};
-use crate::edge::EdgeState;
-use crate::error::{bad_request, server_error};
-use crate::progress::Progress;
-use crate::reply::Reply;
-use crate::request::{Request, Via};
-use crate::schema;
+use crate::door::datacenters::{CallHandle, CallPlan, Datacenters};
+use crate::door::edge::EdgeState;
+use crate::door::error::{bad_request, server_error};
+use crate::door::progress::Progress;
+use crate::door::reply::Reply;
+use crate::door::request::{Request, Via};
+use crate::door::schema;
 
 /// The timeout of a forwarded request, excluding the wait of a blocking query. It exceeds the 7 s
 /// for which the remote server holds a request while it has no leader.
@@ -28,7 +28,7 @@ pub fn destination(
         matches!(request.route.path, "/v1/catalog/register" | "/v1/catalog/deregister");
     let from_body = || {
         cx.spend(request.body.len() * JSON_BYTE_COST);
-        if crate::json::parsed_size(&request.body) > PARSED_MAX {
+        if crate::door::json::parsed_size(&request.body) > PARSED_MAX {
             return None; // The local handler will reject this oversized body.
         }
         let object = schema::decode(&request.body).ok()?;

@@ -3,21 +3,21 @@
 use quorate_base::Nanos;
 use quorate_codecs::gzip::Compressor;
 use quorate_codecs::http1::{EMPTY_HEADERS, ParseResult, take_head};
-use quorate_codecs::pattern;
-use quorate_door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
+use quorate_api::door::{Consistency, Consumed, Cx, Outcome, ReadResult, StopReason};
 
 use super::{Pending, READ_TIMEOUT, Session, forward};
-use crate::archive::restore::UploadHead;
-use crate::blocking_queries::SharedResult;
-use crate::config::AclMode;
-use crate::edge::EdgeState;
-use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
-use crate::long_response::LongResponse;
-use crate::ops::ApplyResult;
-use crate::progress::Progress;
-use crate::reply::Reply;
-use crate::request::{Request, Via, is_cross_site};
-use crate::{log_tail, operator, routes};
+use crate::codecs::pattern;
+use crate::door::archive::restore::UploadHead;
+use crate::door::blocking_queries::SharedResult;
+use crate::door::config::AclMode;
+use crate::door::edge::EdgeState;
+use crate::door::error::{ApiError, LEADERSHIP_LOST, server_error};
+use crate::door::long_response::LongResponse;
+use crate::door::ops::ApplyResult;
+use crate::door::progress::Progress;
+use crate::door::reply::Reply;
+use crate::door::request::{Request, Via, is_cross_site};
+use crate::door::{log_tail, operator, routes};
 
 /// The maximum size of a request body, in bytes. It is enough for a transaction that carries one
 /// base64-encoded value of the maximum size.
@@ -132,12 +132,12 @@ impl Session {
                 .map(|()| Progress::Done);
             return self.finish(edge, cx, request, reply, result);
         }
-        let ReadResult::CatalogView(state) = response else {
+        let Some(state) = response.view() else {
             request.reset_timer = 0; // The next leader has not received the timer reset.
             return self.wait_for_leader(cx, request);
         };
         let compile_count_before = pattern::compile_count();
-        self.run_handler(edge, cx, request, Some(state));
+        self.run_handler(edge, cx, request, Some(&state));
         // Compiling a regular expression can take a whole turn.
         cx.spend(
             (pattern::compile_count() - compile_count_before) * quorate_base::work::TURN_BUDGET,

@@ -1,9 +1,10 @@
 //! Tests of committed commands that exceed a limit. Each command must fail and change nothing.
 
+use quorate_api::level::LIMITS_LEVEL;
+
 use super::*;
-use crate::catalog::acl::AclKind;
-use crate::catalog::records::{Grant, Query};
-use crate::level::LIMITS_LEVEL;
+use crate::realm::acl::AclKind;
+use crate::realm::records::{Grant, Query};
 
 /// Creates a catalog at `LIMITS_LEVEL`, with `key_count` keys below `k/`.
 fn harness_with_keys(key_count: usize, value: &str) -> Harness {
@@ -69,7 +70,7 @@ fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
 #[test]
 fn hidden_keys_count_towards_the_limit_of_a_transaction() {
     let anonymous_caller =
-        Some(Caller { token: crate::catalog::permissions::ANONYMOUS, default_allow: false });
+        Some(Caller { token: crate::realm::permissions::ANONYMOUS, default_allow: false });
     let mut harness = harness_with_keys(200, "");
     assert_fails(
         &mut harness,
@@ -105,10 +106,10 @@ fn many_checks_of_a_node_visit_its_services_once() {
 #[test]
 fn the_sessions_of_a_node_share_the_atomic_limit() {
     let mut harness = harness_with_keys(0, "");
-    let limits = crate::WorkLimits { atomic_records_max: 4, ..Default::default() };
-    harness.raise_level(crate::level::STORAGE_LEVEL);
+    let limits = quorate_api::WorkLimits { atomic_records_max: 4, ..Default::default() };
+    harness.raise_level(quorate_api::level::STORAGE_LEVEL);
     let envelope =
-        Envelope { realm: RealmId::Core as u8, kind: core::SET_LIMITS, ..Envelope::default() };
+        Envelope { realm: RealmId::CORE, kind: core::SET_LIMITS, ..Envelope::default() };
     _ = harness
         .apply_turn(&Command { envelope, payload: &limits.encode() }, &mut Effects::default());
     let mut is_accepted = |op| harness.write_with_flags(0, &[op]).0 & REJECTED == 0;

@@ -1,9 +1,9 @@
 //! Tests of permissions, policies and tokens.
 
 use super::*;
-use crate::catalog::acl::AclKind;
-use crate::catalog::records::Grant;
-use crate::catalog::rules::{AccessLevel, Resource, Rule};
+use crate::realm::acl::AclKind;
+use crate::realm::records::Grant;
+use crate::realm::rules::{AccessLevel, Resource, Rule};
 
 /// Creates a policy with `rules` and a token linked to it, both with an id that repeats the byte
 /// `id`. Returns the token as a caller.
@@ -158,7 +158,7 @@ fn bootstrap_can_be_repeated_only_with_the_reset_index() {
 #[test]
 fn another_spelling_of_a_node_does_not_bypass_its_rules() {
     let mut harness = Harness::new();
-    harness.raise_level(crate::level::LIMITS_LEVEL);
+    harness.raise_level(quorate_api::level::LIMITS_LEVEL);
     let rules = [Resource::Node, Resource::Session]
         .map(|resource| rule(resource, "N1", AccessLevel::Write));
     let caller = create_token(&mut harness, 7, &rules);

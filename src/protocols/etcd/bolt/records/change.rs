@@ -3,7 +3,7 @@
 use quorate_codecs::etcd::KeyValue;
 use quorate_codecs::protobuf::{bytes_len, fields, number_len, put_bytes, put_number};
 
-use crate::InvalidRecord;
+use crate::bolt::InvalidRecord;
 
 /// Identifies a change. `main` is the revision that all changes of one transaction share, and `sub`
 /// numbers these changes from 0.
@@ -122,7 +122,7 @@ mod tests {
         };
         let deletion = Change { revision, is_deletion: true, key: b"k", ..Change::default() };
         for change in [put, deletion, Change { revision, ..Change::default() }] {
-            let (key, value) = crate::tests::to_pair(&change);
+            let (key, value) = crate::bolt::tests::to_pair(&change);
             assert_eq!(Change::decode(&key, &value).unwrap(), change);
         }
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Pair, Revision};
-use crate::InvalidRecord;
+use crate::bolt::InvalidRecord;
 
 fn decode_u64(bytes: &[u8]) -> Result<u64, InvalidRecord> {
     bytes.try_into().map(u64::from_be_bytes).map_err(|_| InvalidRecord::Malformed("number"))

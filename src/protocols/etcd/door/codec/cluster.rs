@@ -1,12 +1,12 @@
 //! Encodes the cluster's members for responses and snapshots.
 
-use quorate_bolt::records::{self, Pair};
 use quorate_codecs::etcd;
-use quorate_door::ClusterView;
-use quorate_realms::Member;
-use quorate_realms::core::Announcement;
+use quorate_api::door::ClusterView;
+use quorate_api::Member;
+use quorate_api::core::Announcement;
 
-use crate::codec::records::{Header, member_id};
+use crate::bolt::records::{Pair, self};
+use crate::door::codec::records::{Header, member_id};
 
 /// Describes all members. `scheme` is the scheme of their peer URLs. `announcements` is the core
 /// realm's reply with each member's name and client URLs. A member that has never started has no

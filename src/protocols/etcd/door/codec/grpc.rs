@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use quorate_codecs::hpack;
 use quorate_codecs::schema::{HasSchema, InvalidMessage, decode_untrusted};
-use quorate_realms::reply::Status;
+use quorate_frames::reply::Status;
 
 /// The HPACK-encoded headers of a gRPC response: `:status 200` and
 /// `content-type: application/grpc`.

@@ -3,8 +3,8 @@
 use quorate_base::Nanos;
 use quorate_codecs::server::HeaderSink;
 
-use crate::codec::grpc::{BAD_VERSION, Rejection, code, rpc_error};
-use crate::codec::http1::HttpRequest;
+use crate::door::codec::grpc::{BAD_VERSION, Rejection, code, rpc_error};
+use crate::door::codec::http1::HttpRequest;
 
 macro_rules! methods {
     ($($service:literal { $($Method:ident $name:literal)* })*) => {

@@ -1,6 +1,6 @@
 //! Health checks: `/health`, `/livez` and `/readyz`.
 
-use quorate_door::ClusterView;
+use quorate_api::door::ClusterView;
 
 /// A parsed health check request.
 #[derive(Debug, PartialEq, Eq)]

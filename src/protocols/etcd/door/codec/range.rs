@@ -6,11 +6,11 @@
 use quorate_codecs::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
 use quorate_codecs::protobuf::{Fields, fields, put_number};
 use quorate_codecs::schema::InvalidMessage;
-use quorate_door::Consistency;
-use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
+use quorate_api::door::Consistency;
+use quorate_kv::ops::{KEY_MAX, RangeParams, Record, flag, self};
 
-use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error};
-use crate::codec::records::put_record;
+use crate::door::codec::grpc::{BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error, self};
+use crate::door::codec::records::put_record;
 
 /// Fails if `reader` stopped at a malformed field.
 pub fn check_parsed(reader: &Fields<'_>) -> RpcResult {

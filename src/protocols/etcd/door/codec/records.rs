@@ -4,8 +4,8 @@ use quorate_codecs::etcd::{EmptyResponse, Event, EventType, KeyValue, ResponseHe
 use quorate_codecs::protobuf::{
     bytes_len, number_len, put_bytes, put_message, put_number, put_prefix,
 };
-use quorate_door::ClusterView;
-use quorate_realms::kv::ops::Record;
+use quorate_api::door::ClusterView;
+use quorate_kv::ops::Record;
 
 /// The fields of a `ResponseHeader` that identify the responding member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use quorate_codecs::etcd::*;
 use quorate_codecs::schema::{HasSchema, Schema};
 
-use crate::codec::methods::Method;
+use crate::door::codec::methods::Method;
 
 #[derive(Clone, Copy)]
 pub struct GatewayRoute {

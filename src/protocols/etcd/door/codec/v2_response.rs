@@ -2,13 +2,14 @@
 
 use std::fmt::Write;
 
-use quorate_codecs::{date, etcd};
-use quorate_door::ClusterView;
-use quorate_realms::v2::ActionCounts;
-use quorate_realms::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
 use serde_json::{Value, json};
+use quorate_observe::date;
+use quorate_codecs::etcd;
+use quorate_api::door::ClusterView;
 
-use crate::codec::cluster;
+use crate::v2::ActionCounts;
+use crate::v2::ops::{ACTIONS, Action, Event, Node, NodeKind, strip_ancestor};
+use crate::door::codec::cluster;
 
 /// The error codes of the v2 API.
 pub mod code {

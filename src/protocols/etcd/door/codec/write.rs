@@ -6,18 +6,12 @@ use quorate_codecs::etcd::{
     TxnResponse,
 };
 use quorate_codecs::protobuf::{Value, fields, put_message, put_number, repeated_field};
-use quorate_realms::kv::ops::{
-    self, Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult,
-    Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag,
-};
-use quorate_realms::reply::Reply;
+use quorate_kv::ops::{Compare, CompareOp, Delete, Grant, GuardedPut, Node, Op, Put, PutRef, RangeResult, Record, Step, TTL_S_MAX, TXN_MAX, Target, Txn, flag, reply_flag, self};
+use quorate_frames::reply::Reply;
 
-use crate::codec::grpc::{
-    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code,
-    rpc_error,
-};
-use crate::codec::range::{self, RangeOptions, check_key, check_parsed};
-use crate::codec::records::{put_record, put_revision};
+use crate::door::codec::grpc::{KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error};
+use crate::door::codec::range::{RangeOptions, check_key, check_parsed, self};
+use crate::door::codec::records::{put_record, put_revision};
 
 pub fn parse_put(message: &[u8]) -> RpcResult<PutRef<'_>> {
     let mut put = PutRef::default();
@@ -394,8 +388,8 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
 mod tests {
     use quorate_base::Rng;
     use quorate_codecs::protobuf::put_bytes;
-    use quorate_realms::kv::ops::{RECORD_HEADER_BYTES, Write};
-    use quorate_realms::reply::{self, Status};
+    use quorate_kv::ops::{RECORD_HEADER_BYTES, Write};
+    use quorate_frames::reply::{Status, self};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_observe::{Buckets, Counter, Kind, MetricsWriter};
 
 use super::{CODE_NAMES, CheckResults, EdgeMetrics, MethodMetrics};
-use crate::codec::methods::{METHODS, Method};
+use crate::door::codec::methods::{METHODS, Method};
 
 /// The methods that write to the log, each with the name that etcd's metrics use for it.
 const LOGGED_METHODS: [(Method, &str); 8] = [

@@ -1,14 +1,14 @@
 //! The metrics of the state, the pipeline and the links to peers.
 
 use quorate_base::NodeId;
-use quorate_door::{ClusterView, NodeMetrics};
 use quorate_observe::{Buckets, Kind, MetricsWriter};
-use quorate_realms::kv::activity::{Activity, TTL_BUCKETS};
-use quorate_realms::reply::Reply;
+use quorate_api::door::{ClusterView, NodeMetrics};
+use quorate_kv::activity::{Activity, TTL_BUCKETS};
+use quorate_frames::reply::Reply;
 
-use crate::codec::records::{Header, member_id};
-use crate::config::{VERSION, cluster_version};
-use crate::realm::Totals;
+use crate::door::codec::records::{Header, member_id};
+use crate::door::config::{VERSION, cluster_version};
+use crate::door::realm::Totals;
 
 /// etcd metrics that do not apply to this server. They are exported as 0 so that queries that refer
 /// to them still work.

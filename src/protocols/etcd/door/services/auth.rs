@@ -8,18 +8,18 @@ use quorate_codecs::etcd::{
     PermissionType,
 };
 use quorate_codecs::protobuf::put_fields;
-use quorate_door::Cx;
-use quorate_realms::kv::ops::{AuthOp, Permission};
-use quorate_realms::reply::{Reply, Status};
+use quorate_api::door::Cx;
+use quorate_kv::ops::{AuthOp, Permission};
+use quorate_frames::reply::{Reply, Status};
 
-use crate::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
-use crate::codec::methods::Method;
-use crate::jobs::{Caller, Job, JobResult};
-use crate::jwt::{Claims, Jwt};
-use crate::realm::{TOKEN_LOGIN, auth_command};
-use crate::state::call::Request;
-use crate::state::edge::Etcd;
-use crate::state::session::Session;
+use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::jobs::{Caller, Job, JobResult};
+use crate::door::jwt::{Claims, Jwt};
+use crate::door::realm::{TOKEN_LOGIN, auth_command};
+use crate::door::state::call::Request;
+use crate::door::state::edge::Etcd;
+use crate::door::state::session::Session;
 
 /// The work of verifying a JWT's signature, in the units of `Cx::spend`.
 const SIGNATURE_COST: usize = 64 << 10;

@@ -7,31 +7,27 @@ use quorate_codecs::etcd::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse,
 };
 use quorate_codecs::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
-use quorate_door::exchange::ToMover;
-use quorate_door::{Consistency, Cx, WriteHeader};
-use quorate_realms::core;
-use quorate_realms::kv::ReadView;
-use quorate_realms::kv::lease_requests;
-use quorate_realms::kv::ops::{self, Op, PutRef, Query, RangeResult, Record, reply_flag};
-use quorate_realms::machine::STORAGE_LEVEL;
-use quorate_realms::reply::{Reply, Status};
 use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx, WriteHeader};
+use quorate_api::core;
+use quorate_api::level::STORAGE_LEVEL;
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::{Kv, ReadView, lease_requests};
+use quorate_kv::ops::{Op, PutRef, Query, RangeResult, Record, reply_flag, self};
 
-use crate::codec::grpc::{self, RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::range::{self, RangeOptions};
-use crate::codec::records::Header;
-use crate::codec::{cluster, schema, write};
-use crate::realm::{
-    TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read,
-    request_full_view, request_view,
-};
-use crate::services::{auth, election, lock, members, status};
-use crate::state::call::{Phase, Request};
-use crate::state::edge::Etcd;
-use crate::state::history_scan::{HashPermit, HistoryScan};
-use crate::state::range_scan::{Pass, RangeScan};
-use crate::state::session::Session;
+use crate::exchange::ToMover;
+use crate::door::codec::{cluster, schema, write};
+use crate::door::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error, self};
+use crate::door::codec::methods::Method;
+use crate::door::codec::range::{RangeOptions, self};
+use crate::door::codec::records::Header;
+use crate::door::realm::{TOKEN_IGNORED, TOKEN_LEASE, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view, request_view};
+use crate::door::services::{auth, election, lock, members, status};
+use crate::door::state::call::{Phase, Request};
+use crate::door::state::edge::Etcd;
+use crate::door::state::history_scan::{HashPermit, HistoryScan};
+use crate::door::state::range_scan::{Pass, RangeScan};
+use crate::door::state::session::Session;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
@@ -73,7 +69,7 @@ impl Session {
                 options.is_sampled = door.relays.should_sample();
                 let consistency = options.consistency();
                 let params = options.range_params();
-                cx.read(RealmId::Kv, consistency, token, |out| {
+                cx.read(Kv::ID, consistency, token, |out| {
                     ops::write_range(out, key, end, &params)
                 });
                 phase = Phase::Range(options);
@@ -335,7 +331,7 @@ impl Session {
     fn read_announcements(&mut self, cx: &mut Cx<'_>, stream: u32, consistency: Consistency) {
         if let Some(call) = self.call(stream) {
             call.phase = Phase::Authorized;
-            cx.read(RealmId::Core, consistency, u64::from(stream), |out| {
+            cx.read(RealmId::CORE, consistency, u64::from(stream), |out| {
                 out.push(core::ANNOUNCEMENTS)
             });
         }
@@ -377,7 +373,7 @@ impl Session {
         // All renewals are in the log. An empty command advances the realm's clock, so that the
         // query reports the current time.
         let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
-        cx.read_after(RealmId::Kv, write_sequence, token, |out| {
+        cx.read_after(Kv::ID, write_sequence, token, |out| {
             out.extend_from_slice(&query.encode())
         });
     }

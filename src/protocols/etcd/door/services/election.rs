@@ -9,19 +9,17 @@ use quorate_codecs::etcd::{
     Event, EventType, KeyValue, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
 use quorate_codecs::protobuf::{bytes_field, number_in, put_field};
-use quorate_door::Cx;
-use quorate_realms::kv::ops::{Delete, Op, Put, RangeParams, Record, Step};
+use quorate_api::door::Cx;
+use quorate_kv::ops::{Delete, Op, Put, RangeParams, Record, Step};
 
-use crate::codec::grpc::{RpcResult, code, decode, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::range::check_key;
-use crate::codec::records::{Header, put_record};
-use crate::state::call::{Phase, Request};
-use crate::state::edge::Etcd;
-use crate::state::recipe::{
-    LeaderSearch, Observer, PrefixScan, is_created_at, prefix_range, txn_if,
-};
-use crate::state::session::Session;
+use crate::door::codec::grpc::{RpcResult, code, decode, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::codec::range::check_key;
+use crate::door::codec::records::{Header, put_record};
+use crate::door::state::call::{Phase, Request};
+use crate::door::state::edge::Etcd;
+use crate::door::state::recipe::{LeaderSearch, Observer, PrefixScan, is_created_at, prefix_range, txn_if};
+use crate::door::state::session::Session;
 
 /// An observer that is more than this many revisions behind when a leader's key is deleted skips to
 /// the current leader, as in etcd. Otherwise it could fall further and further behind.

@@ -18,27 +18,21 @@ use quorate_codecs::etcd::{
     CampaignRequest, CampaignResponse, LeaderKey, LockRequest, LockResponse, UnlockRequest,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_door::{Consistency, Cx, Outcome, SessionAccess};
-use quorate_realms::kv::ops::{
-    self, CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target,
-    Txn, flag, reply_flag,
-};
-use quorate_realms::reply::{Reply, Status};
-use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx, Outcome, SessionAccess};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{CompareOp, Delete, Grant, Node, Op, Put, RangeParams, RangeResult, Record, Step, Target, Txn, flag, reply_flag, self};
 
-use crate::codec::grpc::{Rejection, RpcResult, TIMED_OUT, code, decode, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::range::check_key;
-use crate::codec::records::Header;
-use crate::codec::write;
-use crate::realm::{TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propose, reply_of};
-use crate::state::call::{Phase, Request};
-use crate::state::edge::Etcd;
-use crate::state::recipe::{
-    Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition,
-    compare, is_created_at, txn_if,
-};
-use crate::state::session::Session;
+use crate::door::codec::grpc::{Rejection, RpcResult, TIMED_OUT, code, decode, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::codec::range::check_key;
+use crate::door::codec::records::Header;
+use crate::door::codec::write;
+use crate::door::realm::{TOKEN_RECIPE_KEY, kv_write, malformed_reply, ok_reply, propose, reply_of};
+use crate::door::state::call::{Phase, Request};
+use crate::door::state::edge::Etcd;
+use crate::door::state::recipe::{Contender, ContenderStep, KeyWrite, OrphanedKey, Predecessor, PrefixScan, QueuePosition, compare, is_created_at, txn_if};
+use crate::door::state::session::Session;
 
 /// The TTL of the lease that the door grants when the client supplies none.
 const LOCK_TTL_S: u64 = 60;
@@ -465,7 +459,7 @@ impl Session {
         let params = RangeParams { flags: flag::KEYS_ONLY, ..RangeParams::default() };
 
         let write_query = |out: &mut Vec<u8>| ops::write_range(out, &key, &[], &params);
-        cx.read(RealmId::Kv, Consistency::Linearizable, u64::from(request.stream), write_query);
+        cx.read(Kv::ID, Consistency::Linearizable, u64::from(request.stream), write_query);
         self.store_request(request.stream, &key);
         Ok(Phase::Unlocking)
     }

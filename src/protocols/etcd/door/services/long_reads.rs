@@ -11,18 +11,18 @@ use quorate_codecs::etcd::{RangeResponse, RangeStreamResponse};
 use quorate_codecs::json;
 use quorate_codecs::protobuf::put_message;
 use quorate_codecs::schema::HasSchema;
-use quorate_door::Cx;
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_realms::loss::Unreadable;
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_api::loss::Unreadable;
+use quorate_kv::KvStatus;
 
-use crate::codec::grpc::{TIMED_OUT, code, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::records::Header;
-use crate::respond::{JSON_BYTE_COST, STREAMED_JSON};
-use crate::state::call::Phase;
-use crate::state::edge::Etcd;
-use crate::state::range_scan::{Pass, RangeScan};
-use crate::state::session::Session;
+use crate::door::codec::grpc::{TIMED_OUT, code, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::Header;
+use crate::door::respond::{JSON_BYTE_COST, STREAMED_JSON};
+use crate::door::state::call::Phase;
+use crate::door::state::edge::Etcd;
+use crate::door::state::range_scan::{Pass, RangeScan};
+use crate::door::state::session::Session;
 
 /// A range scan that takes longer than this fails with a timeout.
 const SCAN_TIMEOUT: Nanos = Nanos(300_000_000_000);
@@ -86,7 +86,7 @@ impl Session {
     pub(super) fn reject_unreadable(&mut self, cx: &mut Cx<'_>, stream: u32, error: &Unreadable) {
         let code =
             if *error == Unreadable::Repairing { code::UNAVAILABLE } else { code::DATA_LOSS };
-        let error = error.clone().for_client(cx.cluster_view().live.auth_revision.read() > 0);
+        let error = error.clone().for_client(cx.cluster_view().is_auth_enabled());
         self.reject(cx, stream, &rpc_error(code, error.to_string()));
     }
 

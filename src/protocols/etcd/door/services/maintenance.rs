@@ -2,24 +2,21 @@
 //! client's pace.
 
 use quorate_base::Nanos;
-use quorate_bolt::Writer;
 use quorate_codecs::etcd::{HashKvResponse, SnapshotResponse};
 use quorate_codecs::protobuf::put_fields;
-use quorate_door::Cx;
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_realms::kv::ReadView;
+use quorate_api::door::{Cx, UNSENT_BYTES_MAX};
+use quorate_kv::ReadView;
 
-use crate::codec::grpc::{TOO_MANY_REQUESTS, code, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::records::Header;
-use crate::jobs::Caller;
-use crate::realm::request_full_view;
-use crate::state::call::Phase;
-use crate::state::edge::Etcd;
-use crate::state::history_scan::{
-    HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision,
-};
-use crate::state::session::Session;
+use crate::bolt::Writer;
+use crate::door::codec::grpc::{TOO_MANY_REQUESTS, code, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::Header;
+use crate::door::jobs::Caller;
+use crate::door::realm::request_full_view;
+use crate::door::state::call::Phase;
+use crate::door::state::edge::Etcd;
+use crate::door::state::history_scan::{HASH_POLL_INTERVAL, HashPermit, HistoryPass, HistoryScan, SnapshotExport, compact_revision};
+use crate::door::state::session::Session;
 
 const HASH_RESTARTS_MAX: u8 = 3;
 /// Before a hash starts again, the node gets this long to evict pages.

@@ -5,17 +5,17 @@ use quorate_codecs::etcd::{
     EmptyResponse, MemberAddRequest, MemberAddResponse, MemberId, MemberListResponse,
     MemberUpdateRequest, MoveLeaderRequest,
 };
-use quorate_door::{ClusterView, Cx};
-use quorate_realms::Member;
-use quorate_realms::core::Announcement;
+use quorate_api::door::{ClusterView, Cx};
+use quorate_api::Member;
+use quorate_api::core::Announcement;
 
-use crate::codec::cluster;
-use crate::codec::grpc::{self, RpcResult, decode};
-use crate::codec::methods::Method;
-use crate::codec::records::{Header, member_id};
-use crate::state::call::{PendingChange, Phase};
-use crate::state::edge::Etcd;
-use crate::state::session::Session;
+use crate::door::codec::cluster;
+use crate::door::codec::grpc::{RpcResult, decode, self};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::{Header, member_id};
+use crate::door::state::call::{PendingChange, Phase};
+use crate::door::state::edge::Etcd;
+use crate::door::state::session::Session;
 
 /// How long a peer link must be up before the strict reconfiguration check counts the peer as
 /// healthy.

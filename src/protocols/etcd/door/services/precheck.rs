@@ -8,21 +8,19 @@
 use quorate_base::Nanos;
 use quorate_codecs::etcd::{LeaseId, RequestOp};
 use quorate_codecs::protobuf::number_in;
-use quorate_door::{Cx, WriteHeader};
-use quorate_realms::kv::ops::{self, Op};
-use quorate_realms::precheck::PrecheckResult;
+use quorate_api::door::{Cx, WriteHeader};
+use quorate_kv::{KvStatus, PrecheckResult};
+use quorate_kv::ops::{Op, self};
 
-use crate::codec::grpc::{BAD_TOKEN, RpcResult};
-use crate::codec::methods::Method;
-use crate::codec::write;
-use crate::realm::{
-    TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply,
-};
-use crate::services::dispatch::{check_size, validate};
-use crate::services::{auth, election, lock, status};
-use crate::state::call::{Phase, Request};
-use crate::state::edge::Etcd;
-use crate::state::session::Session;
+use crate::door::codec::grpc::{BAD_TOKEN, RpcResult};
+use crate::door::codec::methods::Method;
+use crate::door::codec::write;
+use crate::door::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
+use crate::door::services::dispatch::{check_size, validate};
+use crate::door::services::{auth, election, lock, status};
+use crate::door::state::call::{Phase, Request};
+use crate::door::state::edge::Etcd;
+use crate::door::state::session::Session;
 
 /// The number of users that a connection remembers. A proxy sends the requests of several users on
 /// one connection.
@@ -66,7 +64,7 @@ impl Session {
     /// Whether `cx.user` may write to keys and leases without a precheck.
     #[inline]
     fn can_skip_precheck(&mut self, cx: &Cx<'_>) -> bool {
-        let auth_revision = cx.cluster_view().live.auth_revision.read();
+        let auth_revision = cx.cluster_view().auth_revision();
         auth_revision == 0 || self.conn().verified_writers.contains(&(cx.user, auth_revision))
     }
 

@@ -2,15 +2,15 @@
 
 use quorate_codecs::etcd::LeaseKeepAliveResponse;
 use quorate_codecs::protobuf::put_number;
-use quorate_door::{Cx, Outcome, SessionAccess};
-use quorate_realms::kv::ops;
-use quorate_realms::reply::Reply;
+use quorate_api::door::{Cx, Outcome, SessionAccess};
+use quorate_frames::reply::Reply;
+use quorate_kv::{KvStatus, ops};
 
-use crate::codec::grpc::{self, TIMED_OUT};
-use crate::codec::records::Header;
-use crate::realm::{ok_reply, reply_of};
-use crate::state::renewals::{Renewal, RenewalBatcher};
-use crate::state::session::Session;
+use crate::door::codec::grpc::{TIMED_OUT, self};
+use crate::door::codec::records::Header;
+use crate::door::realm::{ok_reply, reply_of};
+use crate::door::state::renewals::{Renewal, RenewalBatcher};
+use crate::door::state::session::Session;
 
 impl RenewalBatcher {
     pub fn on_outcome(
@@ -33,7 +33,7 @@ impl RenewalBatcher {
                 // The leader may be ahead, and a later local read must not show an older revision
                 // than this response.
                 sessions.with_door_context(|cx| {
-                    reply.revision = cx.cluster_view().live.kv_revision.read()
+                    reply.revision = cx.cluster_view().kv_revision()
                 });
                 RenewalBatcher::respond(
                     std::mem::take(&mut self.requested_batch),

@@ -6,16 +6,16 @@ use quorate_codecs::etcd::{
     HealthListResponse, ServingStatus, StatusResponse,
 };
 use quorate_codecs::protobuf::put_fields;
-use quorate_door::{Cx, WriteHeader};
-use quorate_realms::kv::ops::{self, Alarm, MaintenanceOp, StoragePolicy};
+use quorate_api::door::{Cx, WriteHeader};
+use quorate_kv::ops::{Alarm, MaintenanceOp, StoragePolicy, self};
 
-use crate::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, RpcResult, code, decode, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::records::{Header, member_id};
-use crate::config::{VERSION, cluster_version};
-use crate::realm::{ALARMS, Totals, decode_alarms, kv_command, ok_reply};
-use crate::state::call::Request;
-use crate::state::session::Session;
+use crate::door::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, RpcResult, code, decode, rpc_error};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::{Header, member_id};
+use crate::door::config::{VERSION, cluster_version};
+use crate::door::realm::{ALARMS, Totals, decode_alarms, kv_command, ok_reply};
+use crate::door::state::call::Request;
+use crate::door::state::session::Session;
 
 /// Proposes this node's quota and history retention for the cluster.
 pub fn propose_storage_policy(cx: &mut Cx<'_>, policy: StoragePolicy) {

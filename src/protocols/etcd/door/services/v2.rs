@@ -1,27 +1,26 @@
 //! etcd's v2 HTTP API: keys, members and statistics. Its keys live in a separate realm.
 
 use quorate_base::{ConnId, NodeId};
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_door::{ClusterView, Consistency, Cx, WriteHeader};
-use quorate_realms::core;
-use quorate_realms::reply::{Reply, Status};
-use quorate_realms::v2::ActionCounts;
-use quorate_realms::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
 use quorate_tables::RealmId;
 use serde_json::{Value, json};
+use quorate_api::door::{UNSENT_BYTES_MAX, ClusterView, Consistency, Cx, WriteHeader};
+use quorate_api::core;
+use quorate_frames::reply::{Reply, Status};
 
-use crate::codec::http1::ExtraHeader;
-use crate::codec::records::{Header, member_id};
-use crate::codec::v2_request::{self, KeyRequest};
-use crate::codec::v2_response::{self, V2Error};
-use crate::realm::{TOKEN_IGNORED, TOKEN_V2_API, kv_command};
-use crate::respond::{JSON, STREAMED_JSON, TEXT, cluster_header};
-use crate::state::edge::Etcd;
-use crate::state::http::V2Request;
-use crate::state::session::Session;
+use crate::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
+use crate::door::codec::http1::ExtraHeader;
+use crate::door::codec::records::{Header, member_id};
+use crate::door::codec::v2_request::{KeyRequest, self};
+use crate::door::codec::v2_response::{V2Error, self};
+use crate::door::realm::{TOKEN_IGNORED, TOKEN_V2_API, kv_command};
+use crate::door::respond::{JSON, STREAMED_JSON, TEXT, cluster_header};
+use crate::door::state::edge::Etcd;
+use crate::door::state::http::V2Request;
+use crate::door::state::session::Session;
+use crate::v2::{V2, ActionCounts};
 
 fn v2_write(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::V2, ..kv_command(kind) }
+    WriteHeader { realm: V2::ID, ..kv_command(kind) }
 }
 
 fn member_id_text(cluster_view: &ClusterView, node: NodeId) -> String {
@@ -66,10 +65,10 @@ impl Session {
                 cx.write(&v2_write(kind::CHANGE), token, |out| out.extend_from_slice(payload));
             }
             (KeyRequest::Get { is_quorum_read: true, .. }, Some(query)) => {
-                cx.read(RealmId::V2, Consistency::Linearizable, token, |out| query.encode(out));
+                cx.read(V2::ID, Consistency::Linearizable, token, |out| query.encode(out));
             }
             (_, Some(query)) => {
-                cx.read(RealmId::V2, Consistency::Local, token, |out| query.encode(out))
+                cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out))
             }
             (_, None) => {}
         }
@@ -87,7 +86,7 @@ impl Session {
         match path {
             "/v2/machines" | "/v2/members" | "/v2/members/leader" => {
                 self.v2_request(stream).into_iter().for_each(|v2| v2.target = path.into());
-                cx.read(RealmId::Core, Consistency::Local, token, |out| {
+                cx.read(RealmId::CORE, Consistency::Local, token, |out| {
                     out.push(core::ANNOUNCEMENTS)
                 });
             }
@@ -99,7 +98,7 @@ impl Session {
                     wait_index: 0,
                     live_index: 0,
                 };
-                cx.read(RealmId::V2, Consistency::Local, token, |out| query.encode(out));
+                cx.read(V2::ID, Consistency::Local, token, |out| query.encode(out));
             }
             "/v2/stats/self" => {
                 let is_leader = leader == Some(local_id);
@@ -162,7 +161,7 @@ impl Session {
                 let query = request.query(0).expect("a read has a query");
                 let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
                 cx.read_after(
-                    RealmId::V2,
+                    V2::ID,
                     write_sequence,
                     TOKEN_V2_API | u64::from(stream),
                     |out| query.encode(out),
@@ -227,7 +226,7 @@ impl Session {
             return;
         };
         let Some(query) = request.query(watch_start_index.unwrap_or(0)) else { return };
-        cx.read(RealmId::V2, Consistency::Local, TOKEN_V2_API | u64::from(stream), |out| {
+        cx.read(V2::ID, Consistency::Local, TOKEN_V2_API | u64::from(stream), |out| {
             query.encode(out)
         });
     }

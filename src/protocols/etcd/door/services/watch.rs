@@ -6,19 +6,19 @@ use quorate_codecs::etcd::{self, WatchCancelRequest, WatchCreateRequest, WatchRe
 use quorate_codecs::protobuf::{
     Value, fields, number_in, put_bytes, put_message, put_number, put_prefix, take_varint,
 };
-use quorate_door::watch::{Events, HistoryPage, UNSENT_BYTES_MAX, WatchRequest, WatchSet, Watcher};
-use quorate_door::{Consistency, Cx};
-use quorate_realms::kv::ops::{self, KEY_MAX, Record};
-use quorate_realms::reply::{Reply, Status};
+use quorate_kv::watch::{Events, HistoryPage, WatchRequest, WatchSet, Watcher};
+use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx};
+use quorate_kv::ops::{KEY_MAX, Record, self};
+use quorate_frames::reply::{Reply, Status};
 
-use crate::codec::grpc::{self, RpcResult, code, rpc_error};
-use crate::codec::methods::Method;
-use crate::codec::records::{Header, put_event};
-use crate::realm::read;
-use crate::services::election;
-use crate::state::edge::Etcd;
-use crate::state::session::{Connection, Session};
-use crate::state::watches::{DeferredResponse, WatchState};
+use crate::door::codec::grpc::{RpcResult, code, rpc_error, self};
+use crate::door::codec::methods::Method;
+use crate::door::codec::records::{Header, put_event};
+use crate::door::realm::read;
+use crate::door::services::election;
+use crate::door::state::edge::Etcd;
+use crate::door::state::session::{Connection, Session};
+use crate::door::state::watches::{DeferredResponse, WatchState};
 
 /// The size in bytes at which a watch response is split into fragments, if the client allows that.
 const FRAGMENT_SIZE_MAX: usize = 2 << 20;

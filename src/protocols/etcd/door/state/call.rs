@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use quorate_base::{MemberChange, Nanos};
 
-use crate::codec::methods::Method;
-use crate::codec::range::RangeOptions;
-use crate::jobs::Job;
-use crate::state::history_scan::HistoryScan;
-use crate::state::range_scan::RangeScan;
-use crate::state::recipe::{Contender, Observer, OrphanedKey};
+use crate::door::codec::methods::Method;
+use crate::door::codec::range::RangeOptions;
+use crate::door::jobs::Job;
+use crate::door::state::history_scan::HistoryScan;
+use crate::door::state::range_scan::RangeScan;
+use crate::door::state::recipe::{Contender, Observer, OrphanedKey};
 
 /// A complete request message of a call.
 #[derive(Clone, Copy)]

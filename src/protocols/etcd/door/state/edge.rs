@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_base::Epoch;
-use quorate_door::ConnectionCounts;
-use quorate_door::watch::Watches;
+use quorate_api::door::ConnectionCounts;
+use quorate_kv::watch::Watches;
 
-use crate::config::Config;
-use crate::jobs::JobQueue;
-use crate::metrics::EdgeMetrics;
-use crate::state::recipe::{KeyWrite, OrphanedKey};
-use crate::state::relays::Relays;
-use crate::state::renewals::RenewalBatcher;
-use crate::state::users::TokenCache;
-use crate::state::v2_waiters::V2Waiters;
+use crate::door::config::Config;
+use crate::door::jobs::JobQueue;
+use crate::door::metrics::EdgeMetrics;
+use crate::door::state::recipe::{KeyWrite, OrphanedKey};
+use crate::door::state::relays::Relays;
+use crate::door::state::renewals::RenewalBatcher;
+use crate::door::state::users::TokenCache;
+use crate::door::state::v2_waiters::V2Waiters;
 
 /// The etcd door on one edge. It holds the state that the edge's sessions share.
 pub struct Etcd {

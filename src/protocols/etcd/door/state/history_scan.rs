@@ -5,17 +5,17 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_base::Nanos;
-use quorate_bolt::records::{self, Change, Pair, Revision, Stored};
-use quorate_bolt::{HashKv, HashStep, LayoutPlanner, Writer};
 use quorate_codecs::etcd::{self, Lease, Role, User, UserAddOptions};
-use quorate_door::Cx;
-use quorate_realms::kv::ops::{Permission, Record};
-use quorate_realms::kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
+use quorate_api::door::Cx;
+use quorate_kv::ops::{Permission, Record};
+use quorate_kv::{HistoryCursor, KeyChange, ReadView, UnorderedCursor};
 
-use crate::codec::cluster;
-use crate::codec::grpc::RpcResult;
-use crate::config::{Config, cluster_version};
-use crate::jobs::Job;
+use crate::bolt::{HashKv, HashStep, LayoutPlanner, Writer};
+use crate::bolt::records::{Change, Pair, Revision, Stored, self};
+use crate::door::codec::cluster;
+use crate::door::codec::grpc::RpcResult;
+use crate::door::config::{Config, cluster_version};
+use crate::door::jobs::Job;
 
 /// The maximum number of key changes that a scan of the history visits in one turn. A change with a
 /// large value counts as several.

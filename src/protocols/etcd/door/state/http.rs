@@ -1,13 +1,13 @@
 //! The state of plain HTTP requests.
 
 use quorate_base::ConnId;
-use quorate_realms::v2::ops::flag;
 
-use crate::codec::http1::ExtraHeader;
-use crate::codec::probes::Probe;
-use crate::codec::schema::GatewayRoute;
-use crate::codec::v2_request::KeyRequest;
-use crate::state::v2_waiters::Waiter;
+use crate::v2::ops::flag;
+use crate::door::codec::http1::ExtraHeader;
+use crate::door::codec::probes::Probe;
+use crate::door::codec::schema::GatewayRoute;
+use crate::door::codec::v2_request::KeyRequest;
+use crate::door::state::v2_waiters::Waiter;
 
 /// The state of a plain HTTP request.
 pub(crate) struct HttpStream {

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use quorate_base::Nanos;
 use quorate_codecs::etcd::RangeResponse;
 use quorate_codecs::protobuf::put_number;
-use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_realms::kv::ops::{RangeParams, Record, flag};
-use quorate_realms::kv::{ReadView, continuation_key, remaining_range};
+use quorate_api::door::UNSENT_BYTES_MAX;
+use quorate_kv::ops::{RangeParams, Record, flag};
+use quorate_kv::{ReadView, continuation_key, remaining_range};
 
-use crate::codec::grpc::RpcResult;
-use crate::codec::range::RangeOptions;
-use crate::state::sorted::SortedRecords;
+use crate::door::codec::grpc::RpcResult;
+use crate::door::codec::range::RangeOptions;
+use crate::door::state::sorted::SortedRecords;
 
 /// The maximum number of records that one turn visits.
 const RECORDS_PER_TURN: usize = 1_000;

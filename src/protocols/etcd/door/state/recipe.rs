@@ -4,15 +4,13 @@
 //! The modules `services::lock` and `services::election` describe the calls.
 
 use quorate_base::ConnId;
-use quorate_door::{Consistency, Cx};
-use quorate_realms::kv::ops::{
-    self, Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn,
-};
-use quorate_realms::reply::{Reply, Status};
-use quorate_tables::RealmId;
+use quorate_api::door::{Consistency, Cx};
+use quorate_frames::reply::{Reply, Status};
+use quorate_kv::Kv;
+use quorate_kv::ops::{Compare, CompareOp, Node, Op, RangeParams, RangeResult, Step, Target, Txn, self};
 
-use crate::codec::grpc::RpcResult;
-use crate::realm::{malformed_reply, ok_reply};
+use crate::door::codec::grpc::RpcResult;
+use crate::door::realm::{malformed_reply, ok_reply};
 
 /// A call of `Lock` or `Campaign`.
 #[derive(Debug, Default)]
@@ -100,7 +98,7 @@ impl PrefixScan {
         let consistency =
             if params.revision == 0 { Consistency::Linearizable } else { Consistency::Local };
         let (key, end) = prefix_range(name);
-        cx.read(RealmId::Kv, consistency, u64::from(stream), |out| {
+        cx.read(Kv::ID, consistency, u64::from(stream), |out| {
             ops::write_range(out, &key, &end, &params)
         });
         PrefixScan { params }
@@ -110,7 +108,7 @@ impl PrefixScan {
     pub fn read_next(&self, cx: &mut Cx<'_>, stream: u32, name: &[u8], next_key: &[u8]) {
         let (_, end) = prefix_range(name);
         let write_query = |out: &mut Vec<u8>| ops::write_range(out, next_key, &end, &self.params);
-        cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), write_query);
+        cx.read(Kv::ID, Consistency::Local, u64::from(stream), write_query);
     }
 
     /// Decodes a reply. Returns `None` if this node cannot read the scan's revision, so that the

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_base::ConnId;
-use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
-use quorate_door::{Budget, Charge, Cx, WriteHeader};
-use quorate_realms::kv::move_state::ForwardedRequest;
+use quorate_api::door::{Budget, Charge, Cx, WriteHeader};
+use quorate_kv::move_state::ForwardedRequest;
+
+use crate::exchange::{MoverChannels, ToEdge, ToMover};
 
 /// The maximum number and total size of the forwarded requests that await a result. Further
 /// requests fail without being executed.

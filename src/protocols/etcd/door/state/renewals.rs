@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use quorate_base::{ConnId, Nanos};
-use quorate_door::Cx;
-use quorate_realms::kv::{lease_requests, ops};
-use quorate_realms::machine::STORAGE_LEVEL;
+use quorate_api::door::Cx;
+use quorate_kv::{lease_requests, ops};
+use quorate_api::level::STORAGE_LEVEL;
 
-use crate::realm::{TOKEN_LEASE, kv_command};
+use crate::door::realm::{TOKEN_LEASE, kv_command};
 
 /// While a command is in flight, the next one follows after this time. A renewal that is in the log
 /// prevents the expiry, even if the apply stage is slow.

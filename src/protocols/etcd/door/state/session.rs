@@ -7,17 +7,17 @@ use std::sync::Arc;
 use quorate_base::ports::Listener;
 use quorate_base::{Identity, Nanos};
 use quorate_codecs::server::Server;
-use quorate_door::watch::{UNSENT_BYTES_MAX, WatchSet};
-use quorate_door::{Cx, HasDoorId};
+use quorate_api::door::{UNSENT_BYTES_MAX, Cx, HasDoorId};
+use quorate_kv::watch::WatchSet;
 
-use crate::codec::http1::Http1;
-use crate::codec::methods::Method;
-use crate::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, DOOR_ID};
-use crate::metrics::EdgeMetrics;
-use crate::state::call::{Call, Phase};
-use crate::state::http::{HttpStream, V2Request};
-use crate::state::users::CertificateUser;
-use crate::state::watches::WatchTable;
+use crate::door::codec::http1::Http1;
+use crate::door::codec::methods::Method;
+use crate::door::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, DOOR_ID};
+use crate::door::metrics::EdgeMetrics;
+use crate::door::state::call::{Call, Phase};
+use crate::door::state::http::{HttpStream, V2Request};
+use crate::door::state::users::CertificateUser;
+use crate::door::state::watches::WatchTable;
 
 /// One client connection. It stays small until the first bytes arrive, because many connections are
 /// idle.

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_realms::kv::ops::Record;
+use quorate_kv::ops::Record;
 
-use crate::codec::range::RangeOptions;
+use crate::door::codec::range::RangeOptions;
 
 /// The estimated memory of an entry in `SortedRecords`, in addition to its sort key and its record.
 const ENTRY_BYTES: usize = 128;

@@ -1,15 +1,15 @@
 //! Memory accounting for a connection.
 
 use quorate_codecs::server::MemoryUsage;
-use quorate_door::{RevokedViews, Usage};
+use quorate_api::door::{RevokedViews, Usage};
 
-use crate::codec::http1::Http1;
-use crate::state::call::{Call, Phase};
-use crate::state::http::{HttpStream, Route};
-use crate::state::recipe::{Contender, Observer};
-use crate::state::renewals::Renewal;
-use crate::state::session::{Connection, Session};
-use crate::state::watches::{DeferredResponse, WatchState};
+use crate::door::codec::http1::Http1;
+use crate::door::state::call::{Call, Phase};
+use crate::door::state::http::{HttpStream, Route};
+use crate::door::state::recipe::{Contender, Observer};
+use crate::door::state::renewals::Renewal;
+use crate::door::state::session::{Connection, Session};
+use crate::door::state::watches::{DeferredResponse, WatchState};
 
 /// The estimated size of the buffers of a `Hash`, `HashKV` or `Snapshot` call.
 const SCAN_BYTES: usize = 64 << 10;

@@ -8,7 +8,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
 
 use quorate_base::ConnId;
-use quorate_realms::v2::ops::{is_hidden, strip_ancestor};
+
+use crate::v2::ops::{is_hidden, strip_ancestor};
 
 /// A waiting watch: its path, whether it is recursive, and its connection and stream.
 pub type Waiter = (Vec<u8>, bool, ConnId, u32);

@@ -1,7 +1,8 @@
 //! The operations of an administrator: changing and listing users and roles.
 
+use quorate_frames::reply::Status;
+
 use super::{Auth, AuthOp, Permission, ROOT, Role};
-use crate::reply::Status;
 
 impl Auth {
     /// Executes an operation that changes users, roles or settings. Returns false if the operation

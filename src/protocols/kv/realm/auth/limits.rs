@@ -2,10 +2,10 @@
 //! anything.
 
 use quorate_tables::TableKey;
+use quorate_api::level::LIMITS_LEVEL;
+use quorate_frames::reply::Status;
 
 use super::{Auth, AuthOp, AuthSnapshot, Permission, record_key, tag};
-use crate::level::LIMITS_LEVEL;
-use crate::reply::Status;
 
 /// The maximum size of a user's role list or a role's permission list. Each list is one record,
 /// which every grant rewrites.
@@ -67,14 +67,16 @@ impl AuthOp {
 
 #[cfg(test)]
 mod tests {
+    use quorate_api::testing::{apply_all_turns, command};
+
     use super::*;
-    use crate::kv::{Kv, ops};
-    use crate::tests::{apply_all_turns, command, decode_reply};
+    use crate::realm::{Kv, ops};
+    use crate::decode_reply;
 
     #[test]
     fn a_role_cannot_grow_without_bound() {
         let mut kv = Kv::new();
-        let ctx = crate::ApplyContext { level: LIMITS_LEVEL, ..Default::default() };
+        let ctx = quorate_api::ApplyContext { level: LIMITS_LEVEL, ..Default::default() };
         let mut run = |op: AuthOp| {
             let (effects, _) = apply_all_turns(&mut kv, ctx, command(ops::AUTH, &op.encode()));
             decode_reply(&effects.reply).status

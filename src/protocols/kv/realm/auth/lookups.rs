@@ -2,9 +2,9 @@
 //! as queries.
 
 use quorate_base::Nanos;
+use quorate_frames::reply::Status;
 
 use super::{Auth, AuthOp};
-use crate::Status;
 
 impl Auth {
     /// Executes an operation for which `AuthOp::is_public` holds, and appends the body of its

@@ -2,9 +2,10 @@
 
 use std::rc::Rc;
 
+use quorate_frames::reply::{Reply, Status};
+
 use super::{ModelRecord, OpResult};
-use crate::kv::ops::*;
-use crate::reply::{Reply, Status};
+use crate::realm::ops::*;
 
 /// The error for a reply that does not have the documented format.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 
 use quorate_base::Rng;
 
-use crate::kv::ops::*;
+use crate::realm::ops::*;
 
 pub struct OpGenerator<'a> {
     pub rng: &'a mut Rng,

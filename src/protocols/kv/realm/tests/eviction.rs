@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use quorate_api::testing::MemoryDisk;
+
 use super::*;
-use crate::tests::MemoryDisk;
 
 const KEY_COUNT: u64 = 6_000;
 const LEASE: u64 = 7;
@@ -207,7 +208,7 @@ fn denied_write_prefetches_no_leaves() {
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
     let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
     let payload = op.clone().encode();
-    let ctx = at_level(crate::level::FEATURE_LEVEL);
+    let ctx = at_level(quorate_api::level::FEATURE_LEVEL);
     let command = command(WRITE, &payload);
     let results = [kv, EvictedKv::resident_kv(count, value_bytes)].map(|mut kv| {
         let mut effects = Effects::new(true);

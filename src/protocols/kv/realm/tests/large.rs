@@ -374,7 +374,7 @@ fn kept_values_have_a_rate_limit() {
     for (millis, expected_count) in [(5_000, 8), (5_500, 4), (0, 8)] {
         let ctx = ApplyContext {
             ticks: Nanos::from_millis(millis),
-            ..at_level(crate::level::STORAGE_LEVEL)
+            ..at_level(quorate_api::level::STORAGE_LEVEL)
         };
         let statuses = (0..20).map(|_| {
             decode_reply(&apply_all_turns(&mut kv, ctx, command(WRITE, &payload)).0.reply).status

@@ -1,31 +1,30 @@
-use quorate_base::{BootCount, NodeId, Origin, Rng};
-use quorate_tables::snapshot::{EncodeStep, Loader};
+//! Tests the realm within a machine: its exactly-once sessions, and the rejection of its commands.
 
-use super::*;
-use crate::core::{self, OpenSession};
-use crate::kv::ops::{self, Op, Put, Query, Range, RangeResult};
-use crate::register;
-use crate::reply::Status;
-use crate::tests::decode_reply;
+use quorate_api::level::FEATURE_LEVEL;
+use quorate_api::reject::is_expired;
+use quorate_api::testing::{apply, envelope, reload};
+use quorate_api::{ApplyContext, ApplyResult, Effects, Machine, Realms, core};
+use quorate_base::{Nanos, Rng};
+use quorate_frames::OpenSession;
+use quorate_frames::reply::{Reply, Status};
+use quorate_tables::{Command, Envelope, RealmId};
 
-fn envelope(realm: RealmId, kind: u8) -> Envelope {
-    Envelope { realm: realm as u8, kind, ..Envelope::default() }
+use crate::decode_reply;
+use crate::realm::ops::{self, Delete, Grant, Node, Op, Put, Query, Range, RangeResult, Step, Txn, Write};
+use crate::realm::{Kv, Settings, to_status};
+
+fn realms() -> Realms {
+    Realms::new([Kv::spec(Settings::default())])
 }
 
-/// Applies one command and returns its reply.
-fn apply(
-    machine: &mut Machine,
-    envelope: Envelope,
-    payload: &[u8],
-) -> Result<(ApplyResult, Vec<u8>), HaltError> {
-    let mut effects = Effects::new(true);
-    let result = machine.apply(
-        &ApplyContext::default(),
-        &Command { envelope, payload },
-        true,
-        &mut effects,
-    )?;
-    Ok((result, effects.reply))
+#[test]
+fn the_statuses_of_the_core_realm_are_native_statuses() {
+    use core::reply::Status::*;
+    let statuses =
+        [Ok, Malformed, SessionExpired, Stale, ResultLost, TooManySessions, DiskFull, TooLarge, Lost];
+    for status in statuses {
+        assert_eq!(format!("{:?}", to_status(status)), format!("{status:?}"));
+    }
 }
 
 fn write(machine: &mut Machine, envelope: Envelope, value: u64) -> (ApplyResult, Vec<u8>) {
@@ -37,7 +36,7 @@ fn write(machine: &mut Machine, envelope: Envelope, value: u64) -> (ApplyResult,
 fn value(machine: &Machine) -> (u64, u64) {
     let mut response = Vec::new();
     let query = Query::Range(Range { key: b"key".into(), ..Range::default() });
-    machine.read(RealmId::Kv as u8, &query.encode(), &mut response);
+    machine.read(Kv::ID, &query.encode(), &mut response);
     let reply = decode_reply(&response);
     let mut bytes = RangeResult::parse(reply.body).unwrap().bytes;
     let record = ops::Record::decode(&mut bytes).unwrap();
@@ -46,91 +45,16 @@ fn value(machine: &Machine) -> (u64, u64) {
 
 fn open_session(machine: &mut Machine, window: u16) -> u64 {
     let payload = OpenSession { window, ttl_ms: 10_000 }.encode();
-    let (_, reply) = apply(machine, envelope(RealmId::Core, core::OPEN_SESSION), &payload).unwrap();
+    let (_, reply) = apply(machine, envelope(RealmId::CORE, core::OPEN_SESSION), &payload).unwrap();
     u64::from_le_bytes(decode_reply(&reply).body[..8].try_into().unwrap())
-}
-
-/// Saves a snapshot of the machine and loads the snapshot into a new machine.
-fn reload(machine: &mut Machine) -> Machine {
-    let digest = machine.digest();
-    let mut encoder = machine.freeze(Index(1));
-    let mut loader = Loader::new(Index(1));
-    loop {
-        match encoder.advance(1_000) {
-            EncodeStep::More => {}
-            EncodeStep::Chunk(block) => drop(loader.feed(block.padded()).unwrap()),
-            EncodeStep::End => break,
-        }
-    }
-    let mut loaded_machine = Machine::new();
-    loaded_machine.install(loader.finish().unwrap()).unwrap();
-    assert_eq!(loaded_machine.digest(), digest);
-    loaded_machine
-}
-
-#[test]
-fn an_unknown_command_halts_the_machine() {
-    let mut machine = Machine::new();
-    let future_envelope =
-        Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
-    let error = HaltError::UnsupportedLevel { needed: FEATURE_LEVEL + 1, max_level: FEATURE_LEVEL };
-    assert_eq!(apply(&mut machine, future_envelope, &[]), Err(error));
-    for (realm, kind) in [(RealmId::Register as u8, 99), (9, 1), (RealmId::Catalog as u8, 99)] {
-        let unknown_envelope = Envelope { realm, kind, ..Envelope::default() };
-        assert_eq!(
-            apply(&mut machine, unknown_envelope, &[]),
-            Err(HaltError::UnknownCommand { realm, kind })
-        );
-    }
-}
-
-fn write_from_origin(machine: &mut Machine, boot: u64, sequence: u64) -> ApplyResult {
-    let origin = Origin::new(NodeId(1), 0, BootCount(boot));
-    write(machine, Envelope { origin, sequence, ..envelope(RealmId::Kv, ops::WRITE) }, 5).0
-}
-
-#[test]
-fn commands_of_an_origin_apply_in_sequence() {
-    let mut machine = Machine::new();
-    let assert_result = |machine: &mut Machine, boot, sequence, expected| {
-        assert_eq!(
-            write_from_origin(machine, boot, sequence),
-            expected,
-            "boot {boot}, sequence {sequence}"
-        );
-    };
-    assert_result(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
-    assert_result(&mut machine, 1, 1, ApplyResult::Done);
-    assert_result(&mut machine, 1, 1, ApplyResult::Dropped(Admission::Duplicate));
-    assert_result(&mut machine, 1, 3, ApplyResult::Dropped(Admission::OutOfOrder));
-    let mut machine = reload(&mut machine);
-    assert_result(&mut machine, 1, 2, ApplyResult::Done);
-    // A command from the node's next boot fences the previous boot on all edges.
-    assert_result(&mut machine, 2, 1, ApplyResult::Done);
-    assert_result(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
-    let mut machine = reload(&mut machine);
-    assert_result(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
-    assert_result(&mut machine, 2, 2, ApplyResult::Done);
-}
-
-/// Boot counts start from the wall clock, so a disk that was formatted while the clock was behind
-/// has a lower count than the old disk. The node's commands must still be applied.
-#[test]
-fn a_new_disk_may_have_a_lower_boot_count() {
-    let mut machine = Machine::new();
-    let mut write = |boot, sequence| write_from_origin(&mut machine, boot, sequence);
-    assert_eq!(write(1_000_000, 1), ApplyResult::Done);
-    assert_eq!(write(7, 1), ApplyResult::Done);
-    assert_eq!(write(7, 2), ApplyResult::Done);
-    assert_eq!(write(1_000_000, 2), ApplyResult::Dropped(Admission::Fenced));
 }
 
 #[test]
 fn a_retried_request_gets_its_first_result() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&realms());
     let session = open_session(&mut machine, 2);
     let request_envelope =
-        |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
+        |request| Envelope { session, request, ..envelope(Kv::ID, ops::WRITE) };
     let first_reply = write(&mut machine, request_envelope(1), 10).1;
     let second_reply = write(&mut machine, request_envelope(2), 20).1;
     assert_eq!(write(&mut machine, request_envelope(1), 10).1, first_reply);
@@ -142,7 +66,7 @@ fn a_retried_request_gets_its_first_result() {
     assert_eq!(decode_reply(&write(&mut machine, request_envelope(1), 10).1).status, Status::Stale);
     // A retry after the session's expiry is not executed again.
     let _ =
-        apply(&mut machine, envelope(RealmId::Core, core::EXPIRE), &session.to_le_bytes()).unwrap();
+        apply(&mut machine, envelope(RealmId::CORE, core::EXPIRE), &session.to_le_bytes()).unwrap();
     assert_eq!(
         decode_reply(&write(&mut machine, request_envelope(3), 30).1).status,
         Status::SessionExpired
@@ -154,7 +78,7 @@ fn a_retried_request_gets_its_first_result() {
 fn a_window_may_be_used_out_of_order_and_with_gaps() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
-        let mut machine = Machine::new();
+        let mut machine = Machine::new(&realms());
         let window = rng.between(1, 9);
         let session = open_session(&mut machine, window as u16);
         let mut revisions_by_request = std::collections::BTreeMap::new();
@@ -165,7 +89,7 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
             // arrive.
             let request =
                 rng.between(1.max(last_acknowledged.max(20u64) - 20), last_acknowledged + window);
-            let envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
+            let envelope = Envelope { session, request, ..envelope(Kv::ID, ops::WRITE) };
             let reply = write(&mut machine, envelope, request).1;
             match decode_reply(&reply).status {
                 Status::Ok => {
@@ -195,10 +119,10 @@ fn a_window_may_be_used_out_of_order_and_with_gaps() {
 
 #[test]
 fn results_are_stored_on_replicas_without_a_waiting_client() {
-    let mut replicas = [Machine::new(), Machine::new()];
+    let mut replicas = [Machine::new(&realms()), Machine::new(&realms())];
     let session = replicas.each_mut().map(|machine| open_session(machine, 4))[0];
     for request in 1..=600u64 {
-        let request_envelope = Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
+        let request_envelope = Envelope { session, request, ..envelope(Kv::ID, ops::WRITE) };
         let payload = Op::Put(Put { key: request.to_be_bytes().into(), ..Put::default() }).encode();
         for (index, machine) in replicas.iter_mut().enumerate() {
             let command = Command { envelope: request_envelope, payload: &payload };
@@ -221,17 +145,17 @@ fn results_are_stored_on_replicas_without_a_waiting_client() {
 
 #[test]
 fn expiry_is_proposed_for_a_silent_session() {
-    let mut machine = Machine::new();
+    let mut machine = Machine::new(&realms());
     let session = open_session(&mut machine, 1);
     machine.on_become_leader(Nanos::from_millis(1_000));
-    assert!(machine.keep_alive(RealmId::Core as u8, session, Nanos::from_millis(5_000)));
+    assert!(machine.keep_alive(RealmId::CORE, session, Nanos::from_millis(5_000)));
     let mut out = Vec::new();
     assert_eq!(machine.poll_due_commands(Nanos::from_millis(14_999), 10, &mut out), 0);
     assert_eq!(machine.poll_due_commands(Nanos::from_millis(15_000), 10, &mut out), 1);
-    assert!(!machine.keep_alive(RealmId::Core as u8, session, Nanos::from_millis(15_000)));
+    assert!(!machine.keep_alive(RealmId::CORE, session, Nanos::from_millis(15_000)));
     let command = Command::decode_all(&out).next().unwrap();
     let _ = apply(&mut machine, command.envelope, command.payload).unwrap();
-    assert!(!machine.keep_alive(RealmId::Core as u8, session, Nanos::from_millis(15_001)));
+    assert!(!machine.keep_alive(RealmId::CORE, session, Nanos::from_millis(15_001)));
     assert_eq!(machine.next_deadline(), Nanos::MAX);
 }
 
@@ -239,12 +163,13 @@ fn expiry_is_proposed_for_a_silent_session() {
 /// while authentication is enabled.
 #[test]
 fn the_leader_compacts_although_authentication_is_on() {
-    let mut machine = Machine::new();
-    machine.core.raise_level(FEATURE_LEVEL);
-    let _ = apply(&mut machine, envelope(RealmId::Kv, ops::SET_BUDGET), &10_000u64.to_le_bytes())
+    let mut machine = Machine::new(&realms());
+    let raise_level = envelope(RealmId::CORE, core::RAISE_LEVEL);
+    let _ = apply(&mut machine, raise_level, &FEATURE_LEVEL.to_le_bytes()).unwrap();
+    let _ = apply(&mut machine, envelope(Kv::ID, ops::SET_BUDGET), &10_000u64.to_le_bytes())
         .unwrap();
-    while machine.kv().history_bytes().0 < 8_000 {
-        let _ = write(&mut machine, envelope(RealmId::Kv, ops::WRITE), 1);
+    while machine.realm::<Kv>().history_bytes().0 < 8_000 {
+        let _ = write(&mut machine, envelope(Kv::ID, ops::WRITE), 1);
     }
     let root = || b"root".to_vec();
     let auth_ops = [
@@ -254,10 +179,87 @@ fn the_leader_compacts_although_authentication_is_on() {
     ];
     auth_ops
         .iter()
-        .for_each(|op| drop(apply(&mut machine, envelope(RealmId::Kv, ops::AUTH), &op.encode())));
+        .for_each(|op| drop(apply(&mut machine, envelope(Kv::ID, ops::AUTH), &op.encode())));
     let mut commands = Vec::new();
     machine.poll_due_commands(Nanos(1), 10, &mut commands);
     Command::decode_all(&commands)
         .for_each(|command| drop(apply(&mut machine, command.envelope, command.payload)));
-    assert!(machine.kv().is_auth_enabled() && machine.kv().compact_revision() > 0);
+    assert!(machine.realm::<Kv>().is_auth_enabled() && machine.realm::<Kv>().compact_revision() > 0);
+}
+
+fn put(key: &[u8]) -> Op {
+    Op::Put(Put { key: key.to_vec(), value: vec![1; 40], ..Put::default() })
+}
+
+fn encode_write(ops: Vec<Op>, sequence: u64) -> Vec<u8> {
+    let mut out = Vec::new();
+    let origin = quorate_base::Origin(1);
+    let envelope = Envelope {
+        realm: Kv::ID,
+        kind: ops::WRITE,
+        origin,
+        sequence,
+        ..Envelope::default()
+    };
+    envelope.write(&Write { ops }.encode(), &mut out);
+    out
+}
+
+#[test]
+fn commands_that_add_data_are_recognized() {
+    let delete = || Op::Delete(Delete { key: b"a".into(), ..Delete::default() });
+    let txn =
+        |step| Op::Txn(Txn { nodes: vec![Node { otherwise: vec![step], ..Node::default() }] });
+    let Op::Put(inner_put) = put(b"a") else { unreachable!() };
+    let Op::Delete(deletion) = delete() else { unreachable!() };
+    for (ops, count) in [
+        (vec![put(b"a")], 1),
+        (vec![delete(), put(b"a")], 2),
+        (vec![Op::Grant(Grant::default())], 1),
+        (vec![txn(Step::Put(inner_put))], 1),
+        (vec![txn(Step::Delete(deletion))], 0),
+        (vec![delete(), Op::Compact { revision: 1 }, Op::Revoke { lease: 1 }], 0),
+    ] {
+        let commands = encode_write(ops, 1);
+        let actual = realms().reject_growing_commands(&commands).map_or(0, |rewritten| {
+            Command::decode_all(&rewritten).next().unwrap().envelope.rejected_replies
+        });
+        assert_eq!(actual, count);
+    }
+}
+
+#[test]
+fn an_expired_command_has_no_effect_and_leaves_no_gap() {
+    let mut machine = Machine::new(&realms());
+    let mut effects = Effects::default();
+    let commands =
+        [realms().expire_commands(&encode_write(vec![put(b"a")], 1)), encode_write(vec![put(b"b")], 2)].concat();
+
+    for (command, revision) in Command::decode_all(&commands).zip([1, 2]) {
+        let result = machine.apply(&ApplyContext::default(), &command, true, &mut effects);
+        assert_eq!(result, Ok(ApplyResult::Done));
+        assert_eq!(is_expired(&command), revision == 1);
+        assert_eq!(machine.realm::<Kv>().revision(), revision);
+    }
+}
+
+/// A rejection entry advances only the origin's sequence number, and produces one reply per
+/// operation.
+#[test]
+fn command_after_a_rejection_is_executed() {
+    let mut machine = Machine::new(&realms());
+    let mut run = |commands: &[u8]| {
+        let mut effects = Effects::default();
+        let command = Command::decode_all(commands).next().unwrap();
+        let result =
+            machine.apply(&ApplyContext::default(), &command, true, &mut effects).unwrap();
+        assert_eq!(result, ApplyResult::Done);
+        let mut rest = &effects.reply[..];
+        let statuses: Vec<_> =
+            std::iter::from_fn(|| Reply::decode(&mut rest)).map(|reply| reply.status).collect();
+        (statuses, machine.realm::<Kv>().revision())
+    };
+    let rejection = realms().reject_growing_commands(&encode_write(vec![put(b"a"), put(b"b")], 1)).unwrap();
+    assert_eq!(run(&rejection), (vec![Status::DiskFull; 2], 1));
+    assert_eq!(run(&encode_write(vec![put(b"a")], 2)), (vec![Status::Ok], 2));
 }

@@ -1,7 +1,7 @@
 //! Tests of the `MOVE` commands alone. `quorate-search move` tests them together with the mover.
 
 use super::*;
-use crate::kv::move_state::{ForwardedRequest, MOVE, MoveOp, Phase};
+use crate::realm::move_state::{ForwardedRequest, MOVE, MoveOp, Phase};
 
 /// Applies a `MOVE` command with the fencing token `owner`. Returns the status and the flags of the
 /// reply.

@@ -1,7 +1,7 @@
 //! Tests the result and the cost of checking that a user may write all keys of a lease.
 
 use super::*;
-use crate::kv::permissions::LeaseChecks;
+use crate::realm::permissions::LeaseChecks;
 
 const USER: u32 = 2;
 const LEASE: u64 = 7;
@@ -184,7 +184,7 @@ fn a_plain_put_equals_its_write() {
     let mut rng = Rng::new(1);
     assert_eq!(query_history(&put_kv, 0), query_history(&write_kv, 0));
     let long_key = [b'k'; 65_535];
-    let level = crate::level::STORAGE_LEVEL;
+    let level = quorate_api::level::STORAGE_LEVEL;
     for _ in 0..300 {
         let key = *rng.pick(&[&b""[..], b"k/000000", b"k/a", b"other", &long_key]);
         let principal = rng.below(4) as u32;

@@ -1,7 +1,8 @@
 //! Checks that clients cannot tell a range tombstone from a deletion key by key.
 
+use quorate_api::level::{LOCKS_LEVEL, STORAGE_LEVEL};
+
 use super::*;
-use crate::level::{LOCKS_LEVEL, STORAGE_LEVEL};
 
 fn run(kv: &mut Kv, tombstone_keys: u32, kind: u8, payload: &[u8]) -> Vec<u8> {
     let ctx = ApplyContext {

@@ -6,7 +6,7 @@ use quorate_tables::Key;
 use quorate_tables::table::ScanRange;
 
 use super::{INDEX_TAG, Tombstone, meta_key, records_in};
-use crate::kv::store::{KEYS, META, Store, table_key};
+use crate::realm::store::{KEYS, META, Store, table_key};
 
 #[derive(Clone, Copy, Default)]
 pub struct KeyCount {

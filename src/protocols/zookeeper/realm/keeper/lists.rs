@@ -1,13 +1,14 @@
 //! ClickHouse Keeper's list operations. They list only the ephemeral or non-ephemeral children of a
 //! znode, its children with their `Stat`s and data, or all its descendants.
 
+use quorate_api::{BYTES_PER_VISIT, QueryCursor};
+
 use super::super::acl::{AuthIds, perm};
 use super::super::apply::ACL_BYTES_PER_VISIT;
 use super::super::jute::{self, Reader, Stat, Write};
 use super::super::node::{Node, NodeKind};
 use super::super::ops::{WatchedPath, code, op};
 use super::super::{Tree, paths};
-use crate::{BYTES_PER_VISIT, QueryCursor};
 
 /// A list request, such as `getChildren2` or one of Keeper's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

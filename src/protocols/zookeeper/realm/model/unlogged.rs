@@ -3,9 +3,9 @@
 
 use quorate_base::{Nanos, Origin};
 use quorate_tables::{Command, Envelope};
+use quorate_api::ApplyContext;
 
 use super::{Model, Session};
-use crate::ApplyContext;
 
 impl Model {
     /// Applies a write to a copy of the state at `zxid`. Returns the reply, or `None` if the write

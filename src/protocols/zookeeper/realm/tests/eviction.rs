@@ -1,11 +1,12 @@
 //! Tests requests for large znodes whose leaves have been evicted to the disk.
 
+use quorate_api::Realm;
+use quorate_api::testing::MemoryDisk;
+
 use super::world::{World, create_record, digest, versioned_record};
-use crate::Realm;
-use crate::tests::MemoryDisk;
-use crate::tree::jute::Write;
-use crate::tree::ops::{kind, op};
-use crate::tree::{NODES, acl};
+use crate::realm::jute::Write;
+use crate::realm::ops::{kind, op};
+use crate::realm::{NODES, acl};
 
 fn paths() -> impl Iterator<Item = String> {
     (0..20).map(|n| format!("/t/{n}"))

@@ -1,13 +1,13 @@
 //! Applies random commands, and checks that replicas stay equal and the tree stays consistent.
 
 use quorate_base::Rng;
+use quorate_api::testing::copy_tables;
+use quorate_api::{QueryCursor, Realm};
 
 use super::super::acl;
 use super::super::ops::op;
 use super::super::store::table;
 use super::world::*;
-use crate::tests::copy_tables;
-use crate::{QueryCursor, Realm};
 
 /// Applies a random command. It uses only a few paths, so that most commands hit an existing znode.
 fn random_command(world: &mut World, rng: &mut Rng) {

@@ -1,13 +1,14 @@
 //! Tests the limit on the work of a multi.
 
+use quorate_api::level::LIMITS_LEVEL;
+use quorate_api::{Progress, QueryBudget, Realm};
+
 use super::super::ops::{code, op};
 use super::super::read::Query;
 use super::super::{acl, multi};
 use super::world::{
     World, create_record, digest, encode_acl, multi_errors, read_record, versioned_record,
 };
-use crate::level::LIMITS_LEVEL;
-use crate::{Progress, QueryBudget, Realm};
 
 /// Builds a tree in which `/t` has `data_bytes` bytes of data and `child_count` children.
 fn world_with_tree(data_bytes: usize, child_count: usize) -> World {
@@ -95,7 +96,7 @@ fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
     Query { session: 0, ids: world.ids.bytes(), opcode: op::MULTI_READ, record: &record }
         .write(&mut query);
     let mut budget = QueryBudget { visits: 100, resume: None };
-    while world.tree.read_step(&query, &mut budget, &mut out) == Progress::Pending {
+    while world.tree.execute_query(&query, &mut budget, &mut out) == Progress::Pending {
         budget.visits = 100;
     }
     i32::from_be_bytes(out[8..12].try_into().unwrap())

@@ -2,6 +2,7 @@
 
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_tables::{Command, Envelope, Table};
+use quorate_api::{ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 use super::super::Tree;
 use super::super::acl::{self, AuthIdSet, Scheme};
@@ -10,7 +11,6 @@ use super::super::jute::{Reader, Stat, Write, strings};
 use super::super::ops::{code, kind, op};
 use super::super::precheck;
 use super::super::read::{Query, internal_op};
-use crate::{ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 pub struct World {
     pub tree: Tree,
@@ -22,7 +22,7 @@ pub struct World {
     /// The work that the last command has reported.
     pub work: usize,
     /// The simulated disk that holds the evicted znodes. `None` if all znodes are in memory.
-    pub disk: Option<std::sync::Arc<crate::tests::MemoryDisk>>,
+    pub disk: Option<std::sync::Arc<quorate_api::testing::MemoryDisk>>,
 }
 
 /// A reply's error code and body.
@@ -90,7 +90,7 @@ impl World {
             if let Some(disk) = &self.disk {
                 let mut requests = Vec::new();
                 self.tree.request_leaves(&command, &mut requests);
-                disk.load_leaves(&mut self.tree.tables_mut()[crate::tree::NODES], requests);
+                disk.load_leaves(&mut self.tree.tables_mut()[crate::realm::NODES], requests);
             }
             progress = self.tree.apply(&self.ctx, &command, &mut effects);
             self.disk.iter().for_each(|disk| disk.end_turn());
@@ -180,7 +180,7 @@ impl World {
         // Give a precheck the smallest budget per turn, to test that it resumes correctly.
         let visits = if opcode == internal_op::PRECHECK { 1 } else { usize::MAX };
         let mut budget = QueryBudget { visits, resume: None };
-        while self.tree.read_step(&query, &mut budget, &mut out) == Progress::Pending {
+        while self.tree.execute_query(&query, &mut budget, &mut out) == Progress::Pending {
             budget.visits = visits;
             self.disk.iter().for_each(|disk| disk.end_turn());
         }
@@ -207,10 +207,10 @@ impl World {
     pub fn multi(&mut self, parts: &[(i32, Vec<u8>)]) -> Reply {
         let mut record = Vec::new();
         for (opcode, part) in parts {
-            crate::tree::multi::write_header(*opcode, -1, &mut record);
+            crate::realm::multi::write_header(*opcode, -1, &mut record);
             record.extend_from_slice(part);
         }
-        crate::tree::multi::write_end(&mut record);
+        crate::realm::multi::write_end(&mut record);
         self.apply_request(op::MULTI, &record)
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_base::ports::Datagrams;
 use quorate_doors::consul;
+use quorate_consul::realm::Catalog;
 
 use super::*;
 use crate::consul::{SECOND, call as http, setup, world};
@@ -153,9 +154,9 @@ fn prepared_queries_are_executed_by_name() {
 
 #[test]
 fn lookups_use_the_anonymous_token() {
-    use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
+    use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
     let world = world_with_instances();
-    let state = world.machine().catalog_view(&[quorate_realms::catalog::QUERY_STATE]);
+    let state = world.machine().realm::<Catalog>().view(&[quorate_consul::realm::QUERY_STATE]);
     let can_resolve = |caller, name: &str, rtype| {
         let config = Config { caller, ..Config::default() };
         let lookup = question(name, rtype, None).lookup;

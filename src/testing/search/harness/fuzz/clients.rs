@@ -3,8 +3,7 @@
 
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
-use quorate_realms::register;
-use quorate_tables::RealmId;
+use quorate_api::register::{Registers, self};
 
 use super::frames::ID_PLACEHOLDER;
 use super::server::{RECURSOR, Server};
@@ -107,7 +106,7 @@ pub fn run<'a>(
     }
     let mut node = clients.server.node;
     node.play_all(clients.slots.into_iter().flatten().map(|slot| Event::Close { slot }));
-    node.commit(RealmId::Register, &[(register::WRITE, register::encode_write(0, 1))]);
+    node.commit(Registers::ID, &[(register::WRITE, register::encode_write(0, 1))]);
     node
 }
 

@@ -15,10 +15,10 @@ use quorate_pipeline::message::{AdminRequest, EdgeIn, Proposals};
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{AdminQuery, DirKey, Mailbox, Secrets};
-use quorate_realms::register;
 use quorate_replica::Replica;
-use quorate_tables::{Envelope, RealmId};
 use quorate_wal::{ExpectedOwner, Params};
+use quorate_tables::Envelope;
+use quorate_api::register::{Registers, self};
 
 use crate::fixture::CLUSTER;
 use crate::ports::MemoryPorts;
@@ -111,7 +111,7 @@ impl Process {
 
     pub fn write(&mut self, register: u32) {
         let envelope = Envelope {
-            realm: RealmId::Register as u8,
+            realm: Registers::ID,
             kind: register::WRITE,
             ..Envelope::default()
         };

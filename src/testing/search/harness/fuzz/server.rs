@@ -14,11 +14,11 @@ use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::edge::{ConnectionLimits, Edge};
 use quorate_pipeline::message::EdgeIn;
 use quorate_pipeline::node::CoreStages;
-use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
-use quorate_realms::kv::ops::{self, AuthOp};
-use quorate_realms::tree::Settings;
-use quorate_realms::tree::acl::Scheme;
-use quorate_tables::RealmId;
+use quorate_consul::realm::permissions::{ANONYMOUS, Caller};
+use quorate_zookeeper::realm::Settings;
+use quorate_zookeeper::realm::acl::Scheme;
+use quorate_kv::Kv;
+use quorate_kv::ops::{AuthOp, self};
 
 use super::{Options, Target};
 use crate::fixture::{
@@ -114,7 +114,7 @@ impl Server {
                 AuthOp::UserGrant { name: USER.into(), role },
                 AuthOp::Enable { secret: [7; 32] },
             ];
-            node.commit(RealmId::Kv, &auth_ops.map(|op| (ops::AUTH, op.encode())));
+            node.commit(Kv::ID, &auth_ops.map(|op| (ops::AUTH, op.encode())));
         }
         if options.has(LEARNER) {
             let change = MemberChange::Add {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_realms::catalog::State;
+use quorate_consul::realm::State;
 
 /// The combined observations of all Consul clients.
 #[derive(Default)]

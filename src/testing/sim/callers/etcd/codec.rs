@@ -7,7 +7,7 @@ use quorate_codecs::etcd::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, RequestOp, ResponseOp, TxnResponse,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_realms::kv::model::{ModelRecord, OpResult};
+use quorate_kv::model::{ModelRecord, OpResult};
 
 pub fn decode<M: Message + Default>(response: &[u8]) -> Result<M> {
     M::decode(response).map_err(|error| anyhow!("12: a response is malformed: {error}"))

@@ -11,8 +11,8 @@ use quorate_codecs::etcd::{
     UnlockRequest, header_revision, rpc,
 };
 use quorate_codecs::protobuf::Message;
-use quorate_mover::translate::encode_request;
-use quorate_realms::kv::ops::{Grant, Op};
+use quorate_etcd::mover::translate::encode_request;
+use quorate_kv::ops::{Grant, Op};
 
 use super::codec::decode;
 use super::observer::{ELECTION_NAME, candidates_at, leader_at};

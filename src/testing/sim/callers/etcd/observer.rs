@@ -8,7 +8,7 @@ use quorate_base::Nanos;
 use quorate_codecs::client::{GrpcClient, GrpcEvent};
 use quorate_codecs::etcd::{LeaderRequest, LeaderResponse};
 use quorate_codecs::protobuf::Message;
-use quorate_realms::kv::model::{Model, ModelRecord};
+use quorate_kv::model::{Model, ModelRecord};
 
 use super::codec::{decode, to_record};
 use super::{UNAVAILABLE, UNKNOWN};

@@ -5,8 +5,8 @@ use anyhow::{Result, bail, ensure};
 use quorate_codecs::etcd::{
     EventType, FilterType, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use quorate_realms::kv::model::{Model, ModelRecord};
-use quorate_realms::kv::ops;
+use quorate_kv::model::{Model, ModelRecord};
+use quorate_kv::ops;
 
 use super::codec::to_record;
 use crate::callers::oracle::{ModelOracle, abbreviate};

@@ -10,9 +10,10 @@ use quorate_codecs::protobuf::Message;
 use quorate_codecs::response::take_response;
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
-use quorate_realms::catalog::QUERY_STATE;
-use quorate_realms::kv::ops::{Query, Range};
 use serde_json::Value;
+use quorate_kv::ops::{Query, Range};
+use quorate_kv::Kv;
+use quorate_consul::realm::{Catalog, QUERY_STATE};
 
 use crate::callers::FIRST_HOST;
 use crate::callers::shared::SharedState;
@@ -80,10 +81,10 @@ impl Progress {
         if apply.applied() == Index(0) {
             return Progress::default();
         }
-        let catalog = apply.machine().catalog_view(&[QUERY_STATE]);
+        let catalog = apply.machine().realm::<Catalog>().view(&[QUERY_STATE]);
         Progress {
             applied: apply.applied(),
-            revision: apply.machine().kv().revision(),
+            revision: apply.machine().realm::<Kv>().revision(),
             consul_index: catalog.entry(CONSUL_KEY.as_bytes()).map_or(0, |entry| entry.modify),
             has_host: catalog.node(&host_name()).is_some(),
         }

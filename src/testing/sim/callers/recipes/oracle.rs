@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use quorate_base::Nanos;
-use quorate_realms::catalog::{State, format_uuid};
-use quorate_realms::tree::model::Model;
+use quorate_consul::realm::{State, format_uuid};
+use quorate_zookeeper::realm::model::Model;
 
 /// The parent of the ZooKeeper contenders' znodes.
 pub const LOCK_PATH: &str = "/lock";

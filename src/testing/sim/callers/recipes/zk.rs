@@ -4,9 +4,9 @@
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::Nanos;
-use quorate_realms::tree::acl;
-use quorate_realms::tree::jute::{Reader, strings};
-use quorate_realms::tree::ops::{code, op};
+use quorate_zookeeper::realm::acl;
+use quorate_zookeeper::realm::jute::{Reader, strings};
+use quorate_zookeeper::realm::ops::{code, op};
 
 use super::oracle::{Claim, LOCK_PATH, sequence_of};
 use super::{random_deadline, random_release, random_time};

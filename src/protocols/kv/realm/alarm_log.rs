@@ -1,22 +1,20 @@
-//! Logs, on every node, when an alarm of the kv realm is raised or cleared.
+//! Logs, on every node, when an alarm is raised or cleared.
 
-use quorate_realms::kv::ops::{Alarm, alarm};
+use super::Kv;
+use super::ops::{Alarm, alarm};
 
-use super::Apply;
-
-impl Apply {
-    /// Logs the alarms that were raised or cleared since the last call. The stage calls it only
-    /// when its queue of batches is empty, so that replay at startup does not log old alarms again.
+impl Kv {
+    /// Logs the alarms that were raised or cleared since the last call. The realm calls it only
+    /// when the node is idle, so that replay at startup does not log old alarms again.
     pub(super) fn log_alarms(&mut self) {
-        let kv = self.machine.kv();
-        if *kv.alarms() == self.alarms {
+        if *self.alarms() == self.logged_alarms {
             return;
         }
-        let active_alarms = kv.alarms().to_vec();
+        let active_alarms = self.alarms().to_vec();
         for Alarm { kind, member } in
-            active_alarms.iter().filter(|alarm| !self.alarms.contains(alarm))
+            active_alarms.iter().filter(|alarm| !self.logged_alarms.contains(alarm))
         {
-            let (bytes, quota) = kv.quota_usage();
+            let (bytes, quota) = self.quota_usage();
             match *kind {
                 alarm::NO_SPACE => tracing::warn!(
                     "alarm NOSPACE of member {member:x}: the keys take {bytes} bytes, their quota \
@@ -32,11 +30,11 @@ impl Apply {
             }
         }
         for Alarm { kind, member } in
-            self.alarms.iter().filter(|alarm| !active_alarms.contains(alarm))
+            self.logged_alarms.iter().filter(|alarm| !active_alarms.contains(alarm))
         {
             let name = if *kind == alarm::NO_SPACE { "NOSPACE" } else { "CORRUPT" };
             tracing::info!("alarm {name} of member {member:x} is cleared");
         }
-        self.alarms = active_alarms;
+        self.logged_alarms = active_alarms;
     }
 }

@@ -1,0 +1,271 @@
+//! Exactly-once sessions, which store the results of their latest requests.
+
+use quorate_base::Nanos;
+use quorate_tables::timers::ById;
+use quorate_tables::{Table, Timers};
+
+use super::records::{decode_u64, tag, tagged_key};
+use super::reply::Status;
+
+/// The maximum number of outstanding requests per session.
+pub const WINDOW_MAX: u16 = 1024;
+/// The maximum size in bytes of one stored result. A larger result is not stored.
+pub const RESULT_MAX: usize = 16 * 1024;
+/// The maximum total size in bytes of the stored results of all sessions. A result that would
+/// exceed it is not stored.
+pub const TOTAL_RESULT_BYTES_MAX: usize = 64 << 20;
+pub const SESSIONS_MAX: usize = 100_000;
+/// The minimum TTL of a session. A shorter TTL would let sessions expire during a leader change.
+pub const TTL_MS_MIN: u32 = 2_000;
+pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
+/// If more sessions than this have changed, the end of a batch copies them into the table. The copy
+/// takes about 0.1 ms.
+const DIRTY_SESSIONS_MAX: usize = 256;
+/// In an encoded session, this value of a length field marks a result that was not stored.
+const LOST_RESULT_LEN: u32 = u32::MAX;
+
+/// The result of looking up a request in its session.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RequestState<'a> {
+    New,
+    Cached(&'a [u8]),
+    Rejected(Status),
+}
+
+/// What a client asks for when it opens a session, or what it is granted.
+#[derive(Clone, Copy)]
+pub struct SessionOptions {
+    window: u16,
+    ttl_ms: u32,
+}
+
+impl SessionOptions {
+    /// Decodes `window u16 | zero u16 | ttl_ms u32`.
+    pub fn decode(bytes: &[u8]) -> Option<SessionOptions> {
+        let &[window_low, window_high, _, _, ref ttl_ms @ ..] = <&[u8; 8]>::try_from(bytes).ok()?;
+        let window = u16::from_le_bytes([window_low, window_high]);
+        Some(SessionOptions { window, ttl_ms: u32::from_le_bytes(*ttl_ms) })
+    }
+
+    pub fn encode(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&u32::from(self.window).to_le_bytes());
+        out.extend_from_slice(&self.ttl_ms.to_le_bytes());
+    }
+
+    pub fn clamp(self) -> SessionOptions {
+        SessionOptions {
+            window: self.window.clamp(1, WINDOW_MAX),
+            ttl_ms: self.ttl_ms.clamp(TTL_MS_MIN, TTL_MS_MAX),
+        }
+    }
+
+    fn ttl(self) -> Nanos {
+        Nanos::from_millis(self.ttl_ms.into())
+    }
+}
+
+/// All open sessions. Each has a timer and a record in the table. The record lags behind while the
+/// session is in `dirty_ids`.
+#[derive(Default)]
+pub struct Sessions {
+    sessions: ById<Session>,
+    dirty_ids: Vec<u64>,
+    /// The total size of all stored results.
+    result_bytes: usize,
+    timers: Timers,
+}
+
+impl Sessions {
+    pub fn contains(&self, id: u64) -> bool {
+        self.sessions.contains_key(&id)
+    }
+
+    /// Returns the id of the new session, or `None` if there are too many sessions.
+    pub fn open(&mut self, table: &mut Table, options: SessionOptions, now: Nanos) -> Option<u64> {
+        if self.sessions.len() >= SESSIONS_MAX {
+            return None;
+        }
+
+        let id = table.get(&[tag::NEXT_SESSION_ID]).and_then(decode_u64).unwrap_or(1);
+        table.put(&[tag::NEXT_SESSION_ID], &(id + 1).to_le_bytes());
+
+        let session = Session::new(options);
+        table.put(&tagged_key(tag::SESSION, id), &session.encode());
+        self.timers.set(id, options.ttl(), now);
+        self.sessions.insert(id, session);
+        Some(id)
+    }
+
+    pub fn close(&mut self, table: &mut Table, id: u64) -> Status {
+        let Some(session) = self.sessions.remove(&id) else { return Status::SessionExpired };
+        self.result_bytes -= session.result_bytes();
+        self.timers.remove(id);
+        table.remove(&tagged_key(tag::SESSION, id));
+        Status::Ok
+    }
+
+    /// Adds a session that the table already has. Returns `None` if its record is malformed.
+    pub fn load(&mut self, id: u64, record: &[u8]) -> Option<()> {
+        let session = Session::decode(record)?;
+        self.result_bytes += session.result_bytes();
+        self.timers.set(id, session.options.ttl(), Nanos(0));
+        self.sessions.insert(id, session);
+        Some(())
+    }
+
+    pub fn find(&self, id: u64, request: u64) -> RequestState<'_> {
+        let session = self.sessions.get(&id);
+        session.map_or(RequestState::Rejected(Status::SessionExpired), |session| session.find(request))
+    }
+
+    pub fn renew_and_find(&mut self, id: u64, request: u64, now: Nanos) -> RequestState<'_> {
+        let Some(session) = self.sessions.get(&id) else {
+            return RequestState::Rejected(Status::SessionExpired);
+        };
+        self.timers.renew(id, now);
+        session.find(request)
+    }
+
+    pub fn store_result(&mut self, id: u64, request: u64, result: &[u8]) {
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        session.highest_request = session.highest_request.max(request);
+
+        let slot = session.slot_mut(request);
+        self.result_bytes -= slot.result.len();
+        slot.request = request;
+        slot.result.clear();
+        slot.is_lost =
+            result.len() > RESULT_MAX || self.result_bytes + result.len() > TOTAL_RESULT_BYTES_MAX;
+        if !slot.is_lost {
+            slot.result.extend_from_slice(result);
+            self.result_bytes += result.len();
+        }
+
+        if !std::mem::replace(&mut session.is_dirty, true) {
+            self.dirty_ids.push(id);
+        }
+    }
+
+    /// Copies the changed sessions into the table.
+    pub fn flush(&mut self, table: &mut Table) {
+        for id in self.dirty_ids.drain(..) {
+            if let Some(session) = self.sessions.get_mut(&id) {
+                session.is_dirty = false;
+                table.put(&tagged_key(tag::SESSION, id), &session.encode());
+            }
+        }
+    }
+
+    /// Calls `flush` if many sessions have changed, so that no single flush takes long.
+    pub fn flush_if_many(&mut self, table: &mut Table) {
+        if self.dirty_ids.len() > DIRTY_SESSIONS_MAX {
+            self.flush(table);
+        }
+    }
+
+    pub fn renew(&mut self, id: u64, now: Nanos) -> bool {
+        self.timers.renew(id, now)
+    }
+
+    pub fn restart_timers(&mut self, now: Nanos) {
+        self.timers.restart_all(now);
+    }
+
+    pub fn next_deadline(&self) -> Nanos {
+        self.timers.next_deadline()
+    }
+
+    pub fn expire_due(&mut self, now: Nanos, limit: usize, on_expired: impl FnMut(u64)) {
+        self.timers.expire_due(now, limit, on_expired);
+    }
+}
+
+struct Session {
+    options: SessionOptions,
+    /// The highest request number that the session has used.
+    highest_request: u64,
+    /// The result of request `r` is in slot `r % window`.
+    slots: Vec<Slot>,
+    is_dirty: bool,
+}
+
+#[derive(Clone, Default)]
+struct Slot {
+    /// The request number, or 0 if the slot is empty.
+    request: u64,
+    result: Vec<u8>,
+    is_lost: bool,
+}
+
+impl Session {
+    fn new(options: SessionOptions) -> Session {
+        Session { options, highest_request: 0, slots: Vec::new(), is_dirty: false }
+    }
+
+    fn window(&self) -> u64 {
+        self.options.window.into()
+    }
+
+    fn result_bytes(&self) -> usize {
+        self.slots.iter().map(|slot| slot.result.len()).sum()
+    }
+
+    fn slot(&self, request: u64) -> Option<&Slot> {
+        self.slots.get((request % self.window()) as usize)
+    }
+
+    fn slot_mut(&mut self, request: u64) -> &mut Slot {
+        let index = (request % self.window()) as usize;
+        if self.slots.len() <= index {
+            self.slots.resize(index + 1, Slot::default());
+        }
+        &mut self.slots[index]
+    }
+
+    fn find(&self, request: u64) -> RequestState<'_> {
+        match self.slot(request) {
+            Some(slot) if slot.request == request && slot.is_lost => {
+                RequestState::Rejected(Status::ResultLost)
+            }
+            Some(slot) if slot.request == request => RequestState::Cached(&slot.result),
+            Some(slot) if slot.request > request => RequestState::Rejected(Status::Stale),
+            _ if request.saturating_add(self.window()) <= self.highest_request => {
+                RequestState::Rejected(Status::Stale)
+            }
+            _ => RequestState::New,
+        }
+    }
+
+    /// Encodes the session as its options and `highest_request u64`. For each stored request,
+    /// `request u64 | length u32 | result` follows, in the order of the slots.
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.options.encode(&mut out);
+        out.extend_from_slice(&self.highest_request.to_le_bytes());
+
+        for slot in self.slots.iter().filter(|slot| slot.request > 0) {
+            let len = if slot.is_lost { LOST_RESULT_LEN } else { slot.result.len() as u32 };
+            out.extend_from_slice(&slot.request.to_le_bytes());
+            out.extend_from_slice(&len.to_le_bytes());
+            out.extend_from_slice(&slot.result);
+        }
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Session> {
+        let (header, mut rest) = bytes.split_first_chunk::<16>()?;
+        let options = SessionOptions::decode(&header[..8]).filter(|options| options.window > 0)?;
+        let mut session = Session::new(options);
+        session.highest_request = decode_u64(&header[8..])?;
+
+        while let Some((header, tail)) = rest.split_first_chunk::<12>() {
+            let request = decode_u64(&header[..8])?;
+            let len = u32::from_le_bytes(header[8..].try_into().ok()?);
+            let is_lost = len == LOST_RESULT_LEN;
+            let (result, tail) = tail.split_at_checked(if is_lost { 0 } else { len as usize })?;
+            *session.slot_mut(request) = Slot { request, result: result.to_vec(), is_lost };
+            rest = tail;
+        }
+        rest.is_empty().then_some(session)
+    }
+}

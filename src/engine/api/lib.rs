@@ -1,0 +1,45 @@
+//! The interface between the engine and the protocols. This crate performs no I/O, and knows no
+//! protocol.
+//!
+//! A protocol has two halves:
+//!
+//! - A *realm* is a replicated state machine. It implements [`Realm`], and describes itself with a
+//!   [`RealmSpec`]. All realms apply commands from one log, and keep their state in tables. The
+//!   engine provides checkpoints, repair, digests and backups for these tables.
+//! - A *door* speaks to clients. It implements [`door::Door`], and turns their requests into the
+//!   commands and queries of a realm.
+//!
+//! Start with [`Realm`]. The file `register/registers.rs` has the smallest example.
+//!
+//! The engine receives the list of all realms as [`Realms`], and builds a [`Machine`] from it. The
+//! machine routes each command and query to its realm. It always contains the [`core`] realm, which
+//! keeps commands from being executed twice.
+
+pub mod core;
+pub mod door;
+pub mod level;
+pub mod loss;
+mod machine;
+mod realm;
+mod realms;
+pub mod register;
+pub mod reject;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod work_limits;
+
+pub use machine::{ApplyResult, CurrentViews, HaltError, Machine, Repairing, StateSize};
+/// The cluster's members, for the realms that show them to clients.
+pub use quorate_base::MemberInfo as Member;
+pub use quorate_tables::{Command, Envelope, RealmId};
+pub use realm::command::{ApplyContext, Effects, Progress};
+pub use realm::current_view::{BorrowedReply, CurrentView};
+pub use realm::gauges::{Gauges, LiveStatus};
+pub use realm::leader::LeaderTasks;
+pub use realm::paging::Paging;
+pub use realm::query::{
+    BYTES_PER_VISIT, Query, QueryBudget, QueryCursor, QueryStep, View, WeakView,
+};
+pub use realm::{InconsistentState, NodeEvent, Realm};
+pub use realms::{RealmSpec, Realms};
+pub use work_limits::WorkLimits;

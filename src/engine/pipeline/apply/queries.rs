@@ -1,0 +1,230 @@
+//! Executes the reads of one message in order, with a bounded amount of work per turn.
+
+use std::sync::Arc;
+
+use quorate_api::{Query, QueryBudget, QueryStep, Repairing};
+use quorate_base::work;
+use quorate_tables::table::PREFETCH_KEYS_MAX;
+
+use super::context::Context;
+use super::paging::{Paging, Readiness};
+use super::read_views::IssuedViews;
+use crate::account::AbandonedReads;
+use crate::message::{EdgeOut, ReadItem, ReadResponses, Reads};
+
+/// The number of records that reads may visit per turn, about half a millisecond of work.
+pub const READ_RECORDS_PER_TURN: usize = work::RECORDS_PER_TURN;
+/// Buffered responses are sent to the edge once they reach this size.
+pub(super) const MESSAGE_BYTES: usize = 256 << 10;
+/// The maximum bytes reserved for a response before its size is known.
+const RESPONSE_RESERVE_MAX: usize = 16 << 10;
+
+/// Serves one message at a time. The buffered responses belong to that message, and end with a
+/// partial response while a query waits for its next turn.
+pub(super) struct QueryRunner {
+    message: Option<Message>,
+    budget: QueryBudget,
+    records_per_turn: usize,
+    responses: ReadResponses,
+    /// The average size of recent responses, used to preallocate the response buffer.
+    average_response_bytes: usize,
+    /// For each edge, the reads whose connections have closed.
+    abandoned_reads: Vec<Arc<AbandonedReads>>,
+    issued_views: IssuedViews,
+}
+
+/// The reads that are being served.
+struct Message {
+    reads: Reads,
+    /// The position of the first read without a response.
+    next: usize,
+}
+
+impl Message {
+    fn peek(&self) -> Option<(ReadItem, &[u8])> {
+        let item = *self.reads.items.get(self.next)?;
+        Some((item, self.reads.query(self.next)))
+    }
+}
+
+impl Default for QueryRunner {
+    fn default() -> QueryRunner {
+        QueryRunner {
+            message: None,
+            budget: QueryBudget::default(),
+            records_per_turn: READ_RECORDS_PER_TURN,
+            responses: ReadResponses::default(),
+            average_response_bytes: 0,
+            abandoned_reads: Vec::new(),
+            issued_views: IssuedViews::default(),
+        }
+    }
+}
+
+impl QueryRunner {
+    pub fn set_records_per_turn(&mut self, records_per_turn: usize) {
+        self.records_per_turn = records_per_turn;
+    }
+
+    pub fn set_abandoned_reads(&mut self, abandoned_reads: Vec<Arc<AbandonedReads>>) {
+        self.abandoned_reads = abandoned_reads;
+    }
+
+    pub fn issued_views(&self) -> &IssuedViews {
+        &self.issued_views
+    }
+
+    /// Whether a message is partly served.
+    pub fn is_busy(&self) -> bool {
+        self.message.is_some()
+    }
+
+    /// The read at which that message continues, with its query.
+    pub fn next_read(&self) -> Option<(ReadItem, &[u8])> {
+        self.message.as_ref()?.peek()
+    }
+
+    /// Whether that read has begun in an earlier turn.
+    fn is_within_query(&self) -> bool {
+        self.budget.resume.is_some()
+    }
+
+    /// Revokes old views if necessary, and renews the budget.
+    pub fn begin_turn(&mut self, cx: &mut Context) {
+        self.issued_views.revoke_old(cx);
+        self.budget.visits = self.records_per_turn;
+    }
+
+    /// The work since `begin_turn`, in the unit of `quorate_base::work`.
+    pub fn turn_work(&self) -> usize {
+        self.records_per_turn.saturating_sub(self.budget.visits) * work::RECORD_COST
+    }
+
+    /// Discards a partial response, so that its read starts over on the new state.
+    pub fn on_state_replaced(&mut self) {
+        self.issued_views.on_state_replaced();
+        if let Some(cursor) = self.budget.resume.take() {
+            self.responses.bytes.truncate(cursor.response_offset);
+        }
+    }
+
+    /// Starts serving `reads`. Returns false if some of them must wait for a later turn.
+    pub fn start(&mut self, cx: &mut Context, paging: &mut Paging, reads: Reads) -> bool {
+        assert!(!self.is_busy(), "reads would be served out of order");
+        if reads.items.is_empty() {
+            return true;
+        }
+
+        self.message = Some(Message { reads, next: 0 });
+        self.resume(cx, paging)
+    }
+
+    /// Continues serving the current message. Returns true once all its reads are served.
+    pub fn resume(&mut self, cx: &mut Context, paging: &mut Paging) -> bool {
+        let has_room = |message: &mut Message| cx.edges.has_room(message.reads.edge_id);
+        let Some(mut message) = self.message.take_if(has_room) else { return !self.is_busy() };
+
+        let read_count = (message.reads.items.len() - message.next).min(READ_RECORDS_PER_TURN);
+        self.responses.bytes.reserve((self.average_response_bytes * read_count).min(MESSAGE_BYTES));
+        let is_done = self.run(cx, paging, &mut message);
+
+        if !self.is_within_query() {
+            let average_bytes = self.responses.bytes.len() / self.responses.items.len().max(1);
+            self.average_response_bytes = average_bytes.min(RESPONSE_RESERVE_MAX);
+            self.send_responses(cx, message.reads.edge_id);
+        }
+        if !is_done {
+            self.message = Some(message);
+        }
+        is_done
+    }
+
+    /// Executes reads until one of them must wait. Returns true if none is left.
+    fn run(&mut self, cx: &mut Context, paging: &mut Paging, message: &mut Message) -> bool {
+        while let Some((item, query)) = message.peek() {
+            if paging.trim_read_cache(cx) {
+                self.budget.visits = 0;
+            }
+            if self.budget.visits == 0 {
+                return false;
+            }
+
+            match self.prepare(cx, paging, message) {
+                Readiness::Blocked => return false,
+                Readiness::Parked => {
+                    self.budget.spend(1, 0);
+                    message.next += 1;
+                    continue;
+                }
+                Readiness::Ready => {}
+            }
+
+            match self.execute(cx, message.reads.edge_id, &item, query) {
+                Ok(QueryStep::Done) => self.responses.finish(item.tag),
+                Ok(QueryStep::View(view)) => {
+                    self.issued_views.add(&cx.machine, item.realm, &view);
+                    self.responses.finish_with_view(item.tag, view);
+                }
+                Ok(QueryStep::Pending) => continue,
+                Err(Repairing) => return false,
+            }
+            self.budget.resume = None;
+            message.next += 1;
+        }
+        true
+    }
+
+    /// Makes room for the response to the next read, and fetches the records that it needs.
+    #[inline]
+    fn prepare(&mut self, cx: &mut Context, paging: &mut Paging, message: &Message) -> Readiness {
+        if self.is_within_query() {
+            return Readiness::Ready;
+        }
+
+        let Message { reads, next } = message;
+        if self.responses.bytes.len() >= MESSAGE_BYTES {
+            if !cx.edges.has_room(reads.edge_id) {
+                return Readiness::Blocked;
+            }
+            self.send_responses(cx, reads.edge_id);
+        }
+
+        if next.is_multiple_of(PREFETCH_KEYS_MAX) {
+            let machine = cx.machine.unshared_mut();
+            reads.prefetch_group(*next, |realm, queries| machine.prefetch_reads(realm, queries));
+        }
+        paging.prepare_query(&cx.machine, reads, *next)
+    }
+
+    #[inline]
+    fn execute(
+        &mut self,
+        cx: &Context,
+        edge_id: u8,
+        item: &ReadItem,
+        query: &[u8],
+    ) -> Result<QueryStep, Repairing> {
+        if !self.is_within_query() && self.is_abandoned(edge_id, item) {
+            // The edge still needs an empty response to free the read's slot.
+            self.budget.spend(1, 0);
+            return Ok(QueryStep::Done);
+        }
+
+        let query = Query { door_visits_per_turn: Some(self.records_per_turn), ..item.query(query) };
+        cx.machine.query(item.realm, &query, &mut self.budget, &mut self.responses.bytes)
+    }
+
+    #[inline]
+    fn is_abandoned(&self, edge_id: u8, item: &ReadItem) -> bool {
+        let abandoned_reads = self.abandoned_reads.get(usize::from(edge_id));
+        abandoned_reads.is_some_and(|reads| reads.contains(item.tag as u32))
+    }
+
+    fn send_responses(&mut self, cx: &mut Context, edge_id: u8) {
+        let mut responses = std::mem::take(&mut self.responses);
+        responses.index = cx.batches.applied();
+        if !responses.items.is_empty() {
+            cx.edges.send(edge_id, EdgeOut::ReadResponses(responses));
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! etcd's protocol. This crate performs no I/O. `README.md` lists the differences from etcd.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`door`] | serves etcd's clients from the realm of `quorate-kv`, and from `v2` |
+//! | [`v2`] | the realm of etcd's v2 API |
+//! | [`bolt`] | reads and writes etcd's data files and snapshots |
+//! | [`mover`] | migrates a running etcd cluster |
+//! | [`exchange`] | the queues between the door and the mover |
+
+pub mod bolt;
+pub mod door;
+pub mod exchange;
+pub mod mover;
+pub mod v2;

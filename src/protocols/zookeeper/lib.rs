@@ -1,0 +1,7 @@
+//! ZooKeeper's protocol. This crate performs no I/O.
+//!
+//! [`realm`] holds the znodes and sessions, and [`door`] serves unmodified ZooKeeper clients from
+//! it. `README.md` lists the differences from ZooKeeper.
+
+pub mod door;
+pub mod realm;
