@@ -5,7 +5,7 @@
 //! requests, and sleeps if no work remains.
 
 mod disk;
-mod net;
+mod ports;
 mod sockets;
 
 use std::collections::VecDeque;
