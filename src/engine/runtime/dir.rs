@@ -496,6 +496,10 @@ pub fn disk_fault(
     DiskFault { operation, file, offset, reason: error.to_string() }
 }
 
+pub fn short_transfer_error(transferred_bytes: usize, expected_bytes: usize) -> io::Error {
+    io::Error::other(format!("only {transferred_bytes} of {expected_bytes} bytes were transferred"))
+}
+
 /// Preallocates space past the end of a snapshot file. A slightly larger snapshot can then reuse
 /// the file, even if other programs have filled the file system. Ignores errors, because not every
 /// file system supports this.

@@ -2,28 +2,27 @@
 //! epoll.
 //!
 //! Each iteration (a *round*) handles completions, runs the stage group's turns, submits new
-//! requests, and sleeps if no work remains.
+//! requests, and sleeps if no work remains. This module decides when the loop does each of these.
+//! The module `ports` translates between the stage group and the kernel.
 
 mod disk;
+mod input;
+mod listeners;
+mod output;
 mod ports;
 mod sockets;
 
-use std::collections::VecDeque;
 use std::io;
-use std::net::TcpListener;
 use std::sync::Arc;
 
-use quorate_base::ports::{CloseReason, Datagrams, DiskEvent, Listener, NetEvent};
-use quorate_base::{ConnId, Nanos};
+use quorate_base::Nanos;
+use quorate_base::ports::Turn;
 use quorate_observe::LoopCounters;
-use quorate_pipeline::stage_group::{Ports, StageGroup};
-use sockets::{Phase, SocketTable};
+use quorate_pipeline::stage_group::StageGroup;
 
-use crate::balancer::Balancer;
+use self::ports::LoopPorts;
 use crate::clock;
-use crate::datagrams::DatagramSockets;
-use crate::kernel::{BufferPool, Completion, Kernel, OpenFn, RequestKind};
-use crate::link_monitor::LinkMonitor;
+use crate::kernel::{BufferPool, Completion, OpenFn};
 use crate::round::{RoundTimer, SHUTDOWN_TIMEOUT};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
@@ -35,257 +34,204 @@ const QUIET_ROUNDS: u32 = 16;
 const COALESCE_DELAY: Nanos = Nanos(4_000_000);
 const COALESCE_EVENTS_MAX: usize = 64;
 
-/// An event that the loop has generated itself, as opposed to a completion from the kernel.
-enum LocalEvent {
-    Sent(ConnId, Vec<u8>),
-    DialFailed(u64),
-    Resumed(ConnId),
-    Release(u32),
-    Disk(DiskEvent),
-}
-
-/// The state of one event loop, which implements `Ports` for its stage group.
-pub struct EventLoop {
-    /// This field must be first, so that it is dropped before the memory that pending kernel
-    /// requests use.
-    kernel: Box<dyn Kernel>,
-    sockets: SocketTable,
-    balancer: Balancer,
-    /// The open files and pending disk operations, or `None` if this loop does not use the disk.
-    files: Option<disk::DiskState>,
-    /// The number of disk reads and writes in flight.
-    pending_disk_ops: u64,
-    listeners: Vec<(Listener, TcpListener)>,
-    datagrams: DatagramSockets,
-    /// A reusable buffer for received datagrams.
-    received_datagrams: Datagrams,
-    /// Closing and half-closed connections, with the deadline at which each ends. The delay is
-    /// constant, so the queue is sorted.
-    close_deadlines: VecDeque<(Nanos, ConnId)>,
-    /// The outgoing connections that are still being established, each with its deadline, earliest
-    /// first.
-    dial_deadlines: VecDeque<(Nanos, ConnId)>,
-    /// Detects dead connections to other nodes.
-    link_monitor: LinkMonitor,
-    /// The retry time and the index of each listener whose accept has failed.
-    accept_retries: Vec<(Nanos, usize)>,
-    local_events: VecDeque<LocalEvent>,
-    /// Whether a connection was closed with a send in flight. The send's completion must wake the
-    /// loop, which then shuts the connection down.
-    has_closing_send: bool,
-    /// Whether this round has accepted a connection. The stage group does not notice one that goes
-    /// to another edge.
-    has_accepted: bool,
-    dial_timeout: Nanos,
-    busy_poll: Nanos,
-    waker: Arc<LoopWaker>,
-    counters: Arc<LoopCounters>,
-}
-
-impl Ports for EventLoop {
-    fn wall_ms(&self) -> u64 {
-        clock::wall_ms()
-    }
-}
-
 /// Runs a stage group on this thread until it finishes.
 pub fn run<S: StageGroup>(
     open_kernel: OpenFn,
     setup: LoopSetup,
     mut stage_group: S,
 ) -> io::Result<S> {
-    // Variables drop in reverse order, so the kernel is dropped before the buffers that it writes
-    // to.
-    let (mut buffers, mut event_loop) = EventLoop::new(open_kernel, setup)?;
-    event_loop.serve(&mut buffers, &mut stage_group);
-    event_loop.shut_down(&mut buffers, &mut stage_group);
+    let mut event_loop = EventLoop::new(open_kernel, setup)?;
+    event_loop.serve(&mut stage_group);
+    event_loop.shut_down(&mut stage_group);
     Ok(stage_group)
 }
 
+struct EventLoop {
+    /// This field must precede `buffers`, so that the kernel is dropped before the buffers that it
+    /// writes to.
+    ports: LoopPorts,
+    buffers: BufferPool,
+    /// The completions that have been reaped but not handled.
+    completions: Vec<Completion>,
+    round: RoundTimer,
+    quiet_streak: QuietStreak,
+    /// Whether the stage group has been told to stop.
+    is_stopping: bool,
+    busy_poll: Nanos,
+    waker: Arc<LoopWaker>,
+    counters: Arc<LoopCounters>,
+}
+
 impl EventLoop {
-    fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<(BufferPool, EventLoop)> {
+    fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<EventLoop> {
+        let busy_poll = setup.busy_poll;
+        let waker = setup.waker.clone();
+        let counters = setup.counters.clone();
+
+        // If `LoopPorts::new` fails, it drops the kernel while the buffers still exist.
         let (buffers, kernel) = open_kernel(&setup)?;
-        let files =
-            setup.dir.map(|dir| disk::DiskState::new(dir, setup.waker.clone())).transpose()?;
-        setup.counters.connections_max.set(setup.balancer.connections_max() as u64);
-        let mut event_loop = EventLoop {
-            kernel,
-            sockets: SocketTable::new(setup.balancer.connections_max()),
-            balancer: setup.balancer,
-            files,
-            pending_disk_ops: 0,
-            listeners: setup.listeners,
-            datagrams: DatagramSockets::new(setup.datagrams),
-            received_datagrams: Datagrams::default(),
-            close_deadlines: VecDeque::new(),
-            dial_deadlines: VecDeque::new(),
-            link_monitor: LinkMonitor::default(),
-            accept_retries: Vec::new(),
-            local_events: VecDeque::new(),
-            has_closing_send: false,
-            has_accepted: false,
-            dial_timeout: setup.dial_timeout,
-            busy_poll: setup.busy_poll,
-            waker: setup.waker,
-            counters: setup.counters,
-        };
-        (0..event_loop.listeners.len()).for_each(|listener| event_loop.start_accept(listener));
-        (0..event_loop.datagrams.len()).for_each(|socket| event_loop.await_datagrams(socket));
-        Ok((buffers, event_loop))
+        let ports = LoopPorts::new(kernel, setup)?;
+
+        Ok(EventLoop {
+            ports,
+            buffers,
+            completions: Vec::new(),
+            round: RoundTimer::default(),
+            quiet_streak: QuietStreak::default(),
+            is_stopping: false,
+            busy_poll,
+            waker,
+            counters,
+        })
     }
 
-    fn serve<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
-        let mut completions = Vec::new();
-        let mut is_stopping = false;
-        let mut quiet_rounds = 0;
-        let mut last_round_at = Nanos(0);
-        let mut round = RoundTimer::default();
+    fn serve<S: StageGroup>(&mut self, stage_group: &mut S) {
         loop {
             if self.waker.mark_awake() {
                 stage_group.on_wake();
             }
-            let mut now = self.process_events(&mut completions, buffers, stage_group);
-            // Coalesce keep-alives only if they are frequent. Delaying rare ones would save
-            // nothing.
-            let is_frequent = now.since(last_round_at) < COALESCE_DELAY;
-            last_round_at = now;
-            round.begin(now);
-            if !is_stopping && self.waker.is_stopping() {
-                is_stopping = true;
-                stage_group.on_stop(now);
-            }
-            let turn = round.run_turns(stage_group, self);
-            self.start_writes();
-            round.end(&self.counters, stage_group);
+            let now = self.process_events(stage_group);
+            let turn = self.run_turns(now, stage_group);
             if stage_group.is_done() {
                 return;
             }
-            self.counters.iterations.add(1);
-            self.counters.connections.set(self.sockets.in_use() as u64);
-            self.counters.disk_pending.set(self.pending_disk_ops);
-            let deadline = turn.deadline.min(self.next_deadline());
-            let is_idle = !turn.has_more_work && self.local_events.is_empty();
-            let has_accepted = std::mem::take(&mut self.has_accepted);
-            quiet_rounds = if stage_group.is_quiet()
-                && !has_accepted
-                && (is_frequent || quiet_rounds >= QUIET_ROUNDS)
-            {
-                quiet_rounds + 1
-            } else {
-                0
-            };
-            if is_idle && self.busy_poll > Nanos(0) {
-                let Some(time) = self.spin(deadline, buffers, &mut completions) else { continue };
-                now = time;
-                quiet_rounds = 0;
-            }
-            if is_idle && self.waker.try_sleep() {
-                let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
-                if quiet_rounds >= QUIET_ROUNDS
-                    && self.sockets.in_use() > COALESCE_EVENTS_MAX
-                    && timeout > Nanos(0)
-                {
-                    self.kernel.park_for_count(COALESCE_EVENTS_MAX, COALESCE_DELAY);
-                } else if std::mem::take(&mut self.has_closing_send)
-                    || stage_group.is_blocked_on_send()
-                {
-                    self.kernel.park(timeout);
-                } else {
-                    self.kernel.park_ignoring_small_sends(timeout);
-                }
-            } else {
-                self.kernel.submit();
-            }
-        }
-    }
 
-    /// Polls for up to `busy_poll`. Returns the current time if the loop should sleep, because
-    /// nothing has happened.
-    fn spin(
-        &mut self,
-        deadline: Nanos,
-        buffers: &mut BufferPool,
-        completions: &mut Vec<Completion>,
-    ) -> Option<Nanos> {
-        let end = clock::now().plus(self.busy_poll);
-        loop {
-            self.kernel.poll();
-            self.kernel.reap(buffers, completions);
-            match clock::now() {
-                now if !completions.is_empty() || self.waker.is_notified() || now >= deadline => {
-                    return None;
-                }
-                now if now >= end => return Some(now),
-                _ => std::hint::spin_loop(),
+            self.counters.iterations.add(1);
+            self.counters.connections.set(self.ports.connection_count() as u64);
+            self.counters.disk_pending.set(self.ports.pending_disk_ops() as u64);
+
+            let has_accepted = self.ports.take_has_accepted();
+            self.quiet_streak.on_round(now, stage_group.is_quiet() && !has_accepted);
+
+            if turn.has_more_work || self.ports.has_local_events() {
+                self.ports.kernel().submit();
+            } else {
+                let deadline = turn.deadline.min(self.ports.next_deadline());
+                self.wait(now, deadline, stage_group);
             }
         }
     }
 
     /// Handles all events since the last round. Returns the time of this round.
-    fn process_events<S: StageGroup>(
-        &mut self,
-        completions: &mut Vec<Completion>,
-        buffers: &mut BufferPool,
-        stage_group: &mut S,
-    ) -> Nanos {
+    fn process_events<S: StageGroup>(&mut self, stage_group: &mut S) -> Nanos {
         let now = clock::now();
-        self.kernel.reap(buffers, completions);
-        for completion in completions.drain(..) {
-            match completion.kind {
-                RequestKind::Ignored | RequestKind::Wake => {}
-                RequestKind::Accept => self.on_accept(now, completion, stage_group),
-                RequestKind::Receive => self.on_receive(now, completion, buffers, stage_group),
-                RequestKind::Send => self.on_send(now, completion, stage_group),
-                RequestKind::Connect => self.on_connect(now, completion, stage_group),
-                RequestKind::Disk => self.on_disk(now, completion, stage_group),
-                RequestKind::Datagrams => self.on_datagrams(now, completion, stage_group),
-            }
+
+        self.ports.kernel().reap(&mut self.buffers, &mut self.completions);
+        for completion in self.completions.drain(..) {
+            self.ports.on_completion(now, completion, &mut self.buffers, stage_group);
         }
-        for _ in 0..self.balancer.queued_count() {
-            let Some(client) = self.balancer.receive() else { break };
-            self.add_client(now, client, stage_group);
-        }
-        for _ in 0..self.local_events.len() {
-            match self.local_events.pop_front().expect("the queue has this many events") {
-                LocalEvent::Sent(conn, buffer) => {
-                    stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self)
-                }
-                LocalEvent::DialFailed(token) => {
-                    stage_group.on_net(
-                        now,
-                        NetEvent::DialFailed { token, reason: CloseReason::Broken },
-                        self,
-                    );
-                }
-                LocalEvent::Resumed(conn) => self.on_resumed(now, conn, stage_group),
-                LocalEvent::Release(slot) => self.release_if_done(slot),
-                LocalEvent::Disk(event) => stage_group.on_disk(now, event, self),
-            }
-        }
-        while let Some(event) = self.files.as_mut().and_then(|files| files.file_worker.poll()) {
-            stage_group.on_disk(now, event, self);
-        }
-        self.run_timers(now);
+
+        self.ports.deliver_queued_events(now, stage_group);
+        self.ports.run_timers(now);
         now
+    }
+
+    /// Lets the stage group work, and starts its writes. Returns the result of the last turn.
+    fn run_turns<S: StageGroup>(&mut self, now: Nanos, stage_group: &mut S) -> Turn {
+        self.round.begin(now);
+        if !self.is_stopping && self.waker.is_stopping() {
+            self.is_stopping = true;
+            stage_group.on_stop(now);
+        }
+
+        let turn = self.round.run_turns(stage_group, &mut self.ports);
+        self.ports.start_writes();
+        self.round.end(&self.counters, stage_group);
+        turn
+    }
+
+    /// Submits the queued requests, and waits for an event, a wake-up or `deadline`.
+    fn wait<S: StageGroup>(&mut self, mut now: Nanos, deadline: Nanos, stage_group: &S) {
+        if self.busy_poll > Nanos(0) {
+            let Some(time) = self.spin(deadline) else { return };
+            now = time;
+            self.quiet_streak.reset();
+        }
+
+        if !self.waker.try_sleep() {
+            return self.ports.kernel().submit();
+        }
+
+        let timeout = if deadline == Nanos::MAX { deadline } else { deadline.since(now) };
+        let has_many_connections = self.ports.connection_count() > COALESCE_EVENTS_MAX;
+        if self.quiet_streak.is_long() && has_many_connections && timeout > Nanos(0) {
+            self.ports.kernel().park_for_count(COALESCE_EVENTS_MAX, COALESCE_DELAY);
+        } else if self.ports.take_has_closing_send() || stage_group.is_blocked_on_send() {
+            self.ports.kernel().park(timeout);
+        } else {
+            self.ports.kernel().park_ignoring_small_sends(timeout);
+        }
+    }
+
+    /// Polls for up to `busy_poll`. Returns the current time if the loop should sleep, because
+    /// nothing has happened.
+    fn spin(&mut self, deadline: Nanos) -> Option<Nanos> {
+        let kernel = self.ports.kernel();
+        let end = clock::now().plus(self.busy_poll);
+        loop {
+            kernel.poll();
+            kernel.reap(&mut self.buffers, &mut self.completions);
+
+            let now = clock::now();
+            if !self.completions.is_empty() || self.waker.is_notified() || now >= deadline {
+                return None;
+            }
+            if now >= end {
+                return Some(now);
+            }
+            std::hint::spin_loop();
+        }
     }
 
     /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then waits until the
     /// kernel no longer uses any of the loop's buffers.
-    fn shut_down<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
+    fn shut_down<S: StageGroup>(&mut self, stage_group: &mut S) {
         let deadline = clock::now().plus(SHUTDOWN_TIMEOUT);
-        let mut completions = Vec::new();
         loop {
             self.waker.mark_awake();
-            self.process_events(&mut completions, buffers, stage_group);
-            let is_sending =
-                self.sockets.iter().any(|socket| socket.is_sending && socket.phase != Phase::Dead);
+            self.process_events(stage_group);
+
+            let is_busy = self.ports.is_sending() || self.ports.pending_disk_ops() > 0;
             let remaining = deadline.since(clock::now());
-            if remaining.0 == 0 || !is_sending && self.pending_disk_ops == 0 {
+            if !is_busy || remaining == Nanos(0) {
                 break;
             }
-            self.start_writes();
-            if self.waker.try_sleep() { self.kernel.park(remaining) } else { self.kernel.submit() }
+
+            self.ports.start_writes();
+            if self.waker.try_sleep() {
+                self.ports.kernel().park(remaining);
+            } else {
+                self.ports.kernel().submit();
+            }
         }
-        self.kernel.drain();
+
+        self.ports.kernel().drain();
+    }
+}
+
+/// Counts the consecutive rounds that have handled only keep-alive messages.
+#[derive(Default)]
+struct QuietStreak {
+    rounds: u32,
+    last_round_at: Nanos,
+}
+
+impl QuietStreak {
+    /// Records a round that began at `now`. A streak grows long only if its rounds are frequent,
+    /// because delaying rare keep-alives would save nothing.
+    fn on_round(&mut self, now: Nanos, is_quiet: bool) {
+        let is_frequent = now.since(self.last_round_at) < COALESCE_DELAY;
+        self.last_round_at = now;
+
+        let continues = is_quiet && (is_frequent || self.is_long());
+        self.rounds = if continues { self.rounds.saturating_add(1) } else { 0 };
+    }
+
+    fn reset(&mut self) {
+        self.rounds = 0;
+    }
+
+    fn is_long(&self) -> bool {
+        self.rounds >= QUIET_ROUNDS
     }
 }

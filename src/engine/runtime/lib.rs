@@ -18,6 +18,7 @@ pub mod config;
 #[cfg(test)]
 mod contract;
 mod datagrams;
+mod deadlines;
 mod descriptors;
 mod dir;
 pub mod disk_space;

@@ -1,94 +1,271 @@
-//! The event loop's implementation of `Net`.
+//! The event loop's implementation of `Ports`. It turns the stage group's calls into kernel
+//! requests, and the kernel's completions into events.
+//!
+//! The stage group may call its ports while it handles an event. So a handler looks its connection
+//! up again after each event that it delivers.
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
-use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent};
-use quorate_base::{ConnId, Nanos, SendBuffer};
-use quorate_pipeline::stage_group::StageGroup;
+use quorate_base::ports::{CloseReason, Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent};
+use quorate_base::{Block, ConnId, Nanos, SendBuffer};
+use quorate_observe::LoopCounters;
+use quorate_pipeline::stage_group::{Ports, StageGroup};
 
-use crate::balancer::NewClient;
-use crate::event_loop::sockets::{ConnClass, Phase};
-use crate::event_loop::{EventLoop, LocalEvent};
-use crate::kernel::{BufferPool, Completion, Request, RequestKind};
-use crate::socket::{ACCEPT_BACKOFF, LINGER};
+use super::disk::Files;
+use super::listeners::Listeners;
+use super::sockets::{ConnClass, Phase, Socket, SocketTable};
+use crate::balancer::{Balancer, NewClient};
+use crate::datagrams::DatagramSockets;
+use crate::deadlines::DeadlineQueue;
+use crate::file_worker::Job;
+use crate::kernel::{BufferPool, Completion, Kernel, Request, RequestKind};
+use crate::link_monitor::LinkMonitor;
+use crate::setup::LoopSetup;
+use crate::socket::LINGER;
 use crate::{clock, descriptors, socket};
 
-/// The maximum size of a *small* send. Such a send fits into the socket buffer immediately, unless
-/// the receiver has stalled.
-const SMALL_SEND_BYTES_MAX: usize = 16 << 10;
+const NO_DATA_DIR: &str = "a loop that uses the disk has a data directory";
 
-impl Net for EventLoop {
+/// An event that the loop has generated itself, as opposed to a completion from the kernel.
+enum LocalEvent {
+    Sent(ConnId, Vec<u8>),
+    DialFailed(u64),
+    Resumed(ConnId),
+    Release(u32),
+    Disk(DiskEvent),
+}
+
+/// The sockets and files of one event loop.
+pub struct LoopPorts {
+    /// This field must be first, so that it is dropped before the memory that pending kernel
+    /// requests use.
+    kernel: Box<dyn Kernel>,
+    sockets: SocketTable,
+    balancer: Balancer,
+    /// `None` if this loop does not use the disk.
+    files: Option<Files>,
+    listeners: Listeners,
+    datagrams: DatagramSockets,
+    /// Closing and half-closed connections.
+    close_deadlines: DeadlineQueue,
+    /// The outgoing connections that are still being established.
+    dial_deadlines: DeadlineQueue,
+    /// Detects dead connections to other nodes.
+    link_monitor: LinkMonitor,
+    local_events: VecDeque<LocalEvent>,
+    has_closing_send: bool,
+    counters: Arc<LoopCounters>,
+}
+
+// The calls of the event loop.
+impl LoopPorts {
+    /// Takes over the sockets of `setup`, and queues the first request for each.
+    pub fn new(kernel: Box<dyn Kernel>, setup: LoopSetup) -> io::Result<LoopPorts> {
+        let open_files = |dir| Files::new(dir, setup.waker.clone(), setup.counters.clone());
+        let files = setup.dir.map(open_files).transpose()?;
+
+        let connections_max = setup.balancer.connections_max();
+        setup.counters.connections_max.set(connections_max as u64);
+
+        let mut ports = LoopPorts {
+            kernel,
+            sockets: SocketTable::new(connections_max),
+            balancer: setup.balancer,
+            files,
+            listeners: Listeners::new(setup.listeners),
+            datagrams: DatagramSockets::new(setup.datagrams),
+            close_deadlines: DeadlineQueue::new(LINGER),
+            dial_deadlines: DeadlineQueue::new(setup.dial_timeout),
+            link_monitor: LinkMonitor::default(),
+            local_events: VecDeque::new(),
+            has_closing_send: false,
+            counters: setup.counters,
+        };
+
+        ports.listeners.start(&mut *ports.kernel);
+        (0..ports.datagrams.len()).for_each(|socket| ports.await_datagrams(socket));
+        Ok(ports)
+    }
+
+    /// The kernel, with which the loop submits, sleeps and reaps.
+    pub fn kernel(&mut self) -> &mut dyn Kernel {
+        &mut *self.kernel
+    }
+
+    pub fn connection_count(&self) -> usize {
+        self.sockets.in_use()
+    }
+
+    /// Whether a connection that has not ended has a send in flight.
+    pub fn is_sending(&self) -> bool {
+        self.sockets.is_sending()
+    }
+
+    /// The number of disk reads and writes in flight.
+    pub fn pending_disk_ops(&self) -> usize {
+        self.files.as_ref().map_or(0, Files::pending_ops)
+    }
+
+    /// Whether `deliver_queued_events` has work that no completion will announce.
+    pub fn has_local_events(&self) -> bool {
+        !self.local_events.is_empty()
+    }
+
+    /// Whether a connection was accepted since the last call. The stage group does not notice one
+    /// that goes to another edge.
+    pub fn take_has_accepted(&mut self) -> bool {
+        self.listeners.take_has_accepted()
+    }
+
+    /// Whether a connection was closed with a send in flight since the last call. The send's
+    /// completion must wake the loop, which then shuts the connection down.
+    pub fn take_has_closing_send(&mut self) -> bool {
+        std::mem::take(&mut self.has_closing_send)
+    }
+
+    pub fn on_completion<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        completion: Completion,
+        buffers: &mut BufferPool,
+        stage_group: &mut S,
+    ) {
+        match completion.kind {
+            RequestKind::Ignored | RequestKind::Wake => {}
+            RequestKind::Accept => self.on_accept(now, completion, stage_group),
+            RequestKind::Receive => self.on_receive(now, completion, buffers, stage_group),
+            RequestKind::Send => self.on_send(now, completion, stage_group),
+            RequestKind::Connect => self.on_connect(now, completion, stage_group),
+            RequestKind::Disk => self.on_disk(now, completion, stage_group),
+            RequestKind::Datagrams => self.on_datagrams(now, completion, stage_group),
+        }
+    }
+
+    /// Delivers the events that do not come from the kernel: clients from another edge, the loop's
+    /// own events, and the results of the file thread.
+    pub fn deliver_queued_events<S: StageGroup>(&mut self, now: Nanos, stage_group: &mut S) {
+        for _ in 0..self.balancer.queued_count() {
+            let Some(client) = self.balancer.receive() else { break };
+            self.add_client(now, client, stage_group);
+        }
+
+        for _ in 0..self.local_events.len() {
+            let event = self.local_events.pop_front().expect("the queue has this many events");
+            self.on_local_event(now, event, stage_group);
+        }
+
+        while let Some(event) = self.files.as_mut().and_then(Files::poll_job) {
+            stage_group.on_disk(now, event, self);
+        }
+    }
+
+    /// Passes the queued writes to the kernel.
+    pub fn start_writes(&mut self) {
+        let Some(files) = &mut self.files else { return };
+        let on_failure = |event| self.local_events.push_back(LocalEvent::Disk(event));
+        files.start_writes(&mut *self.kernel, on_failure);
+    }
+
+    /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials,
+    /// and retries failed listeners.
+    pub fn run_timers(&mut self, now: Nanos) {
+        self.link_monitor.check(now, |conn| self.sockets.open_fd(conn));
+
+        while let Some(conn) = self.close_deadlines.pop_expired(now) {
+            if let Some(socket) = self.sockets.open_mut(conn) {
+                // The connection is half-closed, so a new request reports its end again.
+                socket.ensure_receiving(&mut *self.kernel);
+            } else if self.sockets.get(conn).map(Socket::phase) == Some(Phase::Closing) {
+                self.mark_dead(conn.slot);
+            }
+        }
+
+        while let Some(conn) = self.dial_deadlines.pop_expired(now) {
+            if let Some(Phase::Dialling(_)) = self.sockets.get(conn).map(Socket::phase) {
+                self.kernel.cancel(RequestKind::Connect, conn.slot);
+            }
+        }
+
+        self.listeners.retry(&mut *self.kernel, now);
+    }
+
+    /// Returns the time at which `run_timers` must be called next.
+    pub fn next_deadline(&self) -> Nanos {
+        self.link_monitor
+            .next_check()
+            .min(self.close_deadlines.next_deadline())
+            .min(self.dial_deadlines.next_deadline())
+            .min(self.listeners.next_deadline())
+    }
+}
+
+impl Ports for LoopPorts {
+    fn wall_ms(&self) -> u64 {
+        clock::wall_ms()
+    }
+}
+
+impl Net for LoopPorts {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         self.send_vectored(conn, buffer.into());
     }
 
     fn send_vectored(&mut self, conn: ConnId, buffer: SendBuffer) {
-        let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.get_mut(slot);
-        assert!(!socket.is_sending, "a send is already in flight");
+        let Some(socket) = self.sockets.open_mut(conn) else { return };
+        assert!(!socket.is_sending(), "a send is already in flight");
+
         if buffer.is_empty() {
             self.local_events.push_back(LocalEvent::Sent(conn, buffer.owned));
-            return;
+        } else {
+            socket.start_send(&mut *self.kernel, buffer);
         }
-        let is_small = buffer.len() <= SMALL_SEND_BYTES_MAX;
-        socket.send_buffer = buffer;
-        socket.sent_bytes = 0;
-        socket.is_sending = true;
-        self.start_send(slot, is_small);
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
-        let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.get_mut(slot);
-        if socket.is_paused == paused {
+        let Some(socket) = self.sockets.open_mut(conn) else { return };
+        if socket.input.is_paused() == paused {
             return;
         }
-        socket.is_paused = paused;
+
+        socket.input.set_paused(paused);
         if paused {
-            self.cancel_receive(slot);
-        } else if !socket.paused_input.is_empty() || socket.close_reason.is_some() {
+            socket.cancel_receive(&mut *self.kernel);
+        } else if socket.input.has_held_events() {
             self.local_events.push_back(LocalEvent::Resumed(conn));
-        } else if !socket.is_receiving {
-            self.start_receive(slot);
+        } else {
+            socket.ensure_receiving(&mut *self.kernel);
         }
     }
 
     fn throttle(&mut self, conn: ConnId, paused: bool) {
-        let Some(slot) = self.sockets.find(conn) else { return };
-        self.sockets.get_mut(slot).delivers_while_paused = true;
+        let Some(socket) = self.sockets.open_mut(conn) else { return };
+        socket.input.deliver_while_paused();
         self.pause(conn, paused);
     }
 
     fn mark_authenticated(&mut self, conn: ConnId) {
-        self.sockets.clients.mark_authenticated(conn);
+        self.sockets.mark_authenticated(conn);
     }
 
     fn abort(&mut self, conn: ConnId) {
-        if let Some(slot) = self.sockets.find(conn) {
-            self.mark_dead(slot);
+        if self.sockets.open_mut(conn).is_some() {
+            self.mark_dead(conn.slot);
         }
     }
 
     fn close(&mut self, conn: ConnId) {
-        let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.get_mut(slot);
-        if socket.close_reason.is_some() {
-            return self.mark_dead(slot);
+        let Some(socket) = self.sockets.open_mut(conn) else { return };
+        if socket.input.held_close().is_some() {
+            return self.mark_dead(conn.slot);
         }
-        socket.phase = Phase::Closing;
-        socket.is_paused = false;
-        socket.paused_input = Vec::new();
-        if socket.is_sending {
-            self.has_closing_send = true;
-        } else {
-            socket::shutdown(socket.borrow_fd(), libc::SHUT_WR);
-        }
-        if !socket.is_receiving {
-            self.start_receive(slot);
-        }
-        self.close_deadlines.push_back((clock::now().plus(LINGER), conn));
+
+        socket.begin_close(&mut *self.kernel);
+        self.has_closing_send |= socket.is_sending();
+        self.close_deadlines.push(clock::now(), conn);
     }
 
     fn submit(&mut self) {
@@ -97,22 +274,15 @@ impl Net for EventLoop {
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {
+        let phase = Phase::Dialling(token);
         let fd = socket::new_tcp(to).ok();
-        let Some(slot) =
-            fd.and_then(|fd| self.sockets.insert(fd, ConnClass::Peer, Phase::Dialling(token)))
-        else {
+        let Some(socket) = fd.and_then(|fd| self.sockets.insert(fd, ConnClass::Peer, phase)) else {
             return self.local_events.push_back(LocalEvent::DialFailed(token));
         };
-        let socket = self.sockets.get_mut(slot);
-        socket::set_nodelay(socket.borrow_fd());
-        let address = socket.address.insert(Box::new(socket::RawAddr::new(to)));
-        let request = Request::Connect { address: &raw const **address };
-        socket.pending_ops += 1;
-        // SAFETY: the address stays in its box until the slot is released, after the last
-        // completion.
-        unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
-        self.dial_deadlines
-            .push_back((clock::now().plus(self.dial_timeout), self.sockets.conn_id(slot)));
+
+        socket::set_nodelay(socket.fd());
+        socket.start_connect(&mut *self.kernel, to);
+        self.dial_deadlines.push(clock::now(), socket.conn());
     }
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
@@ -124,83 +294,105 @@ impl Net for EventLoop {
     }
 }
 
-impl EventLoop {
-    pub(super) fn start_accept(&mut self, listener_index: usize) {
-        // SAFETY: listeners stay open for as long as the loop runs.
-        unsafe {
-            self.kernel.enqueue(
-                self.listeners[listener_index].1.as_raw_fd(),
-                listener_index as u32,
-                Request::Accept,
-            )
-        };
+impl Disk for LoopPorts {
+    fn write(&mut self, token: u64, file: File, offset: u64, block: Block) {
+        self.files().queue_write(token, file, offset, block);
     }
 
-    pub(super) fn await_datagrams(&mut self, socket_index: usize) {
+    fn read(&mut self, token: u64, file: File, offset: u64, len: usize) {
+        let files = self.files.as_mut().expect(NO_DATA_DIR);
+        let on_failure = |event| self.local_events.push_back(LocalEvent::Disk(event));
+        files.start_read(&mut *self.kernel, token, file, offset, len, on_failure);
+    }
+
+    fn create(&mut self, token: u64, file: File, len: u64) {
+        self.files().submit_job(Job::Create { token, file, len });
+    }
+
+    fn truncate(&mut self, token: u64, file: File, len: u64) {
+        self.files().submit_job(Job::Truncate { token, file, len });
+    }
+
+    fn discard(&mut self, token: u64, file: File, offset: u64, len: u64) {
+        self.files().submit_job(Job::Discard { token, file, offset, len });
+    }
+
+    fn remove(&mut self, token: u64, file: File) {
+        self.files().submit_job(Job::Remove { token, file });
+    }
+}
+
+// The handlers of completions and local events.
+impl LoopPorts {
+    fn on_local_event<S: StageGroup>(
+        &mut self,
+        now: Nanos,
+        event: LocalEvent,
+        stage_group: &mut S,
+    ) {
+        match event {
+            LocalEvent::Sent(conn, buffer) => {
+                stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self);
+            }
+            LocalEvent::DialFailed(token) => {
+                let reason = CloseReason::Broken;
+                stage_group.on_net(now, NetEvent::DialFailed { token, reason }, self);
+            }
+            LocalEvent::Resumed(conn) => self.on_resumed(now, conn, stage_group),
+            LocalEvent::Release(slot) => self.sockets.release_if_done(slot),
+            LocalEvent::Disk(event) => stage_group.on_disk(now, event, self),
+        }
+    }
+
+    fn files(&mut self) -> &mut Files {
+        self.files.as_mut().expect(NO_DATA_DIR)
+    }
+
+    fn on_disk<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
+        let files = self.files.as_mut().expect(NO_DATA_DIR);
+        if let Some(finished_op) = files.on_completion(&mut *self.kernel, completion) {
+            finished_op.emit_events(|event| stage_group.on_disk(now, event, self));
+        }
+    }
+
+    fn await_datagrams(&mut self, socket_index: usize) {
+        let fd = self.datagrams.fd(socket_index);
         // SAFETY: these sockets stay open for as long as the loop runs.
-        unsafe {
-            self.kernel.enqueue(
-                self.datagrams.fd(socket_index),
-                socket_index as u32,
-                Request::Datagrams,
-            )
-        };
+        unsafe { self.kernel.enqueue(fd, socket_index as u32, Request::Datagrams) };
     }
 
-    pub(super) fn on_datagrams<S: StageGroup>(
+    fn on_datagrams<S: StageGroup>(
         &mut self,
         now: Nanos,
         completion: Completion,
         stage_group: &mut S,
     ) {
         let socket_index = completion.slot as usize;
-        let mut received_datagrams = std::mem::take(&mut self.received_datagrams);
-        self.datagrams.receive(socket_index, &mut received_datagrams);
+        let datagrams = self.datagrams.receive(socket_index);
         if !completion.has_more {
             self.await_datagrams(socket_index);
         }
-        if !received_datagrams.is_empty() {
-            let listener_id = self.datagrams.listener(socket_index);
-            stage_group.on_net(
-                now,
-                NetEvent::Datagrams { listener: listener_id, datagrams: &received_datagrams },
-                self,
-            );
+
+        if !datagrams.is_empty() {
+            let listener = self.datagrams.listener(socket_index);
+            stage_group.on_net(now, NetEvent::Datagrams { listener, datagrams: &datagrams }, self);
         }
-        received_datagrams.clear();
-        self.received_datagrams = received_datagrams;
+        self.datagrams.recycle(datagrams);
     }
 
-    pub(super) fn on_accept<S: StageGroup>(
+    fn on_accept<S: StageGroup>(
         &mut self,
         now: Nanos,
         completion: Completion,
         stage_group: &mut S,
     ) {
-        let listener_index = completion.slot as usize;
-        if completion.result < 0 {
-            self.counters.accept_errors.add(1);
-            let transient_errors = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
-            if !completion.has_more {
-                let backoff = if transient_errors.contains(&-completion.result) {
-                    Nanos(0)
-                } else {
-                    ACCEPT_BACKOFF
-                };
-                self.accept_retries.push((now.plus(backoff), listener_index));
-            }
-            return;
-        }
-        // SAFETY: the kernel has just returned this descriptor, which has no other owner.
-        let fd = unsafe { OwnedFd::from_raw_fd(completion.result) };
-        if !completion.has_more {
-            self.start_accept(listener_index);
-        }
-        self.has_accepted = true;
+        let accepted = self.listeners.on_completion(&mut *self.kernel, now, completion);
+        let Some((listener, fd)) = accepted else { return self.counters.accept_errors.add(1) };
+
         socket::set_nodelay(fd.as_fd());
-        // The client has disconnected already.
+        // This call fails if the client has disconnected already.
         let Ok(from) = socket::peer_addr(fd.as_fd()) else { return };
-        let listener = self.listeners[listener_index].0;
+
         if !descriptors::is_allowed(&fd, listener.into()) {
             self.counters.accepts_rejected.add(1);
         } else if listener == Listener::PEERS {
@@ -210,22 +402,17 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn add_client<S: StageGroup>(
-        &mut self,
-        now: Nanos,
-        client: NewClient,
-        stage_group: &mut S,
-    ) {
+    fn add_client<S: StageGroup>(&mut self, now: Nanos, client: NewClient, stage_group: &mut S) {
         let NewClient { listener, fd, from, reservation } = client;
         socket::limit_unsent(fd.as_fd());
+
         if let Some(evicted_slot) = self.sockets.evict() {
             self.counters.accepts_rejected.add(1);
-            self.sockets.get_mut(evicted_slot).paused_input = Vec::new();
             self.on_closed(now, evicted_slot, CloseReason::Broken, stage_group);
         }
+
         let Some(conn) = self.add_socket(fd, ConnClass::Client) else { return };
-        self.sockets.get_mut(conn.slot).reservation = Some(reservation);
-        self.sockets.clients.insert(conn, from.ip());
+        self.sockets.register_client(conn, from.ip(), reservation);
         stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
     }
 
@@ -239,73 +426,66 @@ impl EventLoop {
         if self.sockets.is_full(ConnClass::Peer) {
             self.abort_oldest_closing_peer();
         }
+
         let Some(conn) = self.add_socket(fd, ConnClass::Peer) else { return };
-        self.link_monitor.watch(conn, self.sockets.get_mut(conn.slot).borrow_fd());
-        stage_group.on_net(
-            now,
-            NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None },
-            self,
-        );
+        self.link_monitor.watch(conn, self.sockets.slot_mut(conn.slot).fd());
+
+        let listener = Listener::PEERS;
+        stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
+    }
+
+    /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers
+    /// could exhaust the peer slots by never closing their side.
+    fn abort_oldest_closing_peer(&mut self) {
+        let oldest_conn = self
+            .close_deadlines
+            .iter_from(0)
+            .filter_map(|conn| self.sockets.get(conn))
+            .find(|socket| socket.phase() == Phase::Closing && socket.class() == ConnClass::Peer)
+            .map(Socket::conn);
+        if let Some(conn) = oldest_conn {
+            self.mark_dead(conn.slot);
+        }
     }
 
     /// Starts receiving on an accepted socket. Closes the socket and returns `None` if its class is
     /// full.
     fn add_socket(&mut self, fd: OwnedFd, class: ConnClass) -> Option<ConnId> {
-        let Some(slot) = self.sockets.insert(fd, class, Phase::Open) else {
+        let Some(socket) = self.sockets.insert(fd, class, Phase::Open) else {
             self.counters.accepts_rejected.add(1);
             return None;
         };
+
         self.counters.accepted.add(1);
-        self.start_receive(slot);
-        Some(self.sockets.conn_id(slot))
+        socket.ensure_receiving(&mut *self.kernel);
+        Some(socket.conn())
     }
 
-    pub(super) fn on_connect<S: StageGroup>(
+    fn on_connect<S: StageGroup>(
         &mut self,
         now: Nanos,
         completion: Completion,
         stage_group: &mut S,
     ) {
-        let socket = self.sockets.get_mut(completion.slot);
-        socket.pending_ops -= 1;
-        let Phase::Dialling(token) = socket.phase else {
-            unreachable!("only a dialling socket has a connect request")
-        };
-        if completion.result == 0 {
-            socket.phase = Phase::Open;
-            let conn = self.sockets.conn_id(completion.slot);
-            self.link_monitor.watch(conn, self.sockets.get_mut(completion.slot).borrow_fd());
-            self.start_receive(completion.slot);
-            stage_group.on_net(now, NetEvent::Dialled { token, conn, identity: None }, self);
+        let is_connected = completion.result == 0;
+        let socket = self.sockets.slot_mut(completion.slot);
+        let token = socket.on_connect_ended(is_connected);
+
+        let event = if is_connected {
+            let conn = socket.conn();
+            self.link_monitor.watch(conn, socket.fd());
+            socket.ensure_receiving(&mut *self.kernel);
+            NetEvent::Dialled { token, conn, identity: None }
         } else {
             self.sockets.release(completion.slot);
-            let reason = if -completion.result == libc::ECONNREFUSED {
-                CloseReason::Refused
-            } else {
-                CloseReason::Broken
-            };
-            stage_group.on_net(now, NetEvent::DialFailed { token, reason }, self);
-        }
+            let is_refused = -completion.result == libc::ECONNREFUSED;
+            let reason = if is_refused { CloseReason::Refused } else { CloseReason::Broken };
+            NetEvent::DialFailed { token, reason }
+        };
+        stage_group.on_net(now, event, self);
     }
 
-    fn start_receive(&mut self, slot: u32) {
-        let socket = self.sockets.get_mut(slot);
-        assert!(!socket.is_receiving);
-        socket.is_receiving = true;
-        socket.pending_ops += 1;
-        // SAFETY: the descriptor stays open until the slot is released, after the last completion.
-        unsafe { self.kernel.enqueue(socket.fd(), slot, Request::Receive) };
-    }
-
-    fn cancel_receive(&mut self, slot: u32) {
-        let socket = self.sockets.get_mut(slot);
-        if socket.is_receiving && !socket.is_cancelling {
-            socket.is_cancelling = true;
-            self.kernel.cancel(RequestKind::Receive, slot);
-        }
-    }
-
-    pub(super) fn on_receive<S: StageGroup>(
+    fn on_receive<S: StageGroup>(
         &mut self,
         now: Nanos,
         completion: Completion,
@@ -313,134 +493,95 @@ impl EventLoop {
         stage_group: &mut S,
     ) {
         let slot = completion.slot;
-        let socket = self.sockets.get_mut(slot);
+        let socket = self.sockets.slot_mut(slot);
+        let conn = socket.conn();
         if !completion.has_more {
-            socket.is_receiving = false;
-            socket.is_cancelling = false;
-            socket.pending_ops -= 1;
+            socket.on_receive_ended();
         }
+
         if let Some(id) = completion.buffer_id {
             let bytes = buffers.bytes(id, completion.result.max(0) as usize);
             self.counters.bytes_in.add(bytes.len() as u64);
-            socket.received_bytes += bytes.len() as u64;
-            if socket.phase == Phase::Open && !bytes.is_empty() {
-                if socket.is_paused && !socket.delivers_while_paused
-                    || !socket.paused_input.is_empty()
-                {
-                    socket.paused_input.extend_from_slice(bytes);
-                } else {
-                    let conn = self.sockets.conn_id(slot);
-                    stage_group.on_net(now, NetEvent::Bytes { conn, bytes }, self);
-                }
+            if socket.on_bytes(bytes) {
+                stage_group.on_net(now, NetEvent::Bytes { conn, bytes }, self);
             }
             buffers.release(id);
         }
+
         match -completion.result {
-            0 if self.sockets.get_mut(slot).defers_end_of_input() => {
-                self.sockets.get_mut(slot).is_half_closed = true;
-                return self
-                    .close_deadlines
-                    .push_back((clock::now().plus(LINGER), self.sockets.conn_id(slot)));
+            0 => {
+                if self.sockets.slot_mut(slot).try_defer_end_of_input() {
+                    return self.close_deadlines.push(clock::now(), conn);
+                }
+                self.on_closed(now, slot, CloseReason::Closed, stage_group);
             }
-            0 => self.on_closed(now, slot, CloseReason::Closed, stage_group),
             ..0 | libc::ECANCELED => {}
             libc::ENOBUFS => self.counters.buffer_shortages.add(1),
             code => self.on_closed(now, slot, close_reason(code), stage_group),
         }
-        let socket = self.sockets.get_mut(slot);
-        let should_receive = match socket.phase {
-            Phase::Open => !socket.is_paused && socket.close_reason.is_none(),
-            Phase::Closing => true,
-            _ => false,
-        };
-        if should_receive && !socket.is_receiving {
-            self.start_receive(slot);
+
+        let socket = self.sockets.slot_mut(slot);
+        if socket.wants_input() {
+            socket.ensure_receiving(&mut *self.kernel);
         } else {
-            self.release_if_done(slot);
+            self.sockets.release_if_done(slot);
         }
     }
 
-    /// Delivers the input that was buffered during a pause, followed by the close event if the
+    /// Delivers the input that was held during a pause, followed by the close event if the
     /// connection has ended.
-    pub(super) fn on_resumed<S: StageGroup>(
-        &mut self,
-        now: Nanos,
-        conn: ConnId,
-        stage_group: &mut S,
-    ) {
-        let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.get_mut(slot);
-        if socket.is_paused {
-            return; // The connection was paused again. The next resume queues a new event.
+    fn on_resumed<S: StageGroup>(&mut self, now: Nanos, conn: ConnId, stage_group: &mut S) {
+        let Some(socket) = self.unpaused_socket(conn) else { return };
+        let bytes = socket.input.take_bytes();
+        if !bytes.is_empty() {
+            stage_group.on_net(now, NetEvent::Bytes { conn, bytes: &bytes }, self);
         }
-        let input = std::mem::take(&mut socket.paused_input);
-        if !input.is_empty() {
-            stage_group.on_net(now, NetEvent::Bytes { conn, bytes: &input }, self);
-        }
-        let Some(slot) = self.sockets.find(conn) else { return };
-        let socket = self.sockets.get_mut(slot);
-        match socket.close_reason {
-            Some(reason) if !socket.is_paused => {
-                self.mark_dead(slot);
+
+        let Some(socket) = self.unpaused_socket(conn) else { return };
+        match socket.input.held_close() {
+            Some(reason) => {
+                self.mark_dead(conn.slot);
                 stage_group.on_net(now, NetEvent::Closed { conn, reason }, self);
             }
-            None if !socket.is_paused && !socket.is_receiving => self.start_receive(slot),
-            _ => {}
+            None => self.sockets.slot_mut(conn.slot).ensure_receiving(&mut *self.kernel),
         }
     }
 
-    fn start_send(&mut self, slot: u32, is_small: bool) {
-        let socket = self.sockets.get_mut(slot);
-        socket.pending_ops += 1;
-        let request = if socket.send_buffer.is_contiguous() {
-            let unsent_bytes = &socket.send_buffer.owned[socket.sent_bytes..];
-            Request::Send { buf: unsent_bytes.as_ptr(), len: unsent_bytes.len(), is_small }
-        } else {
-            let unsent_slices = socket.send_buffer.slices_after(socket.sent_bytes);
-            Request::SendVectored {
-                message: socket.message.get_or_insert_default().fill(unsent_slices),
-            }
-        };
-        // SAFETY: `send_buffer` and `message` are neither changed nor dropped before the
-        // completion: `is_sending` guards them.
-        unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
+    /// Returns the socket of a resumed connection, unless it has been closed or paused again. The
+    /// next resume queues a new event.
+    fn unpaused_socket(&mut self, conn: ConnId) -> Option<&mut Socket> {
+        self.sockets.open_mut(conn).filter(|socket| !socket.input.is_paused())
     }
 
-    pub(super) fn on_send<S: StageGroup>(
-        &mut self,
-        now: Nanos,
-        completion: Completion,
-        stage_group: &mut S,
-    ) {
+    fn on_send<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
         let slot = completion.slot;
-        let socket = self.sockets.get_mut(slot);
-        socket.pending_ops -= 1;
+        let socket = self.sockets.slot_mut(slot);
         if completion.result <= 0 {
-            socket.is_sending = false;
+            socket.on_send_failed();
             self.on_closed(now, slot, close_reason(-completion.result), stage_group);
-            return self.release_if_done(slot);
+            return self.sockets.release_if_done(slot);
         }
+
         self.counters.bytes_out.add(completion.result as u64);
-        socket.sent_bytes += completion.result as usize;
-        if socket.sent_bytes < socket.send_buffer.len() && socket.phase != Phase::Dead {
-            return self.start_send(slot, false);
+        socket.on_sent(&mut *self.kernel, completion.result as usize);
+        if socket.is_sending() {
+            return;
         }
-        socket.is_sending = false;
-        match socket.phase {
+
+        match socket.phase() {
             Phase::Open => {
-                let mut buffer = std::mem::take(&mut socket.send_buffer).owned;
-                buffer.clear();
-                let conn = self.sockets.conn_id(slot);
+                let conn = socket.conn();
+                let buffer = socket.take_send_buffer();
                 stage_group.on_net(now, NetEvent::Sent { conn, buffer }, self);
             }
-            Phase::Closing => socket::shutdown(socket.borrow_fd(), libc::SHUT_WR),
-            _ => self.release_if_done(slot),
+            Phase::Closing => socket::shutdown(socket.fd(), libc::SHUT_WR),
+            _ => self.sockets.release_if_done(slot),
         }
     }
 
     /// Handles the end of a connection. Notifies the stage group, unless the group has closed the
-    /// connection itself. If input from a pause is still buffered, the notification is deferred
-    /// until that input has been delivered.
+    /// connection itself. If input from a pause is still held, the notification is deferred until
+    /// that input has been delivered.
     fn on_closed<S: StageGroup>(
         &mut self,
         now: Nanos,
@@ -448,13 +589,14 @@ impl EventLoop {
         reason: CloseReason,
         stage_group: &mut S,
     ) {
-        let socket = self.sockets.get_mut(slot);
-        match socket.phase {
-            Phase::Open if !socket.paused_input.is_empty() => {
-                socket.close_reason.get_or_insert(reason);
-            }
+        let socket = self.sockets.slot_mut(slot);
+        match socket.phase() {
             Phase::Open => {
-                let conn = self.sockets.conn_id(slot);
+                if socket.input.try_hold_close(reason) {
+                    return;
+                }
+
+                let conn = socket.conn();
                 self.mark_dead(slot);
                 stage_group.on_net(now, NetEvent::Closed { conn, reason }, self);
             }
@@ -463,84 +605,17 @@ impl EventLoop {
         }
     }
 
-    /// Stops all events for this connection. Shuts down both directions, so that its pending
-    /// requests complete immediately.
+    /// Stops all events for this connection. Its last completion releases the slot, or a local
+    /// event if no request is pending.
     fn mark_dead(&mut self, slot: u32) {
-        let socket = self.sockets.get_mut(slot);
-        socket.phase = Phase::Dead;
-        if socket.pending_ops > 0 {
-            socket::shutdown(socket.borrow_fd(), libc::SHUT_RDWR);
-        } else {
+        let socket = self.sockets.slot_mut(slot);
+        socket.mark_dead();
+        if socket.is_done() {
             self.local_events.push_back(LocalEvent::Release(slot));
         }
     }
-
-    pub(super) fn release_if_done(&mut self, slot: u32) {
-        let socket = self.sockets.get_mut(slot);
-        if socket.phase == Phase::Dead && socket.pending_ops == 0 {
-            self.sockets.release(slot);
-        }
-    }
-
-    /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers
-    /// could exhaust the peer slots by never closing their side.
-    fn abort_oldest_closing_peer(&mut self) {
-        let oldest_conn = self.close_deadlines.iter().map(|(_, conn)| *conn).find(|conn| {
-            let socket = self.sockets.get_mut(conn.slot);
-            let is_closing = socket.generation == conn.generation && socket.phase == Phase::Closing;
-            is_closing && socket.class == ConnClass::Peer
-        });
-        if let Some(conn) = oldest_conn {
-            self.mark_dead(conn.slot);
-        }
-    }
-
-    /// Aborts dead peer links and connections that have lingered too long, cancels overdue dials,
-    /// and retries failed listeners.
-    pub(super) fn run_timers(&mut self, now: Nanos) {
-        self.link_monitor.check(now, |conn| self.sockets.open_fd(conn));
-        while let Some(conn) = pop_expired(&mut self.close_deadlines, now) {
-            let socket = self.sockets.get_mut(conn.slot);
-            if socket.generation == conn.generation && socket.phase == Phase::Closing {
-                self.mark_dead(conn.slot);
-            } else if socket.generation == conn.generation
-                && socket.phase == Phase::Open
-                && !socket.is_receiving
-            {
-                // The connection is half-closed, so this request reports its end again.
-                self.start_receive(conn.slot);
-            }
-        }
-        while let Some(conn) = pop_expired(&mut self.dial_deadlines, now) {
-            let socket = self.sockets.get_mut(conn.slot);
-            if socket.generation == conn.generation && matches!(socket.phase, Phase::Dialling(_)) {
-                self.kernel.cancel(RequestKind::Connect, conn.slot);
-            }
-        }
-        while let Some(index) =
-            self.accept_retries.iter().position(|&(deadline, _)| deadline <= now)
-        {
-            let (_, listener_index) = self.accept_retries.swap_remove(index);
-            self.start_accept(listener_index);
-        }
-    }
-
-    /// Returns the time at which `run_timers` must be called next.
-    pub(super) fn next_deadline(&self) -> Nanos {
-        let deadlines = [&self.close_deadlines, &self.dial_deadlines]
-            .into_iter()
-            .filter_map(|queue| Some(queue.front()?.0));
-        let retry_times = self.accept_retries.iter().map(|(retry_at, _)| *retry_at);
-        retry_times.chain(deadlines).fold(self.link_monitor.next_check(), Nanos::min)
-    }
-}
-
-/// Removes the first connection from `queue` if its deadline has passed.
-fn pop_expired(queue: &mut VecDeque<(Nanos, ConnId)>, now: Nanos) -> Option<ConnId> {
-    queue.front().filter(|(deadline, _)| *deadline <= now)?;
-    queue.pop_front().map(|(_, conn)| conn)
 }
 
 fn close_reason(errno: i32) -> CloseReason {
-    socket::close_reason(&std::io::Error::from_raw_os_error(errno))
+    socket::close_reason(&io::Error::from_raw_os_error(errno))
 }

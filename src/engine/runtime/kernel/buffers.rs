@@ -29,6 +29,7 @@ impl AlignedPages {
         let layout = Layout::from_size_align(len.next_multiple_of(PAGE), PAGE)
             .expect("the size fits into `isize`");
         assert!(layout.size() > 0);
+
         // SAFETY: the layout's size is not zero.
         let start = unsafe { alloc_zeroed(layout) };
         if start.is_null() {
@@ -65,6 +66,7 @@ impl BufferPool {
         assert!(count.is_power_of_two());
         let queue = AlignedPages::zeroed(count as usize * size_of::<BufRingEntry>());
         let memory = AlignedPages::zeroed(count as usize * BUFFER_BYTES);
+
         let mut buffers = BufferPool { queue, memory, count, head: 0, tail: 0 };
         (0..count).for_each(|id| buffers.release(id));
         buffers
@@ -84,10 +86,12 @@ impl BufferPool {
         if self.head == self.tail {
             return None;
         }
+
         let entries = self.queue.start.cast::<BufRingEntry>();
+        let index = (self.head & (self.count - 1)) as usize;
         // SAFETY: the index is within the queue's `count` entries, and `release` has filled this
         // entry.
-        let id = unsafe { (*entries.add((self.head & (self.count - 1)) as usize)).bid() };
+        let id = unsafe { (*entries.add(index)).bid() };
         self.head = self.head.wrapping_add(1);
         Some(id)
     }
@@ -120,14 +124,17 @@ impl BufferPool {
     pub fn release(&mut self, id: u16) {
         assert!(id < self.count);
         let entries = self.queue.start.cast::<BufRingEntry>();
+        let index = (self.tail & (self.count - 1)) as usize;
+
         // SAFETY: the index is within the queue's `count` entries; the kernel reads an entry only
         // after the tail has passed it, and the tail is stored last. The tail shares memory with
         // the first entry's last two bytes, which the setters below do not write.
         unsafe {
-            let entry = &mut *entries.add((self.tail & (self.count - 1)) as usize);
+            let entry = &mut *entries.add(index);
             entry.set_addr(self.memory.start.add(id as usize * BUFFER_BYTES) as u64);
             entry.set_len(BUFFER_BYTES as u32);
             entry.set_bid(id);
+
             self.tail = self.tail.wrapping_add(1);
             let tail = BufRingEntry::tail(entries).cast::<AtomicU16>();
             (*tail).store(self.tail, Ordering::Release);

@@ -9,16 +9,17 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_observe::LoopCounters;
+use rustix::buffer::spare_capacity;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::{Errno, ioctl_fionbio};
 use rustix::net::{RecvFlags, SendFlags, SocketFlags, accept_with, recv, send, sockopt};
 
 use super::buffers::{BUFFER_BYTES, BufferPool};
+use super::interface::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
 use super::workers::{DiskWorkers, Job};
-use super::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
 use crate::setup::LoopSetup;
-use crate::socket;
+use crate::socket::{self, RawAddr};
 
 /// The maximum number of connections accepted from one listener in a row.
 const ACCEPT_BATCH_MAX: usize = 8;
@@ -55,9 +56,7 @@ impl SendSource {
             SendSource::Message(message) => {
                 // SAFETY: the caller keeps both valid.
                 let result = unsafe { libc::sendmsg(fd, message, flags.bits() as i32) };
-                usize::try_from(result).map_err(|_| {
-                    Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)
-                })
+                usize::try_from(result).map_err(|_| last_errno())
             }
         }
     }
@@ -99,16 +98,26 @@ unsafe fn borrow_fd<'a>(fd: RawFd) -> BorrowedFd<'a> {
     unsafe { BorrowedFd::borrow_raw(fd) }
 }
 
+fn last_errno() -> Errno {
+    Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)
+}
+
+fn event_data(kind: RequestKind, slot: u32) -> EventData {
+    EventData::new_u64(encode_tag(kind, slot))
+}
+
 impl Epoll {
     pub fn open(setup: &LoopSetup) -> io::Result<(BufferPool, Box<dyn Kernel>)> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         // SAFETY: the waker outlives this call. It is registered edge-triggered, so its counter
         // need not be read.
         let waker = unsafe { borrow_fd(setup.waker.fd()) };
-        let data = EventData::new_u64(encode_tag(RequestKind::Wake, 0));
+        let data = event_data(RequestKind::Wake, 0);
         epoll::add(&epoll, waker, data, EventFlags::IN | EventFlags::ET)?;
-        let workers =
-            setup.dir.as_ref().map(|_| DiskWorkers::start(setup.waker.clone())).transpose()?;
+
+        let start_workers = || DiskWorkers::start(setup.waker.clone());
+        let workers = setup.dir.is_some().then(start_workers).transpose()?;
+
         let kernel = Epoll {
             epoll,
             events: Vec::with_capacity(setup.buffer_count.into()),
@@ -135,7 +144,7 @@ impl Epoll {
 
     fn complete(&mut self, kind: RequestKind, slot: u32, result: i32) {
         self.has_urgent_completions = true;
-        self.completions.push(Completion { kind, slot, result, has_more: false, buffer_id: None });
+        self.completions.push(Completion::last(kind, slot, result));
     }
 
     /// Registers only the events that pending requests wait for. Otherwise epoll would report a
@@ -146,13 +155,15 @@ impl Epoll {
         let mut new_interest = EventFlags::empty();
         new_interest.set(EventFlags::IN, socket.is_receiving);
         new_interest.set(EventFlags::OUT, socket.is_connecting || is_send_blocked);
+
         let old_interest = std::mem::replace(&mut socket.interest, new_interest);
         if new_interest == old_interest {
             return;
         }
+
         // SAFETY: the descriptor stays open until the completions of its requests have been reaped.
         let fd = unsafe { borrow_fd(socket.fd) };
-        let data = EventData::new_u64(encode_tag(RequestKind::Receive, slot));
+        let data = event_data(RequestKind::Receive, slot);
         let result = if new_interest.is_empty() {
             epoll::delete(&self.epoll, fd)
         } else if old_interest.is_empty() {
@@ -160,6 +171,7 @@ impl Epoll {
         } else {
             epoll::modify(&self.epoll, fd, data, new_interest)
         };
+
         if let Err(error) = result {
             // The kernel is out of memory, or the user has too many epoll watches. Fail the pending
             // requests, which would otherwise wait forever.
@@ -180,6 +192,80 @@ impl Epoll {
         }
     }
 
+    fn start_accept(&mut self, listener: BorrowedFd<'_>, slot: u32) {
+        let fd = listener.as_raw_fd();
+        let index = slot as usize;
+        self.listeners.resize(self.listeners.len().max(index + 1), fd);
+        self.listeners[index] = fd;
+
+        match ioctl_fionbio(listener, true) {
+            Ok(()) => self.watch_shared(listener, RequestKind::Accept, slot),
+            Err(error) => self.complete(RequestKind::Accept, slot, -error.raw_os_error()),
+        }
+    }
+
+    /// Watches a socket for input. The kernel wakes only one of the loops that share the socket.
+    fn watch_shared(&mut self, fd: BorrowedFd<'_>, kind: RequestKind, slot: u32) {
+        let flags = EventFlags::IN | EventFlags::EXCLUSIVE;
+        if let Err(error) = epoll::add(&self.epoll, fd, event_data(kind, slot), flags) {
+            self.complete(kind, slot, -error.raw_os_error());
+        }
+    }
+
+    fn start_receive(&mut self, fd: RawFd, slot: u32) {
+        let socket = self.socket(slot);
+        socket.fd = fd;
+        socket.is_receiving = true;
+        self.update_interest(slot);
+    }
+
+    fn start_connect(&mut self, fd: BorrowedFd<'_>, slot: u32, address: &RawAddr) {
+        if let Err(error) = socket::start_connect(fd, address) {
+            let errno = error.raw_os_error().unwrap_or(libc::EIO);
+            return self.complete(RequestKind::Connect, slot, -errno);
+        }
+
+        let socket = self.socket(slot);
+        socket.fd = fd.as_raw_fd();
+        socket.is_connecting = true;
+        self.update_interest(slot);
+    }
+
+    fn finish_connect(&mut self, slot: u32) {
+        // SAFETY: the descriptor stays open while a connect is in flight.
+        let fd = unsafe { borrow_fd(self.socket(slot).fd) };
+        let result = match sockopt::socket_error(fd) {
+            Ok(Ok(())) => 0,
+            Ok(Err(error)) | Err(error) => -error.raw_os_error(),
+        };
+
+        self.complete(RequestKind::Connect, slot, result);
+        self.update_interest(slot);
+    }
+
+    /// Continues the requests of a connection for which epoll has reported `flags`.
+    fn on_ready(
+        &mut self,
+        slot: u32,
+        flags: EventFlags,
+        buffers: &mut BufferPool,
+        max_buffers: usize,
+    ) {
+        // Any other flag reports an error or a hang-up, which concerns both directions.
+        let can_write = flags != EventFlags::IN;
+        let can_read = flags != EventFlags::OUT;
+
+        if can_write && std::mem::take(&mut self.socket(slot).is_connecting) {
+            return self.finish_connect(slot);
+        }
+        if can_write {
+            self.try_send(slot);
+        }
+        if can_read && self.socket(slot).is_receiving {
+            self.try_receive(slot, buffers, max_buffers);
+        }
+    }
+
     fn queue_send(&mut self, fd: RawFd, slot: u32, source: SendSource, is_small: bool) {
         let socket = self.socket(slot);
         socket.fd = fd;
@@ -191,6 +277,7 @@ impl Epoll {
         let socket = self.socket(slot);
         let Some(pending_send) = &mut socket.pending_send else { return };
         let was_blocked = pending_send.is_blocked;
+
         let result = loop {
             // SAFETY: the descriptor and the memory stay valid until the send completes.
             match unsafe { pending_send.source.send(socket.fd) } {
@@ -203,13 +290,14 @@ impl Epoll {
                 Err(error) => break -error.raw_os_error(),
             }
         };
+
         let is_complete =
             matches!(pending_send.source, SendSource::Slice { len, .. } if len as i32 == result);
         let is_immediate = pending_send.is_small && is_complete && !was_blocked;
         socket.pending_send = None;
-        let had_urgent_completions = self.has_urgent_completions;
-        self.complete(RequestKind::Send, slot, result);
-        self.has_urgent_completions = had_urgent_completions || !is_immediate;
+
+        self.completions.push(Completion::last(RequestKind::Send, slot, result));
+        self.has_urgent_completions |= !is_immediate;
         if was_blocked {
             self.update_interest(slot);
         }
@@ -218,46 +306,45 @@ impl Epoll {
     fn try_receive(&mut self, slot: u32, buffers: &mut BufferPool, max_buffers: usize) {
         // SAFETY: the descriptor stays open while a receive is in flight.
         let fd = unsafe { borrow_fd(self.socket(slot).fd) };
+
         for _ in 0..max_buffers {
             let Some(id) = buffers.take() else { return };
-            let recv_result = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
-            if let Ok((len @ 1.., _)) = recv_result {
-                let kind = RequestKind::Receive;
-                let result = len as i32;
-                let buffer_id = Some(id);
-                self.completions.push(Completion { kind, slot, result, has_more: true, buffer_id });
-                if len < BUFFER_BYTES {
-                    return;
-                }
-                continue;
-            }
-            buffers.release(id);
-            let result = match recv_result {
-                Err(Errno::AGAIN | Errno::INTR) => return,
-                Err(error) => -error.raw_os_error(),
-                Ok(_) => 0,
+            let result = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
+            let Ok((len @ 1.., _)) = result else {
+                buffers.release(id);
+                return self.on_nothing_received(slot, result.err());
             };
-            self.socket(slot).is_receiving = false;
-            self.complete(RequestKind::Receive, slot, result);
-            return self.update_interest(slot);
+
+            let completion = Completion::more(RequestKind::Receive, slot, len as i32);
+            self.completions.push(Completion { buffer_id: Some(id), ..completion });
+            if len < BUFFER_BYTES {
+                return;
+            }
         }
+    }
+
+    /// Ends the receive request, unless `error` is temporary. `None` means the end of the stream.
+    fn on_nothing_received(&mut self, slot: u32, error: Option<Errno>) {
+        let result = match error {
+            Some(Errno::AGAIN | Errno::INTR) => return,
+            Some(error) => -error.raw_os_error(),
+            None => 0,
+        };
+
+        self.socket(slot).is_receiving = false;
+        self.complete(RequestKind::Receive, slot, result);
+        self.update_interest(slot);
     }
 
     fn try_accept(&mut self, listener: u32) {
         // SAFETY: listeners are open as long as their loop runs.
         let fd = unsafe { borrow_fd(self.listeners[listener as usize]) };
+
         for _ in 0..ACCEPT_BATCH_MAX {
             match accept_with(fd, SocketFlags::CLOEXEC) {
                 Ok(socket) => {
-                    let kind = RequestKind::Accept;
                     let result = socket.into_raw_fd();
-                    self.completions.push(Completion {
-                        kind,
-                        slot: listener,
-                        result,
-                        has_more: true,
-                        buffer_id: None,
-                    });
+                    self.completions.push(Completion::more(RequestKind::Accept, listener, result));
                 }
                 // The backlog is empty, possibly because another loop has accepted the connection.
                 Err(Errno::AGAIN) => return,
@@ -276,18 +363,16 @@ impl Epoll {
             tv_nsec: (timeout.0 % 1_000_000_000) as _,
         };
         let timespec = (timeout != Nanos::MAX).then_some(&timespec);
+
         let mut result = Err(Errno::NOSYS);
         if self.has_pwait2 {
-            result = epoll::wait(
-                &self.epoll,
-                rustix::buffer::spare_capacity(&mut self.events),
-                timespec,
-            );
+            result = epoll::wait(&self.epoll, spare_capacity(&mut self.events), timespec);
         }
         if matches!(result, Err(Errno::NOSYS | Errno::PERM)) {
             self.has_pwait2 = false;
             result = self.poll_events_ms(timeout);
         }
+
         assert!(matches!(result, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {result:?}");
     }
 
@@ -298,19 +383,15 @@ impl Epoll {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
         let timeout_ms = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
         let fd = self.epoll.as_raw_fd();
+
         let free_slots = self.events.spare_capacity_mut();
-        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most
-        // `free_slots.len()` entries.
-        let count = unsafe {
-            libc::epoll_wait(
-                fd,
-                free_slots.as_mut_ptr().cast(),
-                free_slots.len() as i32,
-                timeout_ms,
-            )
-        };
-        let last_error = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
-        let count = usize::try_from(count).map_err(last_error)?;
+        let capacity = free_slots.len() as i32;
+        let events = free_slots.as_mut_ptr().cast();
+        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `capacity`
+        // entries.
+        let result = unsafe { libc::epoll_wait(fd, events, capacity, timeout_ms) };
+        let count = usize::try_from(result).map_err(|_| last_errno())?;
+
         // SAFETY: the kernel has initialised `count` more entries.
         unsafe { self.events.set_len(self.events.len() + count) };
         Ok(count)
@@ -319,63 +400,21 @@ impl Epoll {
 
 impl Kernel for Epoll {
     unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request) {
+        // SAFETY: the caller keeps the descriptor open.
+        let socket = unsafe { borrow_fd(fd) };
+
         match request {
-            Request::Accept => {
-                // SAFETY: the caller keeps the descriptor open.
-                let listener = unsafe { borrow_fd(fd) };
-                let index = slot as usize;
-                self.listeners.resize(self.listeners.len().max(index + 1), fd);
-                self.listeners[index] = fd;
-                // With `EXCLUSIVE`, the kernel wakes only one of the loops that share a listener.
-                let data = encode_tag(RequestKind::Accept, slot);
-                let flags = EventFlags::IN | EventFlags::EXCLUSIVE;
-                let result = ioctl_fionbio(listener, true).and_then(|()| {
-                    epoll::add(&self.epoll, listener, EventData::new_u64(data), flags)
-                });
-                if let Err(error) = result {
-                    self.complete(RequestKind::Accept, slot, -error.raw_os_error());
-                }
-            }
-            Request::Datagrams => {
-                let data = EventData::new_u64(encode_tag(RequestKind::Datagrams, slot));
-                // SAFETY: the caller keeps the descriptor open.
-                let result = epoll::add(
-                    &self.epoll,
-                    unsafe { borrow_fd(fd) },
-                    data,
-                    EventFlags::IN | EventFlags::EXCLUSIVE,
-                );
-                if let Err(error) = result {
-                    self.complete(RequestKind::Datagrams, slot, -error.raw_os_error());
-                }
-            }
-            Request::Receive => {
-                let socket = self.socket(slot);
-                socket.fd = fd;
-                socket.is_receiving = true;
-                self.update_interest(slot);
-            }
+            Request::Accept => self.start_accept(socket, slot),
+            Request::Datagrams => self.watch_shared(socket, RequestKind::Datagrams, slot),
+            Request::Receive => self.start_receive(fd, slot),
             Request::Send { buf, len, is_small } => {
                 self.queue_send(fd, slot, SendSource::Slice { buf, len }, is_small)
             }
             Request::SendVectored { message } => {
                 self.queue_send(fd, slot, SendSource::Message(message), false)
             }
-            Request::Connect { address } => {
-                // SAFETY: the caller keeps the descriptor open and `address` valid.
-                let result = unsafe { socket::start_connect(borrow_fd(fd), &*address) };
-                if let Err(error) = result {
-                    return self.complete(
-                        RequestKind::Connect,
-                        slot,
-                        -error.raw_os_error().unwrap_or(libc::EIO),
-                    );
-                }
-                let socket = self.socket(slot);
-                socket.fd = fd;
-                socket.is_connecting = true;
-                self.update_interest(slot);
-            }
+            // SAFETY: the caller keeps `address` valid.
+            Request::Connect { address } => self.start_connect(socket, slot, unsafe { &*address }),
             Request::Read { .. } | Request::Write { .. } | Request::WriteVectored { .. } => {
                 self.jobs.push(Job { fd, slot, request })
             }
@@ -389,6 +428,7 @@ impl Kernel for Epoll {
         } else {
             &mut socket.is_receiving
         };
+
         if std::mem::take(is_active) {
             self.complete(kind, slot, -libc::ECANCELED);
             self.update_interest(slot);
@@ -400,6 +440,7 @@ impl Kernel for Epoll {
         if let Some(workers) = self.workers.as_ref().filter(|_| !self.jobs.is_empty()) {
             workers.submit(&mut self.jobs);
         }
+
         let mut queued_sends = std::mem::take(&mut self.queued_sends);
         queued_sends.drain(..).for_each(|slot| self.try_send(slot));
         self.queued_sends = queued_sends;
@@ -435,42 +476,18 @@ impl Kernel for Epoll {
         // Divide the receive buffers evenly among the ready sockets. The capacity of `events` is
         // the number of buffers.
         let max_buffers = events.capacity() / events.len().max(1);
+
         for event in events.drain(..) {
             let (kind, slot) = decode_tag(event.data.u64());
-            let flags = event.flags;
             match kind {
                 RequestKind::Accept => self.try_accept(slot),
-                RequestKind::Receive => {
-                    let socket = self.socket(slot);
-                    if flags != EventFlags::IN && std::mem::take(&mut socket.is_connecting) {
-                        // SAFETY: the descriptor stays open while a connect is in flight.
-                        let result = sockopt::socket_error(unsafe { borrow_fd(socket.fd) })
-                            .and_then(|result| result);
-                        let result = result.map_or_else(|error| -error.raw_os_error(), |()| 0);
-                        self.complete(RequestKind::Connect, slot, result);
-                        self.update_interest(slot);
-                        continue;
-                    }
-                    if flags != EventFlags::IN {
-                        self.try_send(slot);
-                    }
-                    if flags != EventFlags::OUT && self.socket(slot).is_receiving {
-                        self.try_receive(slot, buffers, max_buffers);
-                    }
-                }
-                RequestKind::Datagrams => {
-                    self.completions.push(Completion {
-                        kind,
-                        slot,
-                        result: 0,
-                        has_more: true,
-                        buffer_id: None,
-                    });
-                }
+                RequestKind::Receive => self.on_ready(slot, event.flags, buffers, max_buffers),
+                RequestKind::Datagrams => self.completions.push(Completion::more(kind, slot, 0)),
                 _ => {} // A waker event needs no handling.
             }
         }
         self.events = events;
+
         if let Some(workers) = &self.workers {
             workers.reap(&mut self.completions);
         }

@@ -4,6 +4,7 @@
 use std::io;
 use std::os::fd::RawFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
@@ -11,7 +12,7 @@ use quorate_base::Nanos;
 use quorate_observe::LoopCounters;
 
 use super::buffers::{BufferPool, GROUP_ID};
-use super::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
+use super::interface::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
 
@@ -93,6 +94,7 @@ impl Ring {
             .build(SQ_ENTRIES)
             .or_else(|_| coop_builder.build(SQ_ENTRIES)) // Before Linux 6.1.
             .or_else(|_| builder().build(SQ_ENTRIES))?; // Before Linux 5.19.
+
         let has_min_timeout = ring.params().is_feature_min_timeout();
         Ok(Ring {
             ring,
@@ -117,8 +119,8 @@ impl Ring {
     }
 
     fn arm_waker(&mut self) {
-        let entry =
-            opcode::Read::new(Fd(self.waker.fd()), (&raw mut *self.wake_count).cast(), 8).build();
+        let buffer = (&raw mut *self.wake_count).cast();
+        let entry = opcode::Read::new(Fd(self.waker.fd()), buffer, 8).build();
         // SAFETY: nothing else accesses `wake_count`, and its box lives until the ring is drained.
         unsafe { self.push(&entry.user_data(encode_tag(RequestKind::Wake, 0))) };
     }
@@ -126,8 +128,8 @@ impl Ring {
     fn wait(&mut self, count: usize, min_wait_us: u32, timeout: Nanos) {
         self.counters.syscalls.add(1);
         self.counters.sleeps.add(1);
-        let timespec =
-            Timespec::new().sec(timeout.0 / 1_000_000_000).nsec((timeout.0 % 1_000_000_000) as u32);
+
+        let timespec = Timespec::from(Duration::from_nanos(timeout.0));
         let args = SubmitArgs::new().min_wait_usec(min_wait_us);
         let submitter = self.ring.submitter();
         check_enter(match timeout {
@@ -141,50 +143,39 @@ impl Ring {
 impl Kernel for Ring {
     unsafe fn enqueue(&mut self, fd: RawFd, slot: u32, request: Request) {
         let fd = Fd(fd);
-        let (kind, entry) = match request {
-            Request::Accept => (
-                RequestKind::Accept,
-                opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build(),
-            ),
-            Request::Receive => {
-                (RequestKind::Receive, opcode::RecvMulti::new(fd, GROUP_ID).build())
-            }
+        let entry = match request {
+            Request::Accept => opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build(),
+            Request::Receive => opcode::RecvMulti::new(fd, GROUP_ID).build(),
             Request::Datagrams => {
                 let events = libc::EPOLLIN | libc::EPOLLEXCLUSIVE;
-                (RequestKind::Datagrams, opcode::PollAdd::new(fd, events as u32).build())
+                opcode::PollAdd::new(fd, events as u32).build()
             }
             Request::Send { buf, len, is_small } => {
                 self.small_send_count += usize::from(is_small);
-                (
-                    RequestKind::Send,
-                    opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build(),
-                )
+                opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build()
             }
-            Request::SendVectored { message } => (
-                RequestKind::Send,
-                opcode::SendMsg::new(fd, message).flags(SEND_FLAGS as u32).build(),
-            ),
+            Request::SendVectored { message } => {
+                opcode::SendMsg::new(fd, message).flags(SEND_FLAGS as u32).build()
+            }
             Request::Connect { address } => {
                 // SAFETY: the caller keeps `address` valid.
                 let address = unsafe { &*address };
-                (
-                    RequestKind::Connect,
-                    opcode::Connect::new(fd, address.as_ptr(), address.len()).build(),
-                )
+                opcode::Connect::new(fd, address.as_ptr(), address.len()).build()
             }
             Request::Read { buf, len, offset } => {
-                (RequestKind::Disk, opcode::Read::new(fd, buf, len as u32).offset(offset).build())
+                opcode::Read::new(fd, buf, len as u32).offset(offset).build()
             }
             Request::Write { buf, len, offset } => {
-                (RequestKind::Disk, opcode::Write::new(fd, buf, len as u32).offset(offset).build())
+                opcode::Write::new(fd, buf, len as u32).offset(offset).build()
             }
-            Request::WriteVectored { iovecs, count, offset } => (
-                RequestKind::Disk,
-                opcode::Writev::new(fd, iovecs, count as u32).offset(offset).build(),
-            ),
+            Request::WriteVectored { iovecs, count, offset } => {
+                opcode::Writev::new(fd, iovecs, count as u32).offset(offset).build()
+            }
         };
+
+        let tag = encode_tag(request.kind(), slot);
         // SAFETY: the caller keeps the request's memory valid.
-        unsafe { self.push(&entry.user_data(encode_tag(kind, slot))) };
+        unsafe { self.push(&entry.user_data(tag)) };
     }
 
     fn cancel(&mut self, kind: RequestKind, slot: u32) {
@@ -221,14 +212,12 @@ impl Kernel for Ring {
     /// loop. This saves one system call and one loop iteration per message. If such a send blocks
     /// because the receiver's buffers are full, the next event is delayed by at most `MIN_WAIT_US`.
     fn park_ignoring_small_sends(&mut self, timeout: Nanos) {
-        match self.small_send_count {
-            0 => self.park(timeout),
-            // Each send that blocks can delay one event. Park normally if there are very many
-            // sends, or if the kernel cannot bound that delay.
-            small_send_count if !self.has_min_timeout || small_send_count > SQ_ENTRIES as usize => {
-                self.park(timeout)
-            }
-            small_send_count => self.wait(1 + small_send_count, MIN_WAIT_US, timeout),
+        // Each send that blocks can delay one event. Park normally if there are very many sends, or
+        // if the kernel cannot bound that delay.
+        if self.has_min_timeout && (1..=SQ_ENTRIES as usize).contains(&self.small_send_count) {
+            self.wait(1 + self.small_send_count, MIN_WAIT_US, timeout);
+        } else {
+            self.park(timeout);
         }
     }
 
@@ -238,22 +227,19 @@ impl Kernel for Ring {
 
     fn reap(&mut self, _: &mut BufferPool, completions: &mut Vec<Completion>) {
         self.small_send_count = 0;
+
         let mut was_woken = false;
         for entry in self.ring.completion() {
             let (kind, slot) = decode_tag(entry.user_data());
-            let flags = entry.flags();
             let result = entry.result();
-            let has_more = cqueue::more(flags);
+            let has_more = cqueue::more(entry.flags());
+            let buffer_id = cqueue::buffer_select(entry.flags());
+
             self.pending_requests -= usize::from(!has_more);
             was_woken |= kind == RequestKind::Wake && result != -libc::ECANCELED;
-            completions.push(Completion {
-                kind,
-                slot,
-                result,
-                has_more,
-                buffer_id: cqueue::buffer_select(flags),
-            });
+            completions.push(Completion { kind, slot, result, has_more, buffer_id });
         }
+
         if was_woken {
             self.arm_waker();
         }
@@ -268,6 +254,7 @@ impl Kernel for Ring {
             let cancel = opcode::AsyncCancel2::new(types::CancelBuilder::any()).build();
             // SAFETY: the request contains no pointers.
             unsafe { self.push(&cancel.user_data(encode_tag(RequestKind::Ignored, 0))) };
+
             self.park(Nanos::from_millis(10));
             completions.clear();
             self.reap(&mut unused_buffers, &mut completions);
@@ -304,7 +291,7 @@ mod tests {
     use std::io::Write;
     use std::os::fd::AsRawFd;
     use std::os::unix::net::UnixStream;
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     use quorate_base::channel::ChannelWaker;
 

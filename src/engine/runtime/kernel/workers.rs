@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use quorate_base::channel::ChannelWaker;
 use rustix::io::{Errno, pread, pwrite, pwritev};
 
-use super::{Completion, Request, RequestKind};
+use super::interface::{Completion, Request, RequestKind};
 use crate::waker::LoopWaker;
 
 /// The number of disk threads, which limits how many reads and writes run at once. Further jobs
@@ -49,8 +49,13 @@ pub struct DiskWorkers {
 
 impl DiskWorkers {
     pub fn start(waker: Arc<LoopWaker>) -> io::Result<DiskWorkers> {
-        let (queue, job_ready, completions) = Default::default();
-        let shared = Arc::new(SharedState { queue, job_ready, completions, waker });
+        let shared = Arc::new(SharedState {
+            queue: Mutex::default(),
+            job_ready: Condvar::new(),
+            completions: Mutex::default(),
+            waker,
+        });
+
         let mut workers = DiskWorkers { shared, threads: Vec::new() };
         for _ in 0..WORKER_COUNT {
             let shared = workers.shared.clone();
@@ -66,6 +71,7 @@ impl DiskWorkers {
         let wake_count = jobs.len().min(queue.idle_workers);
         queue.jobs.extend(jobs.drain(..));
         drop(queue);
+
         (0..wake_count).for_each(|_| self.shared.job_ready.notify_one());
     }
 
@@ -89,61 +95,60 @@ impl SharedState {
     }
 
     fn run_worker(&self) {
-        let mut queue = self.lock();
-        loop {
-            if let Some(job) = queue.jobs.pop_front() {
-                drop(queue);
-                let completion = job.run();
-                self.completions.lock().expect("the mutex is not poisoned").push(completion);
-                self.waker.wake();
-                queue = self.lock();
-            } else if queue.is_closed {
-                return;
-            } else {
-                queue.idle_workers += 1;
-                queue = self.job_ready.wait(queue).expect("the mutex is not poisoned");
-                queue.idle_workers -= 1;
-            }
+        while let Some(job) = self.next_job() {
+            let completion = job.run();
+            self.completions.lock().expect("the mutex is not poisoned").push(completion);
+            self.waker.wake();
         }
+    }
+
+    /// Waits for a job. Returns `None` once the queue is closed and empty.
+    fn next_job(&self) -> Option<Job> {
+        let mut queue = self.lock();
+        while queue.jobs.is_empty() && !queue.is_closed {
+            queue.idle_workers += 1;
+            queue = self.job_ready.wait(queue).expect("the mutex is not poisoned");
+            queue.idle_workers -= 1;
+        }
+        queue.jobs.pop_front()
     }
 }
 
 impl Job {
     fn run(&self) -> Completion {
+        let result = loop {
+            match self.attempt() {
+                Ok(bytes) => break bytes as i32,
+                Err(Errno::INTR) => {}
+                Err(error) => break -error.raw_os_error(),
+            }
+        };
+        Completion::last(RequestKind::Disk, self.slot, result)
+    }
+
+    fn attempt(&self) -> Result<usize, Errno> {
         // SAFETY: the file stays open until the job completes.
         let file = unsafe { BorrowedFd::borrow_raw(self.fd) };
-        let attempt = || match self.request {
-            // SAFETY: the buffer stays valid until the job completes, and nothing else accesses it.
+
+        match self.request {
             Request::Read { buf, len, offset } => {
-                pread(file, unsafe { slice::from_raw_parts_mut(buf, len) }, offset)
+                // SAFETY: the buffer stays valid until the job completes, and nothing else accesses
+                // it.
+                let buffer = unsafe { slice::from_raw_parts_mut(buf, len) };
+                pread(file, buffer, offset)
             }
-            // SAFETY: the buffer stays valid and unmodified until the job completes.
             Request::Write { buf, len, offset } => {
-                pwrite(file, unsafe { slice::from_raw_parts(buf, len) }, offset)
+                // SAFETY: the buffer stays valid and unmodified until the job completes.
+                let bytes = unsafe { slice::from_raw_parts(buf, len) };
+                pwrite(file, bytes, offset)
             }
-            // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice` has
-            // the layout of `iovec`.
-            Request::WriteVectored { iovecs, count, offset } => pwritev(
-                file,
-                unsafe { slice::from_raw_parts(iovecs.cast::<IoSlice<'_>>(), count) },
-                offset,
-            ),
+            Request::WriteVectored { iovecs, count, offset } => {
+                // SAFETY: the buffers stay valid and unmodified until the job completes. `IoSlice`
+                // has the layout of `iovec`.
+                let slices = unsafe { slice::from_raw_parts(iovecs.cast::<IoSlice<'_>>(), count) };
+                pwritev(file, slices, offset)
+            }
             _ => unreachable!("the workers receive only file requests"),
-        };
-        let result = loop {
-            match attempt() {
-                Err(Errno::INTR) => {}
-                result => {
-                    break result.map_or_else(|error| -error.raw_os_error(), |bytes| bytes as i32);
-                }
-            }
-        };
-        Completion {
-            kind: RequestKind::Disk,
-            slot: self.slot,
-            result,
-            has_more: false,
-            buffer_id: None,
         }
     }
 }
