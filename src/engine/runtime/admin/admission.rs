@@ -70,6 +70,7 @@ impl Admission {
             oldest.time.set(Some(Instant::now()));
             oldest.eviction_signal.notify_one();
         }
+
         let queue_key = self.next_queue_key.replace(self.next_queue_key.get() + 1);
         evictable.insert(queue_key, deadline.clone());
         queue_key
@@ -94,6 +95,7 @@ impl Permit {
         if count.get() >= PRIVILEGED_MAX {
             return false;
         }
+
         if let Some(queue_key) = self.queue_key.take() {
             self.admission.evictable.borrow_mut().remove(&queue_key);
             count.set(count.get() + 1);
@@ -115,11 +117,13 @@ impl Permit {
                 if deadline <= now {
                     return None;
                 }
+
                 // Only an eviction moves the deadline to an earlier time, so `renew` does not have
                 // to wake this task.
                 let _ = time::timeout_at(deadline, self.deadline.eviction_signal.notified()).await;
             }
         };
+
         async { Some(work.await) }.or(expiry).await
     }
 }

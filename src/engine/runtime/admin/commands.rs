@@ -48,43 +48,47 @@ impl Backend {
 
     /// Forwards a request to another node, and returns that node's response.
     pub async fn forward_to(&self, member: &Member, request_line: &str) -> Reply {
-        let response = self
-            .peer_client
-            .query_one(member, format!("order {request_line}"), FORWARD_TIMEOUT)
-            .await;
-        let response = match response {
-            Ok(response) => response,
-            Err(error) => {
-                return Reply::error(
-                    503,
-                    format!("the request was forwarded to node {}: {error}", member.id),
-                );
+        let page = format!("order {request_line}");
+        match self.peer_client.query_one(member, page, FORWARD_TIMEOUT).await {
+            Ok(response) => {
+                let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());
+                Reply::json(code.unwrap_or(503), response["said"].clone())
             }
-        };
-        let code = response["code"].as_u64().and_then(|code| u16::try_from(code).ok());
-        Reply::json(code.unwrap_or(503), response["said"].clone())
+            Err(error) => {
+                let message = format!("the request was forwarded to node {}: {error}", member.id);
+                Reply::error(503, message)
+            }
+        }
     }
 
     /// Executes a request that another node has forwarded. That node has already checked the
     /// client's permissions.
     pub async fn execute_forwarded(&self, method: &str, target: &str) -> Value {
         let request = Request::new(method, target);
-        let reply =
-            match routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route) {
-                Ok(Route::Command(command)) => {
-                    match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
-                        Ok(response) => http::command_reply(response),
-                        Err(_) => Reply::json(202, json!({ "done": false })),
-                    }
+        let route = routes::match_route(&request, &self.doors).and_then(RouteMatch::into_route);
+        let reply = match route {
+            Ok(route) => self.execute_forwarded_route(route).await,
+            Err(reply) => reply,
+        };
+
+        let body: Value = serde_json::from_str(&reply.body).unwrap_or_default();
+        json!({ "code": reply.code, "said": body })
+    }
+
+    async fn execute_forwarded_route(&self, route: Route) -> Reply {
+        match route {
+            Route::Command(command) => {
+                match time::timeout(COMMAND_TIMEOUT, self.node_client.call(command)).await {
+                    Ok(response) => http::command_reply(response),
+                    Err(_) => Reply::json(202, json!({ "done": false })),
                 }
-                Ok(Route::Terminate(connection @ TerminationTarget::Connection { .. })) => {
-                    self.terminate(&connection, "").await
-                }
-                Ok(Route::DropLost(id)) => self.drop_lost(&id).await.unwrap_or_else(|reply| reply),
-                Ok(Route::MoveCommand(command)) => self.local_move_command(command),
-                Ok(_) => Reply::error(400, "this request cannot be forwarded"),
-                Err(reply) => reply,
-            };
-        json!({ "code": reply.code, "said": serde_json::from_str::<Value>(&reply.body).unwrap_or_default() })
+            }
+            Route::Terminate(connection @ TerminationTarget::Connection { .. }) => {
+                self.terminate(&connection, "").await
+            }
+            Route::DropLost(id) => self.drop_lost(&id).await.unwrap_or_else(|reply| reply),
+            Route::MoveCommand(command) => self.local_move_command(command),
+            _ => Reply::error(400, "this request cannot be forwarded"),
+        }
     }
 }

@@ -1,7 +1,9 @@
 //! Lists the client connections of all members, most expensive first.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,6 +72,7 @@ impl Backend {
         let edges = &self.connections.edges;
         let request_ids: Vec<u64> = edges.iter().map(|edge| edge.request_list(sort_key)).collect();
         let mut lists: Vec<Option<ConnectionList>> = edges.iter().map(|_| None).collect();
+
         for _ in 0..POLLS_MAX {
             self.wake_loops();
             time::sleep(POLL_INTERVAL).await;
@@ -80,6 +83,7 @@ impl Backend {
                 break;
             }
         }
+
         self.connections.last_listed_at.set(clock::now());
         lists.into_iter().map(Option::unwrap_or_default).collect()
     }
@@ -88,33 +92,21 @@ impl Backend {
     pub async fn local_connections(&self, sort_key: SortKey) -> Value {
         let _guard = self.connections.list_lock.lock().await;
         let node = self.node_client.cached_status().await.map_or(0, |status| status.node.0);
+
         // Request rates are measured between two listings, so take a new baseline if the last
         // listing is too old.
         if clock::now().since(self.connections.last_listed_at.get()) > RATE_WINDOW_MAX {
             self.list_by_edge(sort_key).await;
             time::sleep(RATE_WINDOW_MIN).await;
         }
+
         let mut rows = Vec::new();
         let mut count_by_door = BTreeMap::new();
-        for (edge_index, list) in self.list_by_edge(sort_key).await.into_iter().enumerate() {
-            list.count_by_door
-                .iter()
-                .for_each(|(door, count)| *count_by_door.entry(*door).or_insert(0) += count);
-            rows.extend(list.rows.into_iter().map(|row| {
-                let (ip, port) = row.remote_addr;
-                let session =
-                    Some(row.client.session).filter(|id| *id != 0).map(|id| format!("{id:x}"));
-                json!({
-                    "id": format!("{node}-{edge_index}-{}-{}", row.conn.slot, row.conn.generation),
-                    "node": node,
-                    "protocol": row.door,
-                    "from": std::net::SocketAddr::new(ip, port).to_string(),
-                    "session": session,
-                    "requests": row.request_rate,
-                    "watches": row.client.watches,
-                    "unread": row.unread_bytes,
-                })
-            }));
+        for (edge_index, list) in self.list_by_edge(sort_key).await.iter().enumerate() {
+            for (door, count) in &list.count_by_door {
+                *count_by_door.entry(*door).or_insert(0) += count;
+            }
+            rows.extend(rows_json(node, edge_index, list));
         }
         json!({ "rows": rows, "protocols": count_by_door })
     }
@@ -123,28 +115,58 @@ impl Backend {
     pub async fn connections(&self, sort_key: SortKey) -> Result<Value, NodeError> {
         let peers = self.node_client.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
-        let (local_report, results) = zip(
-            self.local_connections(sort_key),
-            self.peer_client.query_all(&peers, &page, PEER_TIMEOUT),
-        )
-        .await;
-        let unreachable_ids: Vec<u8> = peers
-            .iter()
-            .zip(&results)
-            .filter(|(_, result)| result.is_err())
-            .map(|(member, _)| member.id.0)
-            .collect();
-        let reports: Vec<Value> = results.into_iter().flatten().chain([local_report]).collect();
-        let mut count_by_door: BTreeMap<&str, u64> = BTreeMap::new();
-        for (door, count) in
-            reports.iter().filter_map(|report| report["protocols"].as_object()).flatten()
-        {
-            *count_by_door.entry(door).or_default() += count.as_u64().unwrap_or(0);
+        let local_query = self.local_connections(sort_key);
+        let peer_queries = self.peer_client.query_all(&peers, &page, PEER_TIMEOUT);
+        let (local_report, results) = zip(local_query, peer_queries).await;
+
+        let mut reports = Vec::new();
+        let mut unreachable_ids = Vec::new();
+        for (member, result) in peers.iter().zip(results) {
+            match result {
+                Ok(report) => reports.push(report),
+                Err(_) => unreachable_ids.push(member.id.0),
+            }
         }
-        let mut rows: Vec<&Value> =
-            reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
-        rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
-        rows.truncate(ROWS_MAX);
-        Ok(json!({ "rows": rows, "protocols": count_by_door, "unreachable": unreachable_ids }))
+        reports.push(local_report);
+
+        Ok(json!({
+            "rows": top_rows(&reports, sort_key),
+            "protocols": sum_counts_by_door(&reports),
+            "unreachable": unreachable_ids,
+        }))
     }
+}
+
+fn rows_json(node: u8, edge_index: usize, list: &ConnectionList) -> impl Iterator<Item = Value> {
+    list.rows.iter().map(move |row| {
+        let session = (row.client.session != 0).then(|| format!("{:x}", row.client.session));
+        json!({
+            "id": format!("{node}-{edge_index}-{}-{}", row.conn.slot, row.conn.generation),
+            "node": node,
+            "protocol": row.door,
+            "from": SocketAddr::from(row.remote_addr).to_string(),
+            "session": session,
+            "requests": row.request_rate,
+            "watches": row.client.watches,
+            "unread": row.unread_bytes,
+        })
+    })
+}
+
+/// Returns the first `ROWS_MAX` rows of all reports, in descending order of `sort_key`.
+fn top_rows(reports: &[Value], sort_key: SortKey) -> Vec<&Value> {
+    let mut rows: Vec<&Value> =
+        reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
+    rows.sort_by_key(|row| Reverse(row[sort_key_name(sort_key)].as_u64()));
+    rows.truncate(ROWS_MAX);
+    rows
+}
+
+fn sum_counts_by_door(reports: &[Value]) -> BTreeMap<&str, u64> {
+    let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
+    let counts = reports.iter().filter_map(|report| report["protocols"].as_object());
+    for (door, count) in counts.flatten() {
+        *totals.entry(door).or_default() += count.as_u64().unwrap_or(0);
+    }
+    totals
 }

@@ -20,6 +20,7 @@ pub fn rejection_reason(
     if request.is_health_check {
         return Some("a health check may request only /healthz and /readyz".into());
     }
+
     let host = request.host.as_deref().unwrap_or_default();
     // Prevent DNS rebinding, in which an attacker's domain resolves to this machine and so becomes
     // same-origin. With TLS, the certificate check prevents this attack.
@@ -28,16 +29,13 @@ pub fn rejection_reason(
             "this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"
         ));
     }
+
     if request.method == "GET" && permission != Permission::Operate {
         return None; // The same-origin policy hides the response from other sites.
     }
-    let is_same_origin = request.origin.as_deref().is_none_or(|origin| {
-        origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
-    });
-    let is_cross_site =
-        request.fetch_site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
+
     let is_browser = request.origin.is_some() || request.fetch_site.is_some();
-    if !is_same_origin || is_cross_site {
+    if is_from_other_site(request, host) {
         Some("this request came from a page of another site; nothing was done".into())
     } else if !is_browser || request.method == "GET" {
         None
@@ -48,6 +46,15 @@ pub fn rejection_reason(
     } else {
         None
     }
+}
+
+fn is_from_other_site(request: &Request, host: &str) -> bool {
+    let is_same_origin = request.origin.as_deref().is_none_or(|origin| {
+        origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
+    });
+    let is_cross_site =
+        request.fetch_site.as_deref().is_some_and(|site| !["same-origin", "none"].contains(&site));
+    !is_same_origin || is_cross_site
 }
 
 /// Whether `host` is an IP address or `localhost`. An empty host is accepted too, because browsers

@@ -15,6 +15,7 @@ use tokio::task::yield_now;
 use tokio::time;
 
 use super::http::Reply;
+use super::node_client::NodeClient;
 use super::{Backend, lost};
 
 /// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write
@@ -52,35 +53,22 @@ impl Download {
             return Err(Reply::error(503, error));
         }
         let permit = backend.downloads.clone();
+
         let cluster = backend.node_client.status().await?.cluster;
-        let slot = ResultSlot::default();
-        backend.node_client.call(AdminRequest::Freeze(slot.clone())).await?;
-        let state_future = async {
-            loop {
-                match slot.take() {
-                    Some(state) => return state,
-                    None => time::sleep(POLL_INTERVAL).await,
-                }
-            }
-        };
-        let timeout_message = "this node does not have its whole state in memory yet; try again, \
-            or ask another member";
-        let mut state = time::timeout(FREEZE_TIMEOUT, state_future)
-            .await
-            .map_err(|_| Reply::error(503, timeout_message))?;
+        let mut state = freeze_state(&backend.node_client).await?;
         let data_len = loop {
             match lost::catch(|| state.size_calculator.advance(RECORDS_PER_TURN))? {
                 Some(data_len) => break data_len,
                 None => yield_now().await,
             }
         };
-        let hasher = checksum::Hasher::default();
+
         Ok(Download {
             cluster,
             state,
             data_len,
             encoded_len: 0,
-            hasher,
+            hasher: checksum::Hasher::default(),
             is_finished: false,
             _permit: permit,
         })
@@ -94,6 +82,7 @@ impl Download {
     pub async fn next_chunk(&mut self) -> Option<Bytes> {
         while !self.is_finished {
             yield_now().await;
+
             // After an error, the client notices that the file is too short.
             match lost::catch(|| self.state.encoder.advance(RECORDS_PER_TURN)).ok()? {
                 EncodeStep::More => {}
@@ -125,4 +114,22 @@ impl Download {
         };
         [seal.padded(), &trailer.encode()].concat()
     }
+}
+
+/// Asks the node for a copy-on-write view of its state, and waits for that view.
+async fn freeze_state(node_client: &NodeClient) -> Result<FrozenState, Reply> {
+    let slot = ResultSlot::default();
+    node_client.call(AdminRequest::Freeze(slot.clone())).await?;
+
+    let poll_slot = async {
+        loop {
+            match slot.take() {
+                Some(state) => return state,
+                None => time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let message =
+        "this node does not have its whole state in memory yet; try again, or ask another member";
+    time::timeout(FREEZE_TIMEOUT, poll_slot).await.map_err(|_| Reply::error(503, message))
 }

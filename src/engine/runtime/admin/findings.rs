@@ -46,32 +46,15 @@ pub fn diagnose(
 ) -> Vec<Finding> {
     let mut findings = Findings::default();
     match refused_node(members) {
-        Some(node) => findings.critical(
-            format!(
-                "The members ignore node {}, and refuse its queries: they do not know its data \
-                 directory.",
-                node.id()
-            ),
-            format!(
-                "Ask another member for the status. If this node has lost its disk: {}",
-                replacement_steps(node)
-            ),
-        ),
+        Some(node) => findings.report_refused(node),
         None => findings.check_quorum(members, leader),
     }
     members.iter().for_each(|node| findings.check_member(node, max_commit, expiry_cutoff));
     findings.check_doors(members);
-    let versions: BTreeSet<&str> =
-        members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
-    if versions.len() > 1 {
-        findings.add(
-            Severity::Info,
-            format!("The members run different versions: {}.", Vec::from_iter(versions).join(", ")),
-            "Finish the upgrade: new features take effect only when all members support them.",
-        );
-    }
-    findings.0.sort_by_key(|finding| finding.severity);
-    findings.0
+    findings.check_versions(members);
+
+    findings.list.sort_by_key(|finding| finding.severity);
+    findings.list
 }
 
 /// The queried node, if it has only its own report and a member has refused its query. It then
@@ -93,12 +76,50 @@ fn replacement_steps(node: &MemberStatus) -> String {
     )
 }
 
+/// How many voters there are, and how many of them respond.
+#[derive(Clone, Copy)]
+struct VoterCount {
+    total: usize,
+    reachable: usize,
+}
+
+impl VoterCount {
+    fn of(members: &[MemberStatus]) -> VoterCount {
+        let voters = || members.iter().filter(|node| node.member.role == Role::Voter);
+        let reachable = voters().filter(|node| node.report.is_ok()).count();
+        VoterCount { total: voters().count(), reachable }
+    }
+
+    fn quorum(self) -> usize {
+        self.total / 2 + 1
+    }
+
+    fn is_quorum_lost(self) -> bool {
+        self.reachable < self.quorum() && self.total > 0
+    }
+
+    /// Says what the absence of a member with this role means for writes. The text is empty or
+    /// begins with a space.
+    fn describe_impact(self, role: Role) -> String {
+        match self.reachable.saturating_sub(self.quorum()) {
+            _ if self.is_quorum_lost() => String::new(),
+            _ if role == Role::Learner => " It is a learner, so writes do not wait for it.".into(),
+            0 => " If one more voter fails, nothing can be written.".into(),
+            margin => {
+                format!(" Writes continue as long as no more than {margin} of the others fail.")
+            }
+        }
+    }
+}
+
 #[derive(Default)]
-struct Findings(Vec<Finding>);
+struct Findings {
+    list: Vec<Finding>,
+}
 
 impl Findings {
     fn add(&mut self, severity: Severity, message: impl Into<String>, remedy: impl Into<String>) {
-        self.0.push(Finding { severity, message: message.into(), remedy: remedy.into() });
+        self.list.push(Finding { severity, message: message.into(), remedy: remedy.into() });
     }
 
     fn critical(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
@@ -109,22 +130,37 @@ impl Findings {
         self.add(Severity::Warning, message, remedy);
     }
 
+    fn report_refused(&mut self, node: &MemberStatus) {
+        let id = node.id();
+        let steps = replacement_steps(node);
+        self.critical(
+            format!(
+                "The members ignore node {id}, and refuse its queries: they do not know its data \
+                 directory."
+            ),
+            format!("Ask another member for the status. If this node has lost its disk: {steps}"),
+        );
+    }
+
     fn check_quorum(&mut self, members: &[MemberStatus], leader: Option<u64>) {
-        let voters: Vec<&MemberStatus> =
-            members.iter().filter(|node| node.member.role == Role::Voter).collect();
-        let reachable_count = voters.iter().filter(|node| node.report.is_ok()).count();
-        let voter_count = voters.len();
-        let quorum = voter_count / 2 + 1;
-        let is_quorum_lost = reachable_count < quorum && voter_count > 0;
-        if is_quorum_lost {
+        let voters = VoterCount::of(members);
+        if voters.is_quorum_lost() {
+            let VoterCount { total, reachable } = voters;
+            let quorum = voters.quorum();
             self.critical(
                 format!(
-                    "{reachable_count} of {voter_count} voters respond, and {quorum} are needed: \
-                     nothing can be written."
+                    "{reachable} of {total} voters respond, and {quorum} are needed: nothing can \
+                     be written."
                 ),
                 "Restart the other voters, or check the network between them.",
             );
         }
+
+        self.check_leader(members, leader, voters);
+        members.iter().for_each(|node| self.check_reachable(node, voters));
+    }
+
+    fn check_leader(&mut self, members: &[MemberStatus], leader: Option<u64>, voters: VoterCount) {
         let deadlock = members.iter().find_map(|node| node.status()?["election_deadlock"].as_str());
         match (leader, deadlock) {
             (None, Some(error)) => self.critical(
@@ -132,51 +168,57 @@ impl Findings {
                 "Bring back the disk or the member with the missing data; the cluster then elects \
                  a leader automatically.",
             ),
-            (None, None) if !is_quorum_lost => self.critical(
+            (None, None) if !voters.is_quorum_lost() => self.critical(
                 "There is no leader: nothing can be written.",
                 "An election takes about a second. If this persists, check that the members can \
                  reach each other's peer addresses.",
             ),
             _ => {}
         }
-        for node in members {
-            let Err(error) = &node.report else { continue };
-            let impact = match reachable_count.saturating_sub(quorum) {
-                _ if is_quorum_lost => String::new(),
-                _ if node.member.role == Role::Learner => {
-                    " It is a learner, so writes do not wait for it.".into()
-                }
-                0 => " If one more voter fails, nothing can be written.".into(),
-                margin => {
-                    format!(" Writes continue as long as no more than {margin} of the others fail.")
-                }
-            };
-            let severity = if is_quorum_lost { Severity::Critical } else { Severity::Warning };
-            let id = node.id();
-            let address = &node.member.address;
-            match error {
-                PeerError::NewDirectory | PeerError::OldCopy => self.add(
-                    severity,
-                    format!("The members ignore node {id}: {error}.{impact}"),
-                    to_sentence(&replacement_steps(node)),
-                ),
-                _ => self.add(
-                    severity,
-                    format!("Node {id} is unreachable: {error}.{impact}"),
-                    format!("Start it, or check why {address} is unreachable."),
-                ),
-            }
+    }
+
+    fn check_reachable(&mut self, node: &MemberStatus, voters: VoterCount) {
+        let Err(error) = &node.report else { return };
+        let id = node.id();
+        let address = &node.member.address;
+        let impact = voters.describe_impact(node.member.role);
+        let severity = if voters.is_quorum_lost() { Severity::Critical } else { Severity::Warning };
+
+        match error {
+            PeerError::NewDirectory | PeerError::OldCopy => self.add(
+                severity,
+                format!("The members ignore node {id}: {error}.{impact}"),
+                to_sentence(&replacement_steps(node)),
+            ),
+            _ => self.add(
+                severity,
+                format!("Node {id} is unreachable: {error}.{impact}"),
+                format!("Start it, or check why {address} is unreachable."),
+            ),
         }
     }
 
     fn check_member(&mut self, node: &MemberStatus, max_commit: u64, expiry_cutoff: &str) {
-        let (Some(status), id) = (node.status(), node.id()) else { return };
+        let Some(status) = node.status() else { return };
+        let id = node.id();
+        let lag = max_commit.saturating_sub(node.status_number("applied"));
+
+        self.check_progress(id, status, lag);
+        self.check_disk(id, status);
+        self.check_log(id, status);
+        self.check_checkpoint(id, status);
+        self.check_clock(node);
+        self.check_files(id, status, expiry_cutoff);
+    }
+
+    fn check_progress(&mut self, id: u8, status: &Value, lag: u64) {
         if let Some(error) = status["halted"].as_str() {
             self.critical(
                 format!("Node {id} has stopped permanently: {error}."),
                 "Replace the member: remove it, and let a new data directory join in its place.",
             );
         }
+
         if status["removed"] == true {
             self.add(
                 Severity::Info,
@@ -184,7 +226,7 @@ impl Findings {
                 "Stop its process.",
             );
         }
-        let lag = max_commit.saturating_sub(node.status_number("applied"));
+
         if lag > LAG_MAX {
             self.warn(
                 format!("Node {id} is {lag} batches behind."),
@@ -192,9 +234,13 @@ impl Findings {
                  for this load.",
             );
         }
+    }
+
+    fn check_disk(&mut self, id: u8, status: &Value) {
         let disk_stat = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
         let state_bytes = disk_stat("state_bytes");
         let state_max_bytes = disk_stat("state_max_bytes");
+
         if status["disk"]["rejects_writes"] == true {
             self.critical(
                 "No majority has disk space for more data: writes that add data are rejected.",
@@ -216,24 +262,28 @@ impl Findings {
                 "Delete data, or give the node more space (--disk), before writes are rejected.",
             );
         }
-        if disk_stat("lag_ms") >= SLOW_DISK_MS {
+
+        let lag_ms = disk_stat("lag_ms");
+        if lag_ms >= SLOW_DISK_MS {
             self.warn(
                 format!(
-                    "The disk of node {id} is slow: a batch has waited for it for {} ms.",
-                    disk_stat("lag_ms")
+                    "The disk of node {id} is slow: a batch has waited for it for {lag_ms} ms."
                 ),
                 "Check whether other programs use the device of its data directory.",
             );
         }
-        if node.status_number("damaged_batches") > 0 {
+    }
+
+    fn check_log(&mut self, id: u8, status: &Value) {
+        if let Some(count @ 1..) = status["damaged_batches"].as_u64() {
             self.warn(
-                format!(
-                    "{} batches in the log of node {id} are damaged.",
-                    node.status_number("damaged_batches")
-                ),
+                format!("{count} batches in the log of node {id} are damaged."),
                 "The node repairs them from other members. Check the disk: it may lose more data.",
             );
         }
+    }
+
+    fn check_checkpoint(&mut self, id: u8, status: &Value) {
         let checkpoint_stat = |name: &str| status["checkpoint"][name].as_u64().unwrap_or(0);
         if checkpoint_stat("memory_used_bytes") > checkpoint_stat("memory_budget_bytes") {
             self.warn(
@@ -242,6 +292,7 @@ impl Findings {
                  on disk.",
             );
         }
+
         if let count @ 1.. = checkpoint_stat("lost_ranges") {
             self.warn(
                 format!(
@@ -251,9 +302,8 @@ impl Findings {
                 "Requests for these keys fail. `quorate lost` lists them. Drop them, or restore a \
                  backup.",
             );
-        } else if checkpoint_stat("damaged_leaves") > 0 {
+        } else if let count @ 1.. = checkpoint_stat("damaged_leaves") {
             let locations = json::items(&status["damaged_locations"]).filter_map(Value::as_str);
-            let count = checkpoint_stat("damaged_leaves");
             let locations = locations.collect::<Vec<_>>().join(", ");
             self.warn(
                 format!("Node {id} cannot read {count} of its pages: {locations}."),
@@ -267,9 +317,13 @@ impl Findings {
                  lose more data.",
             );
         }
-        let skew_ms =
-            node.report.as_ref().ok().and_then(|report| report["ahead_ms"].as_i64()).unwrap_or(0);
+    }
+
+    fn check_clock(&mut self, node: &MemberStatus) {
+        let Ok(report) = &node.report else { return };
+        let skew_ms = report["ahead_ms"].as_i64().unwrap_or(0);
         if skew_ms.unsigned_abs() >= CLOCK_SKEW_MAX_MS {
+            let id = node.id();
             let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
             let skew_s = skew_ms.unsigned_abs() as f64 / 1e3;
             self.warn(
@@ -278,6 +332,9 @@ impl Findings {
                  expiry depends on them.",
             );
         }
+    }
+
+    fn check_files(&mut self, id: u8, status: &Value, expiry_cutoff: &str) {
         for error in json::items(&status["reload_errors"]).filter_map(Value::as_str) {
             self.warn(
                 format!(
@@ -286,18 +343,30 @@ impl Findings {
                 "Correct the file: the node reloads it automatically.",
             );
         }
+
         for cert in json::items(&status["certificates"]) {
-            let expires_at = cert["expires_at"].as_str().unwrap_or_default();
+            let expires_at = json::text(&cert["expires_at"]);
             if !expires_at.is_empty() && expires_at < expiry_cutoff {
                 let kind = cert["kind"].as_str().unwrap_or("certificate");
+                let file = json::text(&cert["file"]);
                 self.warn(
                     format!("A {kind} of node {id} expires at {expires_at}."),
-                    format!(
-                        "Renew {}: the node reloads it automatically.",
-                        cert["file"].as_str().unwrap_or_default()
-                    ),
+                    format!("Renew {file}: the node reloads it automatically."),
                 );
             }
+        }
+    }
+
+    fn check_versions(&mut self, members: &[MemberStatus]) {
+        let versions: BTreeSet<&str> =
+            members.iter().filter_map(|node| node.status()?["version"].as_str()).collect();
+        if versions.len() > 1 {
+            let versions = Vec::from_iter(versions).join(", ");
+            self.add(
+                Severity::Info,
+                format!("The members run different versions: {versions}."),
+                "Finish the upgrade: new features take effect only when all members support them.",
+            );
         }
     }
 
@@ -308,10 +377,7 @@ impl Findings {
         for problem in reports(members).flat_map(|report| json::items(&report["problems"])) {
             if !problems.contains(&problem) {
                 problems.push(problem);
-                self.critical(
-                    problem[0].as_str().unwrap_or_default(),
-                    problem[1].as_str().unwrap_or_default(),
-                );
+                self.critical(json::text(&problem[0]), json::text(&problem[1]));
             }
         }
     }

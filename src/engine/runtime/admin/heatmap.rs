@@ -39,12 +39,23 @@ impl Heatmap {
         if samples.is_empty() && self.columns.is_empty() {
             return;
         }
-        let current_column = wall_s / COLUMN_SECS;
+        self.advance_to(wall_s / COLUMN_SECS);
+
+        let column = self.columns.back_mut().expect("`advance_to` leaves at least one column");
+        for (nanos, count) in samples {
+            let cell = &mut column[row_index(*nanos)];
+            *cell = cell.saturating_add(u32::try_from(*count).unwrap_or(u32::MAX));
+        }
+    }
+
+    /// Appends empty columns up to `current_column`, and drops those that are older than an hour.
+    fn advance_to(&mut self, current_column: u64) {
         // If the clock was set back by more than an hour, the old columns are useless.
         if current_column + COLUMNS as u64 <= self.newest_column {
             self.columns.clear();
             self.newest_column = current_column;
         }
+
         let new_column_count = if self.columns.is_empty() {
             1
         } else {
@@ -57,11 +68,6 @@ impl Heatmap {
             self.columns.push_back([0; ROWS]);
         }
         self.newest_column = self.newest_column.max(current_column);
-        let column = self.columns.back_mut().expect("the loop above has added a column");
-        for (nanos, count) in samples {
-            let cell = &mut column[row_index(*nanos)];
-            *cell = cell.saturating_add((*count).min(u64::from(u32::MAX)) as u32);
-        }
     }
 
     /// Encodes the heatmap as `[[column, [row, count, row, count, ...]], ...]`, omitting empty
@@ -72,6 +78,7 @@ impl Heatmap {
             let rows = column.iter().enumerate().filter(|(_, count)| **count > 0);
             rows.flat_map(|(row, count)| [row as u32, *count]).collect::<Vec<_>>()
         };
+
         let columns = (first_column..)
             .zip(&self.columns)
             .map(|(column_id, column)| (column_id, row_counts(column)));
@@ -92,6 +99,7 @@ pub fn merge<'a>(heatmaps: impl Iterator<Item = &'a Value>, wall_s: u64) -> Valu
             }
         }
     }
+
     let bounds = (0..ROWS as i32).map(|row| FIRST_BUCKET_NANOS * BUCKET_FACTOR.powi(row) / 1e9);
     json!({
         "span": COLUMN_SECS,

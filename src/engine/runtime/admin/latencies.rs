@@ -32,8 +32,8 @@ struct LatencyTracker {
     heatmap: Heatmap,
 }
 
-#[derive(Default)]
 /// Samples the latencies of the doors' operations and of the stages.
+#[derive(Default)]
 pub struct LatencyTrackers {
     doors: Vec<LatencyTracker>,
     /// The latencies of batches in each stage.
@@ -58,6 +58,7 @@ impl LatencyTracker {
         let samples = self.take_samples();
         let count = samples.iter().map(|(_, count)| count).sum();
         self.heatmap.add(wall_s, &samples);
+
         if self.recent_samples.len() == WINDOW_SECS {
             self.recent_samples.pop_front();
         }
@@ -71,13 +72,16 @@ impl LatencyTracker {
         if count == self.last_count {
             return Vec::new();
         }
+
         let mut histograms = self.source.histograms.iter().map(SharedHistogram::read);
         let mut total = histograms.next().expect("a nonzero count implies a histogram");
         histograms.for_each(|other| total.add(other).expect("all histograms have the same bounds"));
+
         let mut delta = total.clone();
         if let Some(previous_total) = &self.previous_total {
             delta.subtract(previous_total).expect("cumulative counts only grow");
         }
+
         self.last_count = total.len();
         self.previous_total = Some(total);
         delta
@@ -88,13 +92,15 @@ impl LatencyTracker {
 
     fn to_json(&self) -> Option<Value> {
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
-        self.recent_samples
-            .iter()
-            .flatten()
-            .for_each(|(nanos, count)| *counts.entry(*nanos).or_default() += count);
+        for (nanos, count) in self.recent_samples.iter().flatten() {
+            *counts.entry(*nanos).or_default() += count;
+        }
+        if counts.is_empty() {
+            return None;
+        }
+
         let (component, op) = self.source.key;
-        (!counts.is_empty())
-            .then(|| json!({ "source": component, "op": op, "histogram": Vec::from_iter(counts) }))
+        Some(json!({ "source": component, "op": op, "histogram": Vec::from_iter(counts) }))
     }
 }
 
@@ -120,11 +126,8 @@ impl LatencyTrackers {
 
     /// Returns the last hour's heatmap for one kind of operation.
     pub fn heatmap(&self, component: &str, op: &str) -> Value {
-        let tracker = self
-            .doors
-            .iter()
-            .chain(&self.stages)
-            .find(|tracker| tracker.source.key == (component, op));
+        let mut trackers = self.doors.iter().chain(&self.stages);
+        let tracker = trackers.find(|tracker| tracker.source.key == (component, op));
         tracker.map_or(Value::Null, |tracker| tracker.heatmap.to_json())
     }
 
@@ -132,12 +135,9 @@ impl LatencyTrackers {
         let list_json = |entries: &[LatencyTracker]| {
             entries.iter().filter_map(LatencyTracker::to_json).collect::<Vec<_>>()
         };
-        let kinds: Vec<_> = self
-            .doors
-            .iter()
-            .filter(|tracker| tracker.last_count > 0)
-            .map(|tracker| tracker.source.key)
-            .collect();
+        let used_trackers = self.doors.iter().filter(|tracker| tracker.last_count > 0);
+        let kinds: Vec<_> = used_trackers.map(|tracker| tracker.source.key).collect();
+
         json!({
             "kinds": kinds,
             "seconds": self.op_counts.len().min(WINDOW_SECS),

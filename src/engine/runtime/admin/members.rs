@@ -29,6 +29,7 @@ pub fn parse_change<'a>(
             .map(Incarnation)
             .map_err(|_| "incarnation: 16 hexadecimal digits, as `quorate format` printed them")?,
     };
+
     let mut steps = Vec::new();
     // A request with `role=voter` and no address only promotes an existing learner.
     if param("address").is_some() || param("role") != Some("voter") {
@@ -47,11 +48,12 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
         let (action, argument) = pair.split_once('=').unwrap_or((pair, ""));
         match action {
             "add" | "add-learner" => {
-                let (text, address) = argument
-                    .split_once('=')
-                    .ok_or_else(|| BadRequest(format!("{action}: ID=ADDRESS:PORT")))?;
+                let Some((text, address)) = argument.split_once('=') else {
+                    return Err(BadRequest(format!("{action}: ID=ADDRESS:PORT")));
+                };
                 let id = parse_id(text)?;
                 let address = validate_address(address)?;
+
                 steps.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address });
                 steps.extend((action == "add").then_some(Step::Promote { id }));
             }
@@ -64,6 +66,7 @@ pub fn parse_plan(query: &str) -> Result<Vec<Step>, BadRequest> {
             }
         }
     }
+
     if steps.is_empty() {
         return Err("specify the changes, for example add=4=10.0.0.4:7400&remove=1".into());
     }

@@ -53,11 +53,14 @@ pub struct NodeClient {
 }
 
 /// Removes a request from `NodeClient::pending_requests` when its caller stops waiting.
-struct PendingGuard<'a>(&'a NodeClient, u64);
+struct PendingGuard<'a> {
+    client: &'a NodeClient,
+    request_id: u64,
+}
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.0.pending_requests.borrow_mut().remove(&self.1);
+        self.client.pending_requests.borrow_mut().remove(&self.request_id);
     }
 }
 
@@ -94,27 +97,36 @@ impl NodeClient {
             AdminRequest::ChangeMembers(_) => (PLAN_TIMEOUT, NodeError::PlanPending),
             _ => (TIMEOUT, NodeError::Unresponsive),
         };
+
+        let pending = self.send(request)?;
+        self.wait_for_response(pending.request_id, timeout).await.ok_or(timeout_error)
+    }
+
+    fn send(&self, request: AdminRequest) -> Result<PendingGuard<'_>, NodeError> {
         let request_id = self.last_request_id.get() + 1;
         self.last_request_id.set(request_id);
         if self.requests.borrow().free_slots() == 0 {
             return Err(NodeError::Unresponsive);
         }
+
         self.pending_requests.borrow_mut().insert(request_id, None);
-        let _guard = PendingGuard(self, request_id);
         self.requests.borrow_mut().send((request_id, request));
         self.waker.wake();
+        Ok(PendingGuard { client: self, request_id })
+    }
+
+    /// Polls for the response to a pending request. Returns `None` after `timeout`.
+    async fn wait_for_response(&self, request_id: u64, timeout: Duration) -> Option<AdminResponse> {
         let mut elapsed = Duration::ZERO;
         let mut interval = Duration::from_micros(100);
         loop {
             self.dispatch_responses();
             let response =
                 self.pending_requests.borrow_mut().get_mut(&request_id).and_then(Option::take);
-            if let Some(response) = response {
-                return Ok(response);
+            if response.is_some() || elapsed >= timeout {
+                return response;
             }
-            if elapsed >= timeout {
-                return Err(timeout_error);
-            }
+
             time::sleep(interval).await;
             elapsed += interval;
             interval = (interval * 2).min(POLL_INTERVAL_MAX);

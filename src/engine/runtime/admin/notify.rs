@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::time;
 
-use super::{http, server::Server};
+use super::server::Server;
+use super::status::readyz;
 use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -20,9 +21,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn notify_when_ready(server: Rc<Server>) {
-    while http::readyz(server.backend.node_client.cached_status().await).code != 200 {
+    while readyz(server.backend.node_client.cached_status().await).code != 200 {
         time::sleep(POLL_INTERVAL).await;
     }
+
     // Keep this wording. etcd logs the same line, and existing tools wait for it.
     tracing::info!("ready to serve client requests");
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
@@ -40,11 +42,13 @@ pub async fn exit_when_removed(server: Rc<Server>) {
         time::sleep(REMOVAL_DELAY).await;
     }
     time::sleep(REMOVAL_DELAY).await;
+
     tracing::warn!(
         error = "the member has been permanently removed from the cluster",
         "server error"
     );
     tracing::warn!("data-dir used by this member must be removed");
+
     server.backend.is_removed.store(true, Ordering::Release);
     threads::request_stop();
 }

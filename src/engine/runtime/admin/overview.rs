@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 
 use quorate_base::{Member, NodeId, Role, host_of};
 use quorate_codecs::date;
+use quorate_pipeline::message::Status;
 use serde_json::{Value, json};
 
 use super::findings;
-use super::http::{self, FileStatus};
 use super::latencies::merge_histograms;
 use super::member_status::{MemberStatus, mark_ignored, reports};
 use super::node_client::NodeError;
-use super::peer_client::PEER_TIMEOUT;
+use super::peer_client::{PEER_TIMEOUT, PeerError};
+use super::status::{FileStatus, status_json};
 use super::{Backend, heatmap, json};
 use crate::clock;
 
@@ -25,15 +26,12 @@ impl Backend {
         let peer_address = member.map_or("", |member| &member.address);
         let admin_url =
             self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
-        let problems: Vec<_> = self
-            .doors
-            .browser
-            .problems()
-            .into_iter()
-            .map(|(message, remedy)| [message, remedy])
-            .collect();
+
+        let problems = self.doors.browser.problems().into_iter();
+        let problems: Vec<_> = problems.map(|(message, remedy)| [message, remedy]).collect();
+
         Ok(json!({
-            "status": http::status_json(&status, &self.file_status()),
+            "status": status_json(&status, &self.file_status()),
             "clock_ms": clock::wall_ms(),
             "admin": admin_url,
             "latencies": self.trackers.borrow().to_json(),
@@ -50,13 +48,11 @@ impl Backend {
     /// Returns the last hour's latency heatmap for one kind of operation, merged over all reachable
     /// members.
     pub async fn heatmap(&self, component: &str, op: &str) -> Result<Value, NodeError> {
-        let status = self.node_client.cached_status().await?;
-        let peers = status.other_members();
-        let mut reports = self
-            .peer_client
-            .query_all(&peers, &format!("hour {component} {op}"), PEER_TIMEOUT)
-            .await;
+        let peers = self.node_client.cached_status().await?.other_members();
+        let page = format!("hour {component} {op}");
+        let mut reports = self.peer_client.query_all(&peers, &page, PEER_TIMEOUT).await;
         reports.push(Ok(json!({ "hour": self.trackers.borrow().heatmap(component, op) })));
+
         let heatmaps = reports.iter().flatten().map(|report| &report["hour"]);
         Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
     }
@@ -65,31 +61,42 @@ impl Backend {
     pub async fn cluster_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let local_report = self.local_status().await?;
-        let config = &status.config;
-        let is_local = |id: NodeId| id == status.node;
-        let mut reports = self
-            .peer_client
-            .query_all(&status.other_members(), "node", PEER_TIMEOUT)
-            .await
-            .into_iter();
-        let to_status = |member: &Member| {
-            let report = if is_local(member.id) {
-                Ok(local_report.clone())
-            } else {
-                reports.next().expect("each other member was queried")
-            };
-            MemberStatus { member: member.clone(), report }
-        };
-        let mut statuses: Vec<MemberStatus> = config.members().iter().map(to_status).collect();
-        if !config.members().iter().any(|member| is_local(member.id)) {
-            // Show this node even though it is still joining or has been removed.
-            let member = Member::new(status.node, Default::default(), Role::Learner, "");
-            statuses.push(MemberStatus { member, report: Ok(local_report) });
-        }
+        let peers = status.other_members();
+        let peer_reports = self.peer_client.query_all(&peers, "node", PEER_TIMEOUT).await;
+
+        let mut statuses = pair_with_members(&status, local_report, peer_reports);
         mark_ignored(&mut statuses);
+
         let expiry_cutoff = date::format(clock::wall_ms() + findings::EXPIRY_WARNING_MS);
         Ok(cluster_json(status.node, &statuses, &expiry_cutoff))
     }
+}
+
+/// Returns each member with its report. `peer_reports` has the order of `Status::other_members`.
+fn pair_with_members(
+    status: &Status,
+    local_report: Value,
+    peer_reports: Vec<Result<Value, PeerError>>,
+) -> Vec<MemberStatus> {
+    let members = status.config.members();
+    let mut peer_reports = peer_reports.into_iter();
+
+    let mut statuses = Vec::new();
+    for member in members {
+        let report = if member.id == status.node {
+            Ok(local_report.clone())
+        } else {
+            peer_reports.next().expect("each other member was queried")
+        };
+        statuses.push(MemberStatus { member: member.clone(), report });
+    }
+
+    if !members.iter().any(|member| member.id == status.node) {
+        // Show this node even though it is still joining or has been removed.
+        let member = Member::new(status.node, Default::default(), Role::Learner, "");
+        statuses.push(MemberStatus { member, report: Ok(local_report) });
+    }
+    statuses
 }
 
 /// Returns the URL under which a browser reaches the admin port. If the port listens on a wildcard
@@ -110,13 +117,16 @@ fn url(address: SocketAddr, is_tls: bool, peer_address: &str) -> String {
 fn cluster_json(queried_node: NodeId, statuses: &[MemberStatus], expiry_cutoff: &str) -> Value {
     let max_commit = statuses.iter().map(|node| node.status_number("commit")).max().unwrap_or(0);
     let epoch = statuses.iter().map(|node| node.status_number("epoch")).max().unwrap_or(0);
+
     // Ignore nodes in an older epoch, because they have missed the last election.
     let current_nodes = statuses.iter().filter(|node| node.status_number("epoch") == epoch);
     let leader = current_nodes.filter_map(|node| node.status()?["leader"].as_u64()).next();
+
     let members: Vec<Value> =
         statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
-    let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())));
+    let leader_status = find_leader(statuses, leader);
     let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
+
     json!({
         "queried_node": queried_node.0,
         "cluster": cluster,
@@ -133,15 +143,26 @@ fn cluster_json(queried_node: NodeId, statuses: &[MemberStatus], expiry_cutoff: 
     })
 }
 
+fn find_leader(statuses: &[MemberStatus], leader: Option<u64>) -> Option<&MemberStatus> {
+    statuses.iter().find(|node| leader == Some(u64::from(node.id())))
+}
+
 fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Value {
     let Member { id, role, address, .. } = &node.member;
     let is_voter = *role == Role::Voter;
     let report = match &node.report {
         Ok(report) => report,
         Err(error) => {
-            return json!({ "id": id.0, "role": "unreachable", "is_voter": is_voter, "address": address, "error": error.to_string() });
+            return json!({
+                "id": id.0,
+                "role": "unreachable",
+                "is_voter": is_voter,
+                "address": address,
+                "error": error.to_string(),
+            });
         }
     };
+
     let status = &report["status"];
     let role = match role {
         _ if leader == Some(u64::from(id.0)) => "leader",
@@ -149,9 +170,11 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
         Role::Voter if status["leader"].is_null() => "leaderless",
         Role::Voter => "follower",
     };
+
     let trackers = json::items(&report["latencies"]["protocols"]);
     // `sum` would give -0.0 for an empty list.
     let rate = trackers.fold(0.0, |total, tracker| total + rate(report, tracker));
+
     json!({
         "id": id.0,
         "role": role,
@@ -181,18 +204,17 @@ fn rate(report: &Value, tracker: &Value) -> f64 {
 /// Returns the mean time in seconds that a write spends in each stage, based on the leader's recent
 /// batches. The remaining client latency comes from edges, queues and forwarding to the leader.
 fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
-    let leader_report =
-        statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
+    let door_trackers =
+        reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"]));
+    let total = mean_seconds(door_trackers, "write")?;
+
+    let leader_report = find_leader(statuses, leader)?.report.as_ref().ok()?;
     let stage_seconds =
         |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
-    let total = mean_seconds(
-        reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"])),
-        "write",
-    )?;
     let commit = stage_seconds("commit")?;
-    let disk = stage_seconds("disk")?;
+    let disk = stage_seconds("disk")?.min(commit);
     let apply = stage_seconds("apply")?;
-    let disk = disk.min(commit);
+
     let rest = (total - commit - apply).max(0.0);
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))
 }
@@ -200,33 +222,52 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
 /// Returns the mean latency of the operation `op`, or `None` if `trackers` contain no samples of
 /// that operation.
 fn mean_seconds<'a>(trackers: impl Iterator<Item = &'a Value>, op: &str) -> Option<f64> {
-    let latency = merge_histograms(
-        trackers.filter(|tracker| tracker["op"] == op).map(|tracker| &tracker["histogram"]),
-    );
+    let trackers = trackers.filter(|tracker| tracker["op"] == op);
+    let latency = merge_histograms(trackers.map(|tracker| &tracker["histogram"]));
     (!latency.is_empty()).then(|| latency.mean() / 1e9)
 }
 
 /// Returns the cluster-wide rate (per second) and latency percentiles (in seconds) of each kind of
 /// operation.
 fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
-    let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
+    let mut kinds: BTreeMap<(&str, &str), OperationTotal<'_>> = BTreeMap::new();
     for report in reports(statuses) {
         for tracker in json::items(&report["latencies"]["protocols"]) {
-            let [door, op] = ["source", "op"].map(|key| tracker[key].as_str().unwrap_or_default());
-            let (histograms, total_rate) = kinds.entry((door, op)).or_default();
-            histograms.push(&tracker["histogram"]);
-            *total_rate += rate(report, tracker);
+            let door = json::text(&tracker["source"]);
+            let op = json::text(&tracker["op"]);
+
+            let total = kinds.entry((door, op)).or_default();
+            total.histograms.push(&tracker["histogram"]);
+            total.rate += rate(report, tracker);
         }
     }
-    let to_json = |((door, op), (histograms, rate)): ((&str, &str), (Vec<&Value>, f64))| {
-        let latency = merge_histograms(histograms.into_iter());
+
+    kinds.iter().map(|((door, op), total)| total.to_json(door, op)).collect()
+}
+
+/// What all members have reported about one kind of operation.
+#[derive(Default)]
+struct OperationTotal<'a> {
+    histograms: Vec<&'a Value>,
+    rate: f64,
+}
+
+impl OperationTotal<'_> {
+    fn to_json(&self, door: &str, op: &str) -> Value {
+        let latency = merge_histograms(self.histograms.iter().copied());
         let percentile = |quantile: f64| latency.value_at_quantile(quantile) as f64 / 1e9;
+
         json!({
-            "source": door, "op": op, "rate": rate, "mean": latency.mean() / 1e9,
-            "p50": percentile(0.5), "p99": percentile(0.99), "p999": percentile(0.999), "max": percentile(1.0),
+            "source": door,
+            "op": op,
+            "rate": self.rate,
+            "mean": latency.mean() / 1e9,
+            "p50": percentile(0.5),
+            "p99": percentile(0.99),
+            "p999": percentile(0.999),
+            "max": percentile(1.0),
         })
-    };
-    kinds.into_iter().map(to_json).collect()
+    }
 }
 
 /// Returns the kinds of operation that any node has served since it started.
@@ -239,13 +280,13 @@ fn operation_kinds(statuses: &[MemberStatus]) -> BTreeSet<(&str, &str)> {
 fn throughput_history(statuses: &[MemberStatus]) -> Vec<u64> {
     let mut totals = Vec::new();
     for report in reports(statuses) {
-        for (seconds_ago, count) in
-            json::items(&report["latencies"]["throughput_history"]).rev().enumerate()
-        {
+        let counts = json::items(&report["latencies"]["throughput_history"]);
+        for (seconds_ago, count) in counts.rev().enumerate() {
             totals.resize(totals.len().max(seconds_ago + 1), 0);
             totals[seconds_ago] += count.as_u64().unwrap_or(0);
         }
     }
+
     totals.reverse();
     totals
 }
@@ -255,17 +296,21 @@ pub mod tests {
     use quorate_base::Incarnation;
 
     use super::*;
-    use crate::admin::peer_client::PeerError;
 
     /// Returns the status of a healthy voter, after applying `modify` to its report.
     pub fn healthy_member(id: u8, modify: impl FnOnce(&mut Value)) -> MemberStatus {
+        let histogram = json!([[1_000_000, 99], [u64::from(id) * 100_000_000, 1]]);
         let mut report = json!({
             "status": {
-                "node": id, "leader": 1, "epoch": 7, "commit": 900, "applied": 900, "version": "1.0.0",
-                "damaged_batches": 0, "disk": { "limit_bytes": 1000, "used_bytes": 10, "state_bytes": 1, "state_max_bytes": 100, "lag_ms": 0 },
+                "node": id, "leader": 1, "epoch": 7, "commit": 900, "applied": 900,
+                "version": "1.0.0", "damaged_batches": 0,
+                "disk": {
+                    "limit_bytes": 1000, "used_bytes": 10, "state_bytes": 1,
+                    "state_max_bytes": 100, "lag_ms": 0,
+                },
             },
             "latencies": { "seconds": 10, "throughput_history": [5, id], "protocols": [
-                { "source": "toy", "op": "write", "histogram": [[1_000_000, 99], [u64::from(id) * 100_000_000, 1]] },
+                { "source": "toy", "op": "write", "histogram": histogram },
             ] },
         });
         modify(&mut report);

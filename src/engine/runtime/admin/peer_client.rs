@@ -41,7 +41,8 @@ impl PeerError {
     /// Whether the member has refused the query, because it does not know this node's data
     /// directory.
     pub fn is_refusal(&self) -> bool {
-        matches!(self, PeerError::Other(error) if error.to_string().starts_with("it responds only to members"))
+        let PeerError::Other(error) = self else { return false };
+        error.to_string().starts_with("it responds only to members")
     }
 }
 
@@ -77,6 +78,7 @@ impl PeerClient {
     ) -> Vec<Result<Value, PeerError>> {
         let queries: Vec<_> =
             members.iter().map(|member| self.query_one(member, page.to_owned(), timeout)).collect();
+
         let mut results = Vec::new();
         for query in queries {
             results.push(query.await);
@@ -93,15 +95,17 @@ impl PeerClient {
     ) -> impl Future<Output = Result<Value, PeerError>> {
         let member = member.clone();
         let client = self.clone();
+
         // Unlike `spawn_blocking`, this does not panic if the process may start no more threads.
         let (sender, receiver) = oneshot::channel();
         let thread = crate::thread_quota::PEER_QUERIES.acquire().and_then(|permit| {
             crate::threads::spawn("peer-query", move || {
                 let _permit = permit;
-                let _ =
-                    sender.send(client.query_blocking(&member, &PeerQuery::Page(page), timeout));
+                let result = client.query_blocking(&member, &PeerQuery::Page(page), timeout);
+                let _ = sender.send(result);
             })
         });
+
         async move {
             thread?;
             Ok(receiver.await.map_err(io::Error::other)??)
@@ -117,29 +121,43 @@ impl PeerClient {
         let mut addresses = member.address.to_socket_addrs()?;
         let address =
             addresses.next().ok_or_else(|| io::Error::other("its host name does not resolve"))?;
+
         let keys = self.keys.as_ref().map(|keys| keys.current());
-        let tls = keys.as_ref().and_then(|keys| keys.outbound.as_ref());
-        // `host` is a placeholder. The host name is not checked, because the certificate and the
-        // response identify the node.
-        let secrets = self.secrets.as_ref();
-        let key = self.key.as_deref();
-        let target = QueryTarget { address, host: "0.0.0.0", tls, secrets, node: member.id, key };
+        let target = QueryTarget {
+            address,
+            // This is a placeholder. The host name is not checked, because the certificate and the
+            // response identify the node.
+            host: "0.0.0.0",
+            tls: keys.as_ref().and_then(|keys| keys.outbound.as_ref()),
+            secrets: self.secrets.as_ref(),
+            node: member.id,
+            key: self.key.as_deref(),
+        };
+
         let sent_ms = clock::wall_ms();
         let mut response: Value = serde_json::from_slice(&query_peer(&target, query, timeout)?)?;
         if let Some(remote_ms) = response["clock_ms"].as_u64() {
             response["ahead_ms"] = clock_skew_ms(remote_ms, sent_ms, clock::wall_ms()).into();
         }
-        if let Some(error) = response["error"].as_str() {
-            return Err(io::Error::other(error));
-        }
-        match response["status"]["node"].as_u64() {
-            Some(id) if id != u64::from(member.id.0) => Err(io::Error::other(format!(
-                "node {id} responds at its address, {}",
-                member.address
-            ))),
-            _ => Ok(response),
-        }
+
+        check_response(member, &response)?;
+        Ok(response)
     }
+}
+
+/// Fails if the response reports an error, or comes from another node than `member`.
+fn check_response(member: &Member, response: &Value) -> io::Result<()> {
+    if let Some(error) = response["error"].as_str() {
+        return Err(io::Error::other(error));
+    }
+
+    if let Some(id) = response["status"]["node"].as_u64()
+        && id != u64::from(member.id.0)
+    {
+        let message = format!("node {id} responds at its address, {}", member.address);
+        return Err(io::Error::other(message));
+    }
+    Ok(())
 }
 
 /// Returns the smallest clock offset that is consistent with `remote_ms` having been read between

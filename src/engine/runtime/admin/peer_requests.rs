@@ -1,16 +1,17 @@
 //! Serves admin queries from other nodes. They arrive on the peer port, and the admin thread
 //! handles them.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_base::ConnId;
 use quorate_base::channel::{ChannelWaker, Rx, Tx, channel_with_waker};
 use quorate_pipeline::peer::{self, AdminQuery};
+use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use super::server::Server;
 use crate::waker::LoopWaker;
 
 /// The maximum number of queued queries. Each node with an open dashboard sends one per second.
@@ -24,11 +25,13 @@ pub struct Mailbox {
 
 /// Wakes the admin thread.
 #[derive(Default)]
-struct NotifyWaker(Notify);
+struct NotifyWaker {
+    notify: Notify,
+}
 
 impl ChannelWaker for NotifyWaker {
     fn wake(&self) {
-        self.0.notify_one();
+        self.notify.notify_one();
     }
 }
 
@@ -39,29 +42,34 @@ impl Mailbox {
         let waker = Arc::new(NotifyWaker::default());
         let (request_tx, requests) = channel_with_waker(CHANNEL_CAPACITY, waker.clone());
         let (responses, response_rx) = channel_with_waker(CHANNEL_CAPACITY, peer_waker);
-        (
-            Mailbox { waker, requests, responses },
-            peer::Mailbox { requests: request_tx, responses: response_rx },
-        )
+
+        let admin_end = Mailbox { waker, requests, responses };
+        let peer_end = peer::Mailbox { requests: request_tx, responses: response_rx };
+        (admin_end, peer_end)
     }
 }
 
-/// Handles peer queries until the process exits.
-pub async fn serve(mailbox: Mailbox, server: Rc<Server>) {
+/// Answers peer queries with `handle`, each in a task of its own, until the process exits.
+pub async fn serve<F>(mailbox: Mailbox, handle: impl Fn(AdminQuery) -> F)
+where
+    F: Future<Output = Value> + 'static,
+{
     let Mailbox { waker, mut requests, responses } = mailbox;
-    let responses = Rc::new(std::cell::RefCell::new(responses));
+    let responses = Rc::new(RefCell::new(responses));
+
     loop {
         while let Some((conn, query)) = requests.try_recv() {
-            let server = server.clone();
+            let response = handle(query);
             let responses = responses.clone();
             spawn_local(async move {
-                let response = server.handle_peer_query(&query).await;
+                let response = response.await;
                 let mut responses = responses.borrow_mut();
                 if responses.free_slots() > 0 {
                     responses.send((conn, response.to_string().into_bytes()));
                 }
             });
         }
-        waker.0.notified().await;
+
+        waker.notify.notified().await;
     }
 }

@@ -26,6 +26,7 @@ impl<T: Clone> ResponseCache<T> {
         {
             return response.clone();
         }
+
         let response = fetch().await;
         *entry = Some((clock::now(), response.clone()));
         response

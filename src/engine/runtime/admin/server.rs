@@ -16,11 +16,12 @@ use tokio::time;
 use tracing::Instrument;
 
 use super::download::Download;
-use super::http::{self, Reply, Request};
+use super::http::{Reply, Request};
 use super::node_client::NodeError;
 use super::response_cache::ResponseCache;
 use super::routes::{self, Route};
-use super::{Backend, connections, csrf, dashboard, json, peer_requests, token};
+use super::status::{readyz, status_json};
+use super::{Backend, connections, csrf, dashboard, gauges, json, peer_requests, token};
 use crate::clock;
 
 /// The lifetime of the cached cluster status, which limits how often dashboards query all members.
@@ -66,12 +67,12 @@ impl Job {
 
 impl Client {
     pub fn audit_event<'a>(&'a self, action: &'a str) -> AuditEvent<'a> {
-        let identity = self.identity.as_ref().filter(|identity| !identity.subject.is_empty());
-        let principal = identity
-            .map_or(if self.has_token { token::FILE_NAME } else { ANYBODY }, |identity| {
-                &identity.subject
-            });
-        AuditEvent { door: "admin", user: principal, from: self.from, action }
+        let user = match &self.identity {
+            Some(identity) if !identity.subject.is_empty() => &*identity.subject,
+            _ if self.has_token => token::FILE_NAME,
+            _ => ANYBODY,
+        };
+        AuditEvent { door: "admin", user, from: self.from, action }
     }
 }
 
@@ -87,8 +88,13 @@ impl Server {
     /// Samples latencies once per second and serves peer queries, until the process exits.
     pub async fn run_background(self: Rc<Server>) {
         if let Some(mailbox) = self.backend.mailbox.take() {
-            spawn_local(peer_requests::serve(mailbox, self.clone()));
+            let server = self.clone();
+            spawn_local(peer_requests::serve(mailbox, move |query| {
+                let server = server.clone();
+                async move { server.handle_peer_query(&query).await }
+            }));
         }
+
         let mut ticker = time::interval(Duration::from_secs(1));
         loop {
             ticker.tick().await;
@@ -97,14 +103,16 @@ impl Server {
     }
 
     /// Handles a query from another node's admin port.
-    pub async fn handle_peer_query(&self, query: &AdminQuery) -> Value {
+    async fn handle_peer_query(&self, query: &AdminQuery) -> Value {
         let page = &query.page[..];
         let is_public =
             !page.starts_with("order ") && !page.starts_with("connections ") && page != "lost";
         if !is_public && query.signer.is_none() && !self.backend.authenticates_peers() {
-            return json!({ "error": "members of this cluster do not authenticate each other; use \
-                that node's own admin port" });
+            let error = "members of this cluster do not authenticate each other; use that node's \
+                own admin port";
+            return json!({ "error": error });
         }
+
         self.peer_page(query).await.unwrap_or_else(|error| json!({ "error": error.to_string() }))
     }
 
@@ -118,12 +126,11 @@ impl Server {
             ["hour", component, op] => {
                 Ok(json!({ "hour": self.backend.trackers.borrow().heatmap(component, op) }))
             }
-            ["connections", sort_key] => match connections::parse_sort_key(sort_key) {
-                Some(sort_key) => Ok(self.backend.local_connections(sort_key).await),
-                None => {
-                    Err("connections can be sorted by requests, watches or unread bytes".into())
-                }
-            },
+            ["connections", sort_key] => {
+                let sort_key = connections::parse_sort_key(sort_key)
+                    .ok_or("connections can be sorted by requests, watches or unread bytes")?;
+                Ok(self.backend.local_connections(sort_key).await)
+            }
             ["order", method, target] => {
                 let response = self.backend.execute_forwarded(method, target).await;
                 log_forwarded_command(query, &format!("{method} {target}"), &response);
@@ -143,6 +150,7 @@ impl Server {
         if !self.is_allowed(client, Permission::View) {
             return Vec::new();
         }
+
         let status = self.cluster_status().await.unwrap_or_default();
         let peers =
             json::items(&status["members"]).filter(|member| member["id"] != status["queried_node"]);
@@ -155,8 +163,13 @@ impl Server {
     }
 
     pub fn log_failed_handshake(&self, client: &Client, reason: &str) {
-        let log_line = || client.audit_event("TLS handshake").denial_line(reason);
-        self.audit.borrow_mut().log_denial(clock::now(), ("TLS", b""), client.from, log_line);
+        self.log_denial(client, ("TLS", b""), "TLS handshake", reason);
+    }
+
+    /// Logs a denied action. The audit log limits the rate of lines for each `key` and address.
+    fn log_denial(&self, client: &Client, key: (&'static str, &[u8]), action: &str, reason: &str) {
+        let log_line = || client.audit_event(action).denial_line(reason);
+        self.audit.borrow_mut().log_denial(clock::now(), key, client.from, log_line);
     }
 
     /// Returns a copy of `client` that records whether `request` carries the admin token.
@@ -177,42 +190,60 @@ impl Server {
     /// Routes a request and checks the client's permission.
     pub fn authorize(&self, request: &Request, client: &Client) -> Result<Job, Reply> {
         let route_match = routes::match_route(request, &self.backend.doors)?;
-        let separator = if request.query.is_empty() { "" } else { "?" };
-        let request_line =
-            format!("{} {}{separator}{}", request.method, request.path, request.query);
         let endpoint = route_match.name;
         let permission = route_match.permission;
+
         if let Some(permission) = permission {
-            let log_denial = |key, reason: &str| {
-                let log_line = || client.audit_event(&request_line).denial_line(reason);
-                self.audit.borrow_mut().log_denial(clock::now(), key, client.from, log_line);
-            };
-            let is_tls = self.backend.tls.is_some();
-            let can_write = self.can_dashboard_write();
-            if let Some(reason) =
-                csrf::rejection_reason(request, permission, client.from, is_tls, can_write)
-            {
-                log_denial(("browser", &b""[..]), &reason);
-                return Err(Reply::error(403, reason));
-            }
+            self.check_origin(request, client, permission)?;
             if !self.is_allowed(client, permission) {
-                let identity = client.identity.as_deref();
-                let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
-                let needs_token = permission != Permission::View
-                    && self.backend.permissions.current().is_by_token();
-                // Do not log a missing token, because the CLI always tries without the token first.
-                if !needs_token || !request.token.is_empty() {
-                    log_denial((endpoint, subject), &format!("lacks {}", permission.config_key()));
-                }
-                return Err(match needs_token {
-                    true => self.backend.token.challenge(clock::now(), permission),
-                    false => {
-                        Reply::error(403, permissions::denied_message(identity, permission, is_tls))
-                    }
-                });
+                return Err(self.deny(request, client, endpoint, permission));
             }
         }
-        Ok(Job { route: route_match.into_route()?, endpoint, permission, request_line })
+
+        let route = route_match.into_route()?;
+        Ok(Job { route, endpoint, permission, request_line: request.line() })
+    }
+
+    /// Rejects a request that another site or a health check has caused. See the module `csrf`.
+    fn check_origin(
+        &self,
+        request: &Request,
+        client: &Client,
+        permission: Permission,
+    ) -> Result<(), Reply> {
+        let is_tls = self.backend.tls.is_some();
+        let can_write = self.can_dashboard_write();
+        let reason = csrf::rejection_reason(request, permission, client.from, is_tls, can_write);
+        let Some(reason) = reason else { return Ok(()) };
+
+        self.log_denial(client, ("browser", b""), &request.line(), &reason);
+        Err(Reply::error(403, reason))
+    }
+
+    /// Logs that the client lacks `permission`, and returns the reply that tells it so.
+    fn deny(
+        &self,
+        request: &Request,
+        client: &Client,
+        endpoint: &'static str,
+        permission: Permission,
+    ) -> Reply {
+        let identity = client.identity.as_deref();
+        let needs_token =
+            permission != Permission::View && self.backend.permissions.current().is_by_token();
+
+        // Do not log a missing token, because the CLI always tries without the token first.
+        if !needs_token || !request.token.is_empty() {
+            let subject = identity.map_or(&b""[..], |identity| identity.subject.as_bytes());
+            let reason = format!("lacks {}", permission.config_key());
+            self.log_denial(client, (endpoint, subject), &request.line(), &reason);
+        }
+
+        if needs_token {
+            return self.backend.token.challenge(clock::now(), permission);
+        }
+        let is_tls = self.backend.tls.is_some();
+        Reply::error(403, permissions::denied_message(identity, permission, is_tls))
     }
 
     /// Executes a job. Writes an audit line for a privileged job, except for a download, which is
@@ -220,15 +251,12 @@ impl Server {
     pub async fn run(&self, job: Job, client: &Client) -> Outcome {
         let is_privileged = job.is_privileged();
         let span = tracing::error_span!("request", endpoint = job.endpoint);
-        let outcome = self
-            .execute(job.route, &job.request_line, client)
-            .instrument(span)
-            .await
-            .unwrap_or_else(Outcome::Reply);
+        let result = self.execute(job.route, &job.request_line, client).instrument(span).await;
+        let outcome = result.unwrap_or_else(Outcome::Reply);
+
         if is_privileged && let Outcome::Reply(reply) = &outcome {
-            client
-                .audit_event(&job.request_line)
-                .log(audit_result(reply.code.into()), &reply.error_text());
+            let event = client.audit_event(&job.request_line);
+            event.log(audit_result(reply.code.into()), &reply.error_text());
         }
         outcome
     }
@@ -240,23 +268,16 @@ impl Server {
         client: &Client,
     ) -> Result<Outcome, Reply> {
         let backend = &self.backend;
-        Ok(Outcome::Reply(match route {
+        let reply = match route {
             Route::Healthz => Reply::text(200, "ok\n"),
-            Route::Readyz => match http::readyz(backend.node_client.cached_status().await) {
-                reply if self.is_allowed(client, Permission::View) => reply,
-                // A client without the `View` permission learns whether the node is ready, but not
-                // the reason.
-                Reply { code, .. } => {
-                    Reply::text(code, if code == 200 { "ready\n" } else { "not ready\n" })
-                }
-            },
+            Route::Readyz => self.readiness(client).await,
             Route::File(path) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),
             Route::Cluster => self.cluster_page(client).await?,
             Route::Metrics => Reply::text(200, self.metrics().await),
-            Route::Status => Reply::json(
-                200,
-                http::status_json(&backend.node_client.status().await?, &backend.file_status()),
-            ),
+            Route::Status => {
+                let status = backend.node_client.status().await?;
+                Reply::json(200, status_json(&status, &backend.file_status()))
+            }
             Route::LatencyHistory(component, op) => {
                 Reply::json(200, backend.heatmap(&component, &op).await?)
             }
@@ -281,12 +302,23 @@ impl Server {
             Route::Download => {
                 return Ok(Outcome::Download(Box::new(Download::prepare(backend).await?)));
             }
-        }))
+        };
+        Ok(Outcome::Reply(reply))
+    }
+
+    /// A client without the `View` permission learns whether the node is ready, but not the reason.
+    async fn readiness(&self, client: &Client) -> Reply {
+        let reply = readyz(self.backend.node_client.cached_status().await);
+        if self.is_allowed(client, Permission::View) {
+            return reply;
+        }
+        Reply::text(reply.code, if reply.code == 200 { "ready\n" } else { "not ready\n" })
     }
 
     /// Returns the status of all members, and the actions that the dashboard may offer to `client`.
     async fn cluster_page(&self, client: &Client) -> Result<Reply, NodeError> {
         let mut status = self.cluster_status().await?;
+
         let is_allowed = |permission| self.is_allowed(client, permission);
         let can_write = self.can_dashboard_write();
         status["permissions"] = json!({
@@ -301,18 +333,16 @@ impl Server {
     async fn metrics(&self) -> String {
         let mut writer = MetricsWriter::default();
         if let Ok(status) = self.backend.node_client.status().await {
-            http::write_gauges(&mut writer, &status);
+            gauges::write_gauges(&mut writer, &status);
         }
         if let Some(tls) = &self.backend.tls {
-            http::write_expiry_gauges(&mut writer, &tls.current().cert_info);
+            gauges::write_expiry_gauges(&mut writer, &tls.current().cert_info);
         }
+
         let has_alarm = self.backend.local_move_report()["alarm"].is_string();
-        writer.gauge(
-            "move_alarm",
-            "1 if a live move needs an operator.",
-            &[],
-            u64::from(has_alarm),
-        );
+        let help = "1 if a live move needs an operator.";
+        writer.gauge("move_alarm", help, &[], u64::from(has_alarm));
+
         self.backend.metrics_sources.iter().for_each(|source| source(&mut writer));
         writer.finish()
     }
@@ -323,10 +353,9 @@ fn log_forwarded_command(query: &AdminQuery, request_line: &str, response: &Valu
     let principal = query.signer.map_or("a member".to_owned(), |id| format!("node {id}"));
     let from = SocketAddr::new(query.remote_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0);
     let event = AuditEvent { door: "peer", user: &principal, from, action: request_line };
-    event.log(
-        audit_result(response["code"].as_u64().unwrap_or(0)),
-        response["said"]["error"].as_str().unwrap_or(""),
-    );
+
+    let code = response["code"].as_u64().unwrap_or(0);
+    event.log(audit_result(code), json::text(&response["said"]["error"]));
 }
 
 fn audit_result(code: u64) -> &'static str {

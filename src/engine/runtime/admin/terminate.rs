@@ -46,25 +46,31 @@ impl Backend {
     /// Terminates `target`. If the connection belongs to another node, forwards `request_line` to
     /// that node.
     pub async fn terminate(&self, target: &TerminationTarget, request_line: &str) -> Reply {
-        match target {
-            TerminationTarget::Session(session) => {
-                self.terminate_session(session).await.unwrap_or_else(|reply| reply)
-            }
+        let result = match *target {
+            TerminationTarget::Session(ref session) => self.terminate_session(session).await,
             TerminationTarget::Connection { node, edge_index, conn } => {
-                match self.node_client.cached_status().await {
-                    Ok(status) if status.node == *node => {
-                        self.send_to_edge(*edge_index, EdgeCommand::Disconnect(*conn));
-                        Reply::json(200, json!({ "done": true }))
-                    }
-                    Ok(status) => {
-                        match status.config.members().iter().find(|member| member.id == *node) {
-                            Some(member) => self.forward_to(member, request_line).await,
-                            None => Reply::error(404, format!("node {} is not a member", node.0)),
-                        }
-                    }
-                    Err(error) => error.into(),
-                }
+                self.terminate_connection(node, edge_index, conn, request_line).await
             }
+        };
+        result.unwrap_or_else(|reply| reply)
+    }
+
+    async fn terminate_connection(
+        &self,
+        node: NodeId,
+        edge_index: usize,
+        conn: ConnId,
+        request_line: &str,
+    ) -> Result<Reply, Reply> {
+        let status = self.node_client.cached_status().await?;
+        if status.node == node {
+            self.send_to_edge(edge_index, EdgeCommand::Disconnect(conn));
+            return Ok(Reply::json(200, json!({ "done": true })));
+        }
+
+        match status.config.members().iter().find(|member| member.id == node) {
+            Some(member) => Ok(self.forward_to(member, request_line).await),
+            None => Err(Reply::error(404, format!("node {} is not a member", node.0))),
         }
     }
 
@@ -72,17 +78,18 @@ impl Backend {
         if !self.read_view("").await?.contains(session) {
             return Err(Reply::error(404, format!("there is no {session}")));
         }
+
         let (header, payload) = session.close_command();
         self.send_to_edge(0, EdgeCommand::Write(header, payload));
+
         for _ in 0..POLLS_MAX {
             time::sleep(POLL_INTERVAL).await;
             if !self.read_view("").await?.contains(session) {
                 return Ok(Reply::json(200, json!({ "done": true })));
             }
         }
-        Err(Reply::error(
-            503,
-            format!("{session} still exists; it will end when the command is committed"),
-        ))
+
+        let message = format!("{session} still exists; it will end when the command is committed");
+        Err(Reply::error(503, message))
     }
 }

@@ -40,11 +40,13 @@ pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
     if !file.ends_with(FILE_NAME) || !file.is_file() {
         return None;
     }
+
     let mut token = String::new();
     std::fs::File::open(file).ok()?.take(128).read_to_string(&mut token).ok()?;
+
     let (secret, address) = token.split_once('@')?;
-    (secret.bytes().all(|byte| byte.is_ascii_hexdigit()) && address == admin_address.to_string())
-        .then_some(token)
+    let is_hexadecimal = secret.bytes().all(|byte| byte.is_ascii_hexdigit());
+    (is_hexadecimal && address == admin_address.to_string()).then_some(token)
 }
 
 /// Returns 128 random bits in hexadecimal.
@@ -60,6 +62,7 @@ pub fn prove(token: &str, dialled_addr: SocketAddr, nonce: u128, request: &str) 
     let secret_and_addr =
         token.rsplit_once('@').and_then(|(secret, addr)| Some((secret, addr.parse().ok()?)));
     let (secret, addr) = secret_and_addr.unwrap_or((token, dialled_addr));
+
     let request = request.trim_end_matches('?');
     format!("proof.{nonce}.{:032x}", mac(secret, &format!("proof {nonce} {addr} {request}")))
 }
@@ -85,6 +88,7 @@ impl Token {
     pub fn create(data_dir: &Path, admin_addr: Option<SocketAddr>) -> Token {
         let secret = admin_addr
             .map_or_else(generate, |admin_address| format!("{}@{admin_address}", generate()));
+
         let file = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into()).join(FILE_NAME);
         if let Err(error) = overwrite(&file, &secret) {
             tracing::warn!(
@@ -93,6 +97,7 @@ impl Token {
                 file.display()
             );
         }
+
         Token {
             secret,
             file,
@@ -117,14 +122,17 @@ impl Token {
         let nonce = token.split('.').nth(1).and_then(|nonce| nonce.parse::<u128>().ok());
         let (Some(nonce), Some(addr)) = (nonce, self.admin_addr) else { return false };
         let created_at = Nanos(nonce as u64);
-        let request_line = format!("{method} {path}?{query}");
+
         let is_fresh = |created_at: &Nanos| now.since(*created_at) < NONCE_TTL;
         let mut used_nonces = self.used_nonces.borrow_mut();
         used_nonces.retain(is_fresh);
-        let is_valid = self.secrets().any(|secret| {
+
+        let request_line = format!("{method} {path}?{query}");
+        let is_proven = self.secrets().any(|secret| {
             matches(&prove(secret, addr, self.nonce(created_at), &request_line), token)
-        }) && is_fresh(&created_at)
-            && !used_nonces.contains(&created_at);
+        });
+
+        let is_valid = is_proven && is_fresh(&created_at) && !used_nonces.contains(&created_at);
         used_nonces.extend(is_valid.then_some(created_at));
         is_valid
     }
@@ -145,10 +153,9 @@ impl Token {
              read that file, open the dashboard at /#token=TOKEN, or send the header \
              `Authorization: Bearer TOKEN`"
         );
-        Reply::json(
-            403,
-            json!({ "error": error, "token_file": file, "nonce": self.nonce(now).to_string() }),
-        )
+
+        let nonce = self.nonce(now).to_string();
+        Reply::json(403, json!({ "error": error, "token_file": file, "nonce": nonce }))
     }
 }
 

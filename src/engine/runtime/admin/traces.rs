@@ -9,9 +9,9 @@ use quorate_observe::{Step, Trace, TraceQuery};
 use quorate_pipeline::message::{AdminRequest, AdminResponse};
 use serde_json::{Value, json};
 
-use super::Backend;
 use super::node_client::NodeError;
 use super::peer_client::PEER_TIMEOUT;
+use super::{Backend, json};
 
 /// The maximum number of batches in one response.
 const BATCHES_MAX: usize = 10;
@@ -60,13 +60,18 @@ fn describe_step(node: u8, step: Step) -> (&'static str, u8) {
 /// led, the longest step, and the background tasks.
 fn timeline_json(batch: &Trace) -> Value {
     let start_ms = batch.wall_ms.saturating_sub(batch.queue_time.as_millis());
-    let (step, _) = describe_step(0, batch.longest_step().0);
-    json!([start_ms, batch.total_time().0 / 1000, batch.is_leader, step, batch.tasks.names()])
+    let total_us = batch.total_time().0 / 1000;
+    let (longest_step, _) = batch.longest_step();
+    let (step, _) = describe_step(0, longest_step);
+
+    json!([start_ms, total_us, batch.is_leader, step, batch.tasks.names()])
 }
 
 fn trace_json(node: u8, batch: &Trace) -> Value {
     let (step, elapsed) = batch.longest_step();
     let (step, slowest_node) = describe_step(node, step);
+    let followers = batch.follower_acks().map(|(id, elapsed)| (id.0, seconds(elapsed)));
+
     json!({
         "background": batch.tasks.names(),
         "node": node,
@@ -78,7 +83,7 @@ fn trace_json(node: u8, batch: &Trace) -> Value {
         "bytes": batch.bytes,
         "queued": seconds(batch.queue_time),
         "disk": batch.durable_after.map(seconds),
-        "followers": batch.follower_acks().map(|(id, elapsed)| (id.0, seconds(elapsed))).collect::<Vec<_>>(),
+        "followers": followers.collect::<Vec<_>>(),
         "committed": batch.committed_after.map(seconds),
         "applied": batch.applied_after.map(seconds),
         "total": seconds(batch.total_time()),
@@ -92,15 +97,17 @@ impl Backend {
         let query = parse_selector(selector)
             .ok_or_else(|| TraceError::InvalidSelector(selector.to_owned()))?;
         let node = self.node_client.cached_status().await?.node.0;
-        match self.node_client.call(AdminRequest::Traces(query)).await? {
-            AdminResponse::Traces(traces) if selector == "timeline" => {
-                Ok(traces.iter().map(timeline_json).collect())
-            }
-            AdminResponse::Traces(traces) => Ok(
-                json!({ "traces": traces.iter().map(|batch| trace_json(node, batch)).collect::<Vec<_>>() }),
-            ),
-            _ => Err(NodeError::UnexpectedResponse.into()),
+
+        let response = self.node_client.call(AdminRequest::Traces(query)).await?;
+        let AdminResponse::Traces(traces) = response else {
+            return Err(NodeError::UnexpectedResponse.into());
+        };
+
+        if selector == "timeline" {
+            return Ok(traces.iter().map(timeline_json).collect());
         }
+        let traces: Vec<_> = traces.iter().map(|batch| trace_json(node, batch)).collect();
+        Ok(json!({ "traces": traces }))
     }
 
     /// Returns the leader's trace of each selected batch, joined with the other members' traces of
@@ -109,12 +116,14 @@ impl Backend {
         if selector == "timeline" {
             return self.local_traces(selector).await;
         }
+
         let traces = self.collect_traces(selector).await?;
         let batches = leader_traces(traces, selector == "last");
         let indexes: Vec<String> = batches.iter().map(|batch| batch["batch"].to_string()).collect();
         if indexes.is_empty() {
             return Ok(json!({ "batches": [] }));
         }
+
         let member_traces = self.collect_traces(&format!("batches-{}", indexes.join("-"))).await?;
         Ok(json!({ "batches": join_member_traces(batches, &member_traces) }))
     }
@@ -122,13 +131,11 @@ impl Backend {
     async fn collect_traces(&self, selector: &str) -> Result<Vec<Value>, TraceError> {
         let peers = self.node_client.cached_status().await?.other_members();
         let local_response = self.local_traces(selector).await?;
-        let results =
-            self.peer_client.query_all(&peers, &format!("trace {selector}"), PEER_TIMEOUT).await;
+        let page = format!("trace {selector}");
+        let results = self.peer_client.query_all(&peers, &page, PEER_TIMEOUT).await;
+
         let responses = results.iter().flatten().chain([&local_response]);
-        Ok(responses
-            .flat_map(|response| super::json::items(&response["traces"]))
-            .cloned()
-            .collect())
+        Ok(responses.flat_map(|response| json::items(&response["traces"])).cloned().collect())
     }
 }
 

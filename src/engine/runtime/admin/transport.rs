@@ -33,31 +33,36 @@ struct Connection {
     server: Rc<Server>,
     permit: Permit,
     client: Client,
-    /// The client, the request line and the total size in bytes of the download on this connection.
-    /// They are kept for the audit log.
-    download: RefCell<Option<(Client, String, u64)>>,
+    download: RefCell<Option<DownloadRecord>>,
     downloaded_bytes: Cell<u64>,
     /// Whether the connection sent all its output before it ended.
     is_flushed: Cell<bool>,
 }
 
+/// What the audit log must know about the download on a connection.
+struct DownloadRecord {
+    client: Client,
+    request_line: String,
+    /// The total size in bytes.
+    length: u64,
+}
+
 /// Serves requests until the client closes the connection, or `permit` expires.
 pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: SocketAddr) {
     let mut client = Client { from, identity: None, has_token: false };
-    let Some(config) = server.backend.tls.as_ref().and_then(|tls| tls.current().admin.clone())
-    else {
-        return serve_http(server, permit, client, stream).await;
-    };
+    let config = server.backend.tls.as_ref().and_then(|tls| tls.current().admin.clone());
+    let Some(config) = config else { return serve_http(server, permit, client, stream).await };
+
     match permit.run(TlsAcceptor::from(config).accept(stream)).await {
         Some(Ok(stream)) => {
-            client.identity = tls::identity(stream.get_ref().1.peer_certificates());
+            let (_, session) = stream.get_ref();
+            client.identity = tls::identity(session.peer_certificates());
             permit.renew();
             serve_http(server, permit, client, stream).await;
         }
         Some(Err(error)) => {
-            if let Some(error) =
-                error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>())
-            {
+            let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
+            if let Some(error) = tls_error {
                 server.log_failed_handshake(&client, &tls::describe_error(error));
             }
         }
@@ -71,19 +76,24 @@ async fn serve_http(
     client: Client,
     stream: impl AsyncRead + AsyncWrite + Unpin,
 ) {
-    let (download, downloaded_bytes, is_flushed) = Default::default();
-    let connection =
-        Rc::new(Connection { server, permit, client, download, downloaded_bytes, is_flushed });
+    let connection = Rc::new(Connection {
+        server,
+        permit,
+        client,
+        download: RefCell::new(None),
+        downloaded_bytes: Cell::new(0),
+        is_flushed: Cell::new(false),
+    });
+
+    let service = service_fn(|request| connection.clone().respond(request));
     let http_future = http1::Builder::new()
         .max_buf_size(REQUEST_BYTES_MAX)
         .max_header_size(REQUEST_BYTES_MAX)
         .header_read_timeout(None) // The permit enforces all timeouts.
         .half_close(true)
         .title_case_headers(true)
-        .serve_connection(
-            TokioIo::new(stream),
-            service_fn(|request| connection.clone().respond(request)),
-        );
+        .serve_connection(TokioIo::new(stream), service);
+
     if let Some(result) = connection.permit.run(http_future).await {
         // A shutdown error is harmless: it occurs if the client closes first, which it may do as
         // soon as it has the whole response.
@@ -94,37 +104,31 @@ async fn serve_http(
 impl Drop for Connection {
     /// Writes the audit line of a download.
     fn drop(&mut self) {
-        let Some((client, request_line, length)) = self.download.take() else { return };
+        let Some(DownloadRecord { client, request_line, length }) = self.download.take() else {
+            return;
+        };
+
         let sent_bytes = self.downloaded_bytes.get();
         let result = if self.is_flushed.get() && sent_bytes == length { "done" } else { "failed" };
-        client
-            .audit_event(&request_line)
-            .log(result, &format!("{sent_bytes} of {length} bytes were sent"));
+        let detail = format!("{sent_bytes} of {length} bytes were sent");
+        client.audit_event(&request_line).log(result, &detail);
     }
 }
 
 impl Connection {
     async fn respond(self: Rc<Self>, request: hyper::Request<Incoming>) -> io::Result<Response> {
         let (head, body) = request.into_parts();
-        // No route reads a body. Discard the body, so that the connection can serve the next
-        // request.
-        let rejection = match body.size_hint().exact() {
-            None => Some(Reply::error(400, "chunked bodies are not supported")),
-            Some(length) if length > REQUEST_BYTES_MAX as u64 => Some(Reply::error(
-                413,
-                format!("a request may have at most {REQUEST_BYTES_MAX} bytes"),
-            )),
-            Some(_) => body.collect().await.map(|_| None).map_err(io::Error::other)?,
-        };
-        if let Some(reply) = rejection {
+        if let Some(reply) = discard_body(body).await? {
             return Ok(with_close_header(to_response(reply)));
         }
+
         let request = Request::from_head(&head);
         let client = self.server.authenticate(&self.client, &request);
         let response = match self.server.authorize(&request, &client) {
             Ok(job) => self.execute(job, client).await?,
             Err(reply) => to_response(reply),
         };
+
         self.permit.renew();
         // A privileged connection closes after its response, which releases its permit.
         Ok(if self.permit.is_privileged() { with_close_header(response) } else { response })
@@ -135,9 +139,11 @@ impl Connection {
             self.permit.renew();
             return Ok(self.run(job, client).await);
         }
+
         if !self.permit.try_make_privileged() {
             return Ok(to_response(Reply::error(503, "too many requests are pending; try again")));
         }
+
         // Use a separate task, so that the client cannot cancel the request and its audit line by
         // breaking the connection.
         let connection = self.clone();
@@ -149,7 +155,8 @@ impl Connection {
         match self.server.run(job, &client).await {
             Outcome::Reply(reply) => to_response(reply),
             Outcome::Download(download) => {
-                self.download.replace(Some((client, request_line, download.length())));
+                let length = download.length();
+                self.download.replace(Some(DownloadRecord { client, request_line, length }));
                 self.download_response(download)
             }
         }
@@ -157,23 +164,38 @@ impl Connection {
 
     fn download_response(self: &Rc<Self>, download: Box<Download>) -> Response {
         let length = download.length();
-        // hyper polls for a chunk only after it has sent the previous one, so each poll means that
-        // the client made progress.
         let chunks =
             stream::unfold((download, self.clone()), |(mut download, connection)| async move {
                 let chunk = download.next_chunk().await?;
-                connection.permit.renew();
-                connection
-                    .downloaded_bytes
-                    .set(connection.downloaded_bytes.get() + chunk.len() as u64);
+                connection.on_download_chunk(&chunk);
                 Some((Ok(Frame::data(chunk)), (download, connection)))
             });
+
         let mut response = Response::new(Either::Right(StreamBody::new(chunks.boxed_local())));
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        headers.insert(CONTENT_LENGTH, length.into());
         response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        response.headers_mut().insert(CONTENT_LENGTH, length.into());
-        response
+    }
+
+    /// hyper polls for a chunk only after it has sent the previous one, so each chunk means that
+    /// the client made progress.
+    fn on_download_chunk(&self, chunk: &[u8]) {
+        self.permit.renew();
+        self.downloaded_bytes.set(self.downloaded_bytes.get() + chunk.len() as u64);
+    }
+}
+
+/// Reads a request's body, which no route uses, so that the connection can serve the next request.
+/// Returns the rejection if the body is chunked or too long.
+async fn discard_body(body: Incoming) -> io::Result<Option<Reply>> {
+    match body.size_hint().exact() {
+        None => Ok(Some(Reply::error(400, "chunked bodies are not supported"))),
+        Some(length) if length > REQUEST_BYTES_MAX as u64 => {
+            let message = format!("a request may have at most {REQUEST_BYTES_MAX} bytes");
+            Ok(Some(Reply::error(413, message)))
+        }
+        Some(_) => body.collect().await.map(|_| None).map_err(io::Error::other),
     }
 }
 
