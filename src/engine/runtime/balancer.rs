@@ -52,19 +52,20 @@ impl Balancer {
     /// Returns one balancer for each edge, in the order of their `wakers`. `connections_max` is the
     /// limit of the whole node.
     pub fn for_edges(wakers: &[Arc<LoopWaker>], connections_max: usize) -> Vec<Balancer> {
+        let edge_count = wakers.len();
         let new_inbox = |(index, waker): (usize, &Arc<LoopWaker>)| {
-            let share = connections_max / wakers.len()
-                + usize::from(index < connections_max % wakers.len());
-            let free_slots = Arc::new(AtomicIsize::new(share as isize));
+            let has_extra_slot = index < connections_max % edge_count;
+            let share = connections_max / edge_count + usize::from(has_extra_slot);
             EdgeInbox {
                 connections_max: share,
-                free_slots,
+                free_slots: Arc::new(AtomicIsize::new(share as isize)),
                 queue: SegQueue::new(),
                 waker: waker.clone(),
             }
         };
         let inboxes: Arc<[EdgeInbox]> = wakers.iter().enumerate().map(new_inbox).collect();
-        (0..wakers.len())
+
+        (0..edge_count)
             .map(|own_index| Balancer { inboxes: inboxes.clone(), own_index, last_index: 0 })
             .collect()
     }
@@ -90,8 +91,9 @@ impl Balancer {
         self.last_index = self.choose_edge();
         let inbox = &self.inboxes[self.last_index];
         inbox.free_slots.fetch_sub(1, Ordering::Relaxed);
-        let client =
-            NewClient { listener, fd, from, reservation: Reservation(inbox.free_slots.clone()) };
+        let reservation = Reservation(inbox.free_slots.clone());
+        let client = NewClient { listener, fd, from, reservation };
+
         if self.last_index == self.own_index {
             return Some(client);
         }

@@ -7,10 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::ports::{BlockingDisk, CommandPosition, DiskFault, File, PageReader, TempFile};
-use quorate_base::{Block, PAGE};
+use quorate_base::{Block, BlockMut, Index, PAGE};
 use rustix::fs::{FallocateFlags, Mode, OFlags};
 
+use crate::dir::usage::TEMP_FILE_BYTES;
 use crate::dir::{DataDir, disk_fault};
+use crate::exit::ExitStatus;
+
+/// The size of the aligned buffer through which `FileDisk` reads into an unaligned one.
+const COPY_BYTES_MAX: usize = 1 << 20;
 
 /// The files of one open data directory. All writes fail in a directory that is opened read-only.
 pub struct FileDisk {
@@ -29,7 +34,15 @@ impl FileDisk {
         if self.cached_file.as_ref().is_none_or(|(name, _)| *name != file) {
             self.cached_file = Some((file, self.dir.open_file(file)?));
         }
-        Ok(&self.cached_file.as_ref().expect("set above").1)
+
+        let (_, handle) = self.cached_file.as_ref().expect("set above");
+        Ok(handle)
+    }
+
+    /// Reads whole pages into a page-aligned buffer, as direct I/O requires.
+    fn read_aligned(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
+        let result = self.handle(file).and_then(|handle| handle.read_exact_at(buf, offset));
+        result.map_err(|e| disk_fault("read", file, offset, e))
     }
 }
 
@@ -43,20 +56,15 @@ impl BlockingDisk for FileDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        // Direct reads need page-aligned buffers. If `buf` is unaligned, read into an aligned
-        // buffer and copy the bytes.
         if buf.as_ptr().addr().is_multiple_of(PAGE) && buf.len().is_multiple_of(PAGE) {
-            let result = self.handle(file).and_then(|f| f.read_exact_at(buf, offset));
-            return result.map_err(|e| disk_fault("read", file, offset, e));
+            return self.read_aligned(file, offset, buf);
         }
-        let mut pages =
-            quorate_base::BlockMut::zeroed(buf.len().next_multiple_of(PAGE).min(1 << 20));
+
+        let mut pages = BlockMut::zeroed(buf.len().next_multiple_of(PAGE).min(COPY_BYTES_MAX));
         let mut position = offset;
-        for chunk in buf.chunks_mut(1 << 20) {
-            let len = chunk.len().next_multiple_of(PAGE);
-            let buffer = &mut pages.bytes_mut()[..len];
-            let result = self.handle(file).and_then(|f| f.read_exact_at(buffer, position));
-            result.map_err(|e| disk_fault("read", file, position, e))?;
+        for chunk in buf.chunks_mut(COPY_BYTES_MAX) {
+            let buffer = &mut pages.bytes_mut()[..chunk.len().next_multiple_of(PAGE)];
+            self.read_aligned(file, position, buffer)?;
             chunk.copy_from_slice(&buffer[..chunk.len()]);
             position += chunk.len() as u64;
         }
@@ -106,75 +114,80 @@ impl PageReader for DataDir {
             "{reason}; starting again, to load an older checkpoint or to fetch the state from a \
              peer"
         );
+
         crate::threads::unpin();
         let value =
             command.map_or("1".into(), |command| format!("{}:{}", command.index, command.offset));
         let failure = crate::memory::reexec_command().env(LOAD_ALL_ENV, value).exec();
+
         tracing::error!(
             "cannot execute the binary again: {failure}; start this node with {LOAD_ALL_ENV}=1 in \
              its environment"
         );
-        std::process::exit(crate::ExitStatus::DamagedData as i32);
+        std::process::exit(ExitStatus::DamagedData as i32);
     }
 
     fn interrupted_command(&self) -> Option<CommandPosition> {
         let value = std::env::var(LOAD_ALL_ENV).ok()?;
         let (index, offset) = value.split_once(':')?;
-        Some(CommandPosition {
-            index: quorate_base::Index(index.parse().ok()?),
-            offset: offset.parse().ok()?,
-        })
+        Some(CommandPosition { index: Index(index.parse().ok()?), offset: offset.parse().ok()? })
     }
 
     fn create_temp_file(&self) -> Option<Arc<dyn TempFile>> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::open(self.path(), flags, Mode::RUSR | Mode::WUSR).ok()?;
-        Some(Arc::new(UnnamedFile(Some(file.into()), AtomicU64::new(0))))
+        Some(Arc::new(UnnamedFile { file: Some(file.into()), bytes: AtomicU64::new(0) }))
     }
 }
 
-/// The size of this process's temporary files, which no listing of the directory shows.
-pub(crate) static TEMP_FILE_BYTES: AtomicU64 = AtomicU64::new(0);
-
-struct UnnamedFile(Option<std::fs::File>, AtomicU64);
+/// A temporary file, whose space counts towards `TEMP_FILE_BYTES`.
+struct UnnamedFile {
+    /// `None` only during the drop.
+    file: Option<std::fs::File>,
+    /// This file's part of `TEMP_FILE_BYTES`.
+    bytes: AtomicU64,
+}
 
 impl TempFile for UnnamedFile {
     fn append(&self, bytes: &[u8]) -> Option<u64> {
-        let file = self.0.as_ref()?;
+        let file = self.file.as_ref()?;
         let offset = file.metadata().ok()?.len().next_multiple_of(PAGE as u64);
-        file.write_all_at(bytes, offset).inspect_err(|_| _ = file.set_len(offset)).ok()?;
-        [&self.1, &TEMP_FILE_BYTES].iter().for_each(|total| {
-            _ = total.fetch_add(bytes.len().next_multiple_of(PAGE) as u64, Ordering::Relaxed)
-        });
+        if file.write_all_at(bytes, offset).is_err() {
+            _ = file.set_len(offset);
+            return None;
+        }
+
+        let len = bytes.len().next_multiple_of(PAGE) as u64;
+        self.bytes.fetch_add(len, Ordering::Relaxed);
+        TEMP_FILE_BYTES.fetch_add(len, Ordering::Relaxed);
         Some(offset)
     }
 
     fn read(&self, offset: u64, len: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; len];
-        self.0.as_ref()?.read_exact_at(&mut bytes, offset).ok().map(|()| bytes)
+        self.file.as_ref()?.read_exact_at(&mut bytes, offset).ok()?;
+        Some(bytes)
     }
 
     fn discard(&self, offset: u64, len: usize) -> bool {
+        let Some(file) = &self.file else { return false };
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let len = len.next_multiple_of(PAGE) as u64;
-        let is_freed = self
-            .0
-            .as_ref()
-            .is_some_and(|file| rustix::fs::fallocate(file, flags, offset, len).is_ok());
-        if is_freed {
-            [&self.1, &TEMP_FILE_BYTES]
-                .iter()
-                .for_each(|total| _ = total.fetch_sub(len, Ordering::Relaxed));
+        if rustix::fs::fallocate(file, flags, offset, len).is_err() {
+            return false;
         }
-        is_freed
+
+        self.bytes.fetch_sub(len, Ordering::Relaxed);
+        TEMP_FILE_BYTES.fetch_sub(len, Ordering::Relaxed);
+        true
     }
 }
 
 impl Drop for UnnamedFile {
     /// Freeing a large file takes too long for an event loop.
     fn drop(&mut self) {
-        TEMP_FILE_BYTES.fetch_sub(*self.1.get_mut(), Ordering::Relaxed);
-        let file = self.0.take();
+        TEMP_FILE_BYTES.fetch_sub(*self.bytes.get_mut(), Ordering::Relaxed);
+        let file = self.file.take();
         _ = crate::threads::spawn("close", move || drop(file));
     }
 }
@@ -182,8 +195,6 @@ impl Drop for UnnamedFile {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
-
-    use quorate_base::Index;
 
     use super::*;
     use crate::dir::DirError;

@@ -49,12 +49,14 @@ pub(crate) fn thread_limit() -> u64 {
 fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> u64 {
     let mut min_limit = u64::MAX;
     let v2_file = format!("{controller}.max");
+
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
         let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("", &v2_file[..], group),
             [_, name, group] if name == controller => (controller, v1_file, group),
             _ => continue,
         };
+
         let mount = Path::new("/sys/fs/cgroup").join(mount);
         // The limits of all ancestor cgroups apply too. The file of an unlimited cgroup contains
         // "max".
@@ -73,12 +75,15 @@ pub fn apply(budget_bytes: u64, tuning: &mut Tuning) {
     // Reserve a tenth for fragmentation, and for allocations made while leaves are being evicted.
     let heap_bytes = (budget_bytes - FIXED_OVERHEAD) / 10 * 9;
     heap::configure(heap_bytes, budget_bytes / 128);
+
     let limits = &mut tuning.checkpoints;
     limits.memory_budget = heap_bytes;
     limits.memory_used = heap::allocated;
     limits.dirty_bytes_max = heap_bytes / 24;
+
     tuning.kv_auto_compaction = tuning.kv_auto_compaction.map(|max| max.min(budget_bytes / 8));
     tuning.client_bytes = usize::try_from(budget_bytes / 4).unwrap_or(usize::MAX);
+
     let buffer_bytes = usize::try_from(budget_bytes / 64).unwrap_or(usize::MAX);
     tuning.cache_bytes = tuning.cache_bytes.min(buffer_bytes);
     tuning.order.read_ahead_bytes = tuning.order.read_ahead_bytes.min(buffer_bytes);

@@ -27,11 +27,19 @@ fn source_of(address: IpAddr) -> IpAddr {
     }
 }
 
+/// Where a connection has come from, and when.
+#[derive(Clone, Copy)]
+struct Arrival {
+    source: IpAddr,
+    /// Increases with each connection.
+    number: u64,
+}
+
 /// Connections that may be evicted.
 #[derive(Default)]
 struct Pool {
-    /// The source address and the arrival number of each connection.
-    entries: BTreeMap<ConnId, (IpAddr, u64)>,
+    entries: BTreeMap<ConnId, Arrival>,
+    /// The connections of each source address, by arrival number.
     by_source: BTreeMap<IpAddr, BTreeMap<u64, ConnId>>,
     /// One entry per source address: its number of connections, and its oldest connection. The last
     /// entry is evicted next.
@@ -39,15 +47,25 @@ struct Pool {
 }
 
 impl Pool {
-    fn insert(&mut self, conn: ConnId, (source, arrival): (IpAddr, u64)) {
-        self.entries.insert(conn, (source, arrival));
-        self.update(source, |connections| _ = connections.insert(arrival, conn));
+    fn insert(&mut self, conn: ConnId, arrival: Arrival) {
+        self.entries.insert(conn, arrival);
+        self.update(arrival.source, |connections| _ = connections.insert(arrival.number, conn));
     }
 
-    fn remove(&mut self, conn: ConnId) -> Option<(IpAddr, u64)> {
-        let (source, arrival) = self.entries.remove(&conn)?;
-        self.update(source, |connections| _ = connections.remove(&arrival));
-        Some((source, arrival))
+    fn remove(&mut self, conn: ConnId) -> Option<Arrival> {
+        let arrival = self.entries.remove(&conn)?;
+        self.update(arrival.source, |connections| _ = connections.remove(&arrival.number));
+        Some(arrival)
+    }
+
+    fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Removes the oldest connection of the source that has the most.
+    fn evict(&mut self) -> Option<ConnId> {
+        let &(.., conn) = self.ranking.last()?;
+        self.remove(conn).map(|_| conn)
     }
 
     fn update(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, ConnId>)) {
@@ -56,12 +74,14 @@ impl Pool {
                 .first_key_value()
                 .map(|(arrival, conn)| (connections.len(), Reverse(*arrival), *conn))
         };
+
         let connections = self.by_source.entry(source).or_default();
         if let Some(old_rank) = rank(connections) {
             self.ranking.remove(&old_rank);
         }
         change(connections);
         self.ranking.extend(rank(connections));
+
         if connections.is_empty() {
             self.by_source.remove(&source);
         }
@@ -85,20 +105,19 @@ impl ClientTable {
 
     pub fn insert(&mut self, conn: ConnId, from: IpAddr) {
         self.arrival_count += 1;
-        match self.free_protected_slots {
-            0 => self.anonymous_pool.insert(conn, (source_of(from), self.arrival_count)),
-            _ => self.free_protected_slots -= 1,
+        if self.free_protected_slots > 0 {
+            self.free_protected_slots -= 1;
+        } else {
+            let arrival = Arrival { source: source_of(from), number: self.arrival_count };
+            self.anonymous_pool.insert(conn, arrival);
         }
     }
 
     /// Removes a connection that has ended and was not evicted.
     pub fn remove(&mut self, conn: ConnId) {
-        if self
-            .anonymous_pool
-            .remove(conn)
-            .or_else(|| self.authenticated_pool.remove(conn))
-            .is_none()
-        {
+        let arrival =
+            self.anonymous_pool.remove(conn).or_else(|| self.authenticated_pool.remove(conn));
+        if arrival.is_none() {
             self.free_protected_slots += 1;
         }
     }
@@ -113,13 +132,11 @@ impl ClientTable {
     pub fn evict(&mut self) -> Option<ConnId> {
         // Anonymous connections may keep a quarter of the unprotected slots, because new clients
         // need time to log in.
-        let pool =
-            match self.authenticated_pool.entries.len() > 3 * self.anonymous_pool.entries.len() {
-                true => &mut self.authenticated_pool,
-                false => &mut self.anonymous_pool,
-            };
-        let &(.., conn) = pool.ranking.last()?;
-        pool.remove(conn).map(|_| conn)
+        if self.authenticated_pool.len() > 3 * self.anonymous_pool.len() {
+            self.authenticated_pool.evict()
+        } else {
+            self.anonymous_pool.evict()
+        }
     }
 }
 

@@ -55,7 +55,8 @@ fn limit_for(purpose: Purpose, file_limit: u64) -> u64 {
 
 /// Whether the node may keep a socket that it has just accepted or created.
 pub fn is_allowed(socket: impl AsFd, purpose: Purpose) -> bool {
-    (socket.as_fd().as_raw_fd() as u64) < limit_for(purpose, FILE_LIMIT.load(Ordering::Relaxed))
+    let number = socket.as_fd().as_raw_fd() as u64;
+    number < limit_for(purpose, FILE_LIMIT.load(Ordering::Relaxed))
 }
 
 /// The number of running requests that each `ThreadQuota` allows at most.
@@ -75,13 +76,14 @@ pub fn clients_within(file_limit: u64) -> usize {
     let other_count = OWN_USE_MAX.min(file_limit / 8)
         + UNAUTHENTICATED_MAX
         + 5 * outgoing_requests_within(file_limit);
-    usize::try_from(limit_for(Purpose::Client, file_limit).saturating_sub(other_count))
-        .unwrap_or(usize::MAX)
+
+    let client_count = limit_for(Purpose::Client, file_limit).saturating_sub(other_count);
+    usize::try_from(client_count).unwrap_or(usize::MAX)
 }
 
 /// A limit of open files that suffices for this many client connections.
 pub fn file_limit_for(clients: usize) -> u64 {
-    let mut limits = ((clients as u64 / FILE_LIMIT_MIN).max(1)..)
-        .map_while(|factor| factor.checked_mul(FILE_LIMIT_MIN));
+    let first_factor = (clients as u64 / FILE_LIMIT_MIN).max(1);
+    let mut limits = (first_factor..).map_while(|factor| factor.checked_mul(FILE_LIMIT_MIN));
     limits.find(|limit| clients_within(*limit) >= clients).unwrap_or(u64::MAX)
 }

@@ -1,27 +1,33 @@
-//! The data directory: its lock, and the naming, creation and removal of its files. All calls block
-//! on disk I/O.
+//! The data directory: its lock, its key, and the naming, creation and removal of its files. All
+//! calls block on disk I/O.
 //!
 //! A new file is zero-filled and synced under a temporary name, and then renamed. A crash therefore
 //! never leaves a partial file that recovery could mistake for a log.
 
-mod key;
+pub mod usage;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_base::ports::{self, DiskFault};
 use quorate_base::{BlockMut, Index, PAGE};
 use quorate_observe::{IoPacer, Task};
+use quorate_pipeline::peer::DirKey;
 use rustix::fs::{FallocateFlags, fallocate};
 
+use crate::entropy::random_bytes;
 use crate::fill::{Fill, paced};
 use crate::late_writes;
 
 const LOCK_FILE: &str = "lock";
+/// Holds the 32-byte random seed of the private key with which a node authenticates itself to its
+/// peers. Anyone who can read this file can impersonate the node.
+const KEY_FILE: &str = "key";
 const TEMP_SUFFIX: &str = ".new";
 const PROBE_FILE: &str = "probe";
 /// If this environment variable is set, a node acts as if the file system lacked `O_DIRECT`.
@@ -43,14 +49,14 @@ const SHRINK_PAUSE: Duration = Duration::from_millis(50);
 /// An error in opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
-    #[error("{dir} is in use by process {pid}; stop it or pass another --data", dir = .dir.display())]
+    #[error("{} is in use by process {pid}; stop it or pass another --data", .dir.display())]
     InUse { dir: PathBuf, pid: String },
     #[error(
         "the file `key` of {dir} has {length} bytes, and must have 32; put it back from a copy of \
          this directory, or format a new one and replace the member", dir = .dir.display()
     )]
     InvalidKey { dir: PathBuf, length: usize },
-    #[error("cannot open data directory {dir}: {error}; check --data and its owner", dir = .dir.display())]
+    #[error("cannot open data directory {}: {error}; check --data and its owner", .dir.display())]
     Open { dir: PathBuf, error: io::Error },
 }
 
@@ -89,33 +95,35 @@ impl DataDir {
         let open_error = |error| DirError::Open { dir: path.to_owned(), error };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(open_error)?;
         fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(open_error)?;
-        let mut lock =
-            private_options().read(true).open(path.join(LOCK_FILE)).map_err(open_error)?;
+
+        let lock_path = path.join(LOCK_FILE);
+        let mut lock = private_options().read(true).open(lock_path).map_err(open_error)?;
         take_lock(&mut lock, true, path)?;
-        lock.set_len(0).map_err(open_error)?;
-        // The process id serves only the error message of another process that finds the directory
-        // locked. Ignore a full file system here, because it must not prevent the start.
-        write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
+        write_pid(&mut lock).map_err(open_error)?;
+
         let handle = File::open(path).map_err(open_error)?;
         let mut dir = DataDir::new(path, handle, false, Some(lock));
-        for dir_entry in fs::read_dir(path).map_err(open_error)? {
-            let path = dir_entry.map_err(open_error)?.path();
-            if path.file_name().and_then(|name| name.to_str()).is_some_and(is_temporary) {
-                fs::remove_file(&path).map_err(open_error)?;
+        dir.remove_temp_files().map_err(open_error)?;
+
+        let probe_path = path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}"));
+        dir.direct_flag = probe_direct_flag(&probe_path).map_err(open_error)?;
+        Ok(dir)
+    }
+
+    fn remove_temp_files(&self) -> io::Result<()> {
+        for dir_entry in fs::read_dir(&self.path)? {
+            let dir_entry = dir_entry?;
+            if dir_entry.file_name().to_str().is_some_and(is_temporary) {
+                fs::remove_file(dir_entry.path())?;
             }
         }
-        dir.sync().map_err(open_error)?;
-        dir.direct_flag = probe_direct_flag(&path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}")))
-            .map_err(open_error)?;
-        Ok(dir)
+        self.sync()
     }
 
     /// Whether `path` is missing, or is a directory without any of a node's data. Changes nothing.
     pub fn is_unformatted(path: &Path) -> bool {
         match fs::read_dir(path) {
-            Ok(entries) => entries
-                .flatten()
-                .all(|entry| entry.file_name().to_str().and_then(parse_file_name).is_none()),
+            Ok(entries) => entries.flatten().all(|entry| parse_entry(&entry).is_none()),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
@@ -132,8 +140,10 @@ impl DataDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             Err(e) => return Err(open_error(e)),
         };
+
         let handle = File::open(path).map_err(open_error)?;
         let mut dir = DataDir::new(path, handle, true, lock);
+
         let read_result = dir
             .open_file(ports::File::Superblock)
             .and_then(|file| file.read_at(BlockMut::zeroed(PAGE).bytes_mut(), 0));
@@ -151,14 +161,57 @@ impl DataDir {
         &self.path
     }
 
+    /// Reads the key, or generates one if the directory was created by a release without keys.
+    /// Returns `None` if the file system has no space for a new key. The next start then tries
+    /// again.
+    pub fn key(&self) -> Result<Option<DirKey>, DirError> {
+        let contents = match fs::read(self.path.join(KEY_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.generate_key(),
+            contents => contents.map_err(|error| self.open_error(error))?,
+        };
+
+        match contents.as_slice().try_into() {
+            Ok(seed) => Ok(Some(DirKey::from_seed(seed))),
+            Err(_) => Err(DirError::InvalidKey { dir: self.path.clone(), length: contents.len() }),
+        }
+    }
+
+    /// Generates and stores a new key. Returns `None` if the file system is full.
+    pub fn generate_key(&self) -> Result<Option<DirKey>, DirError> {
+        let seed = random_bytes();
+        let Err(error) = self.write_key(&seed) else { return Ok(Some(DirKey::from_seed(&seed))) };
+
+        ignore_disk_full(error).map_err(|error| self.open_error(error))?;
+        tracing::warn!(
+            "{} has no space for a key, so other members will reject admin commands from this node",
+            self.path.display()
+        );
+        Ok(None)
+    }
+
+    fn write_key(&self, seed: &[u8; 32]) -> io::Result<()> {
+        let temp_path = self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}"));
+        let mut file = private_options().truncate(true).open(&temp_path)?;
+        file.write_all(seed)?;
+        file.sync_all()?;
+
+        fs::rename(&temp_path, self.path.join(KEY_FILE))?;
+        self.sync()
+    }
+
+    fn open_error(&self, error: io::Error) -> DirError {
+        DirError::Open { dir: self.path.clone(), error }
+    }
+
     pub fn list(&self) -> io::Result<Vec<(ports::File, u64)>> {
         let mut files = Vec::new();
         for dir_entry in fs::read_dir(&self.path)? {
             let dir_entry = dir_entry?;
-            if let Some(file) = dir_entry.file_name().to_str().and_then(parse_file_name) {
+            if let Some(file) = parse_entry(&dir_entry) {
                 files.push((file, dir_entry.metadata()?.len()));
             }
         }
+
         files.sort();
         Ok(files)
     }
@@ -169,6 +222,7 @@ impl DataDir {
         let files = self.list().map_err(|error| {
             disk_fault("listing of the directory", ports::File::Superblock, 0, error)
         })?;
+
         files.into_iter().try_for_each(|(file, _)| {
             late_writes::wait_for_writers(&self.path_of(file), late_writes::WAIT_TIMEOUT)
                 .map_err(|error| disk_fault("wait for earlier writes", file, 0, error))
@@ -182,6 +236,7 @@ impl DataDir {
         let mut options = OpenOptions::new();
         options.read(true).write(!self.is_read_only).custom_flags(self.direct_flag | libc::O_DSYNC);
         let handle = open_with_retry(&options, &self.path_of(file))?;
+
         if !self.is_read_only {
             late_writes::lock_for_writing(&handle)?;
         }
@@ -213,37 +268,61 @@ impl DataDir {
         fill: Fill,
     ) -> Result<Duration, DiskFault> {
         let attempt = || {
-            self.check_writable()?;
-            if self.path_of(file).try_exists()? {
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"));
-            }
-            if let (ports::File::Segment(_), Some(&limit)) = (file, self.disk_limit.get())
-                && crate::disk_space::allocated_bytes(&self.path) + len > limit
-            {
-                let message = "the data directory has reached its limit (--disk)";
-                return Err(io::Error::new(io::ErrorKind::StorageFull, message));
-            }
-            if fill != Fill::Fast && file.snapshot_index().is_some() && self.take_spare(file)? {
+            self.check_can_create(file, len)?;
+
+            let is_reused = match file {
+                ports::File::Pages(_) => {
+                    self.remove_large_spare()?;
+                    len == 0 && self.take_spare_pages(file)?
+                }
+                _ => {
+                    fill != Fill::Fast
+                        && file.snapshot_index().is_some()
+                        && self.take_spare(file)?
+                }
+            };
+            if is_reused {
                 return Ok(Duration::ZERO);
             }
-            // Once page files exist, most snapshot files are small checkpoint roots. Delete the
-            // spare file if it is large, because the page files need its space.
-            if matches!(file, ports::File::Pages(_))
-                && self.spare_path().metadata().is_ok_and(|spare| spare.len() > SHRINK_STEP_BYTES)
-            {
-                fs::remove_file(self.spare_path())?;
-            }
-            if matches!(file, ports::File::Pages(_))
-                && len == 0
-                && fs::rename(self.path.join(SPARE_PAGES_FILE), self.path_of(file)).is_ok()
-            {
-                return self.sync().map(|()| Duration::ZERO);
-            }
+
             // Remove the partial file on failure, because a snapshot may need its space.
             self.write_zeroed(file, len, fill)
                 .inspect_err(|_| drop(fs::remove_file(self.temp_path(file))))
         };
         attempt().map_err(|e| disk_fault("creation", file, 0, e))
+    }
+
+    fn check_can_create(&self, file: ports::File, len: u64) -> io::Result<()> {
+        self.check_writable()?;
+        if self.path_of(file).try_exists()? {
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it exists already"));
+        }
+
+        if let (ports::File::Segment(_), Some(&limit)) = (file, self.disk_limit.get())
+            && usage::allocated_bytes(&self.path) + len > limit
+        {
+            let message = "the data directory has reached its limit (--disk)";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+        Ok(())
+    }
+
+    /// Deletes `SPARE_FILE` if it is large. Once page files exist, most snapshot files are small
+    /// checkpoint roots, and the page files need the space.
+    fn remove_large_spare(&self) -> io::Result<()> {
+        if self.spare_path().metadata().is_ok_and(|spare| spare.len() > SHRINK_STEP_BYTES) {
+            fs::remove_file(self.spare_path())?;
+        }
+        Ok(())
+    }
+
+    /// Renames `SPARE_PAGES_FILE` to `file`, or returns false if that is not possible.
+    fn take_spare_pages(&self, file: ports::File) -> io::Result<bool> {
+        if fs::rename(self.path.join(SPARE_PAGES_FILE), self.path_of(file)).is_err() {
+            return Ok(false);
+        }
+        self.sync()?;
+        Ok(true)
     }
 
     pub fn remove(&self, file: ports::File) -> Result<(), DiskFault> {
@@ -258,36 +337,29 @@ impl DataDir {
     /// Returns `None` if the file becomes `SPARE_FILE` instead. This happens to a snapshot file if
     /// there is no spare yet, unless the snapshot file is large and page files exist.
     pub fn begin_remove(&self, file: ports::File) -> Result<Option<ShrinkingFile>, DiskFault> {
-        let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
         let attempt = || {
             self.check_writable()?;
-            let is_too_large = || {
-                io::Result::Ok(
-                    self.path_of(ports::File::Pages(0)).try_exists()?
-                        && self.path_of(file).metadata()?.len() > SHRINK_STEP_BYTES,
-                )
-            };
-            if file.snapshot_index().is_some()
-                && !self.spare_path().try_exists()?
-                && !is_too_large()?
-            {
+            if self.should_become_spare(file)? {
                 fs::rename(self.path_of(file), self.spare_path())?;
                 self.sync()?;
                 return Ok(None);
             }
+
+            let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
             fs::rename(self.path_of(file), &path)?;
             self.sync()?;
-            let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
-            let current_len = handle.metadata()?.len();
-            Ok(Some(ShrinkingFile {
-                file,
-                path: path.clone(),
-                handle,
-                current_len,
-                target_len: None,
-            }))
+            ShrinkingFile::open(file, path, None).map(Some)
         };
         attempt().map_err(|e| disk_fault("removal", file, 0, e))
+    }
+
+    fn should_become_spare(&self, file: ports::File) -> io::Result<bool> {
+        if file.snapshot_index().is_none() || self.spare_path().try_exists()? {
+            return Ok(false);
+        }
+
+        let has_page_files = self.path_of(ports::File::Pages(0)).try_exists()?;
+        Ok(!has_page_files || self.path_of(file).metadata()?.len() <= SHRINK_STEP_BYTES)
     }
 
     /// Begins to truncate a file to `len`. Each `shrink_step` on the result frees part of the
@@ -297,34 +369,27 @@ impl DataDir {
         file: ports::File,
         len: u64,
     ) -> Result<Option<ShrinkingFile>, DiskFault> {
-        let attempt = || {
-            let path = self.path_of(file);
-            let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
-            let current_len = handle.metadata()?.len();
-            if current_len <= len {
-                reserve_space(&handle, len);
-                return Ok(None);
-            }
-            Ok(Some(ShrinkingFile { file, path, handle, current_len, target_len: Some(len) }))
-        };
-        attempt().map_err(|e| disk_fault("truncation", file, len, e))
+        let shrinking_file = ShrinkingFile::open(file, self.path_of(file), Some(len))
+            .map_err(|e| disk_fault("truncation", file, len, e))?;
+
+        if shrinking_file.current_len <= len {
+            reserve_space(&shrinking_file.handle, len);
+            return Ok(None);
+        }
+        Ok(Some(shrinking_file))
     }
 
     /// Punches a hole, and then pauses.
     pub fn discard(&self, file: ports::File, offset: u64, len: u64) -> Result<(), DiskFault> {
         let attempt = || {
             let handle = open_with_retry(OpenOptions::new().write(true), &self.path_of(file))?;
-            fallocate(
-                &handle,
-                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-                offset,
-                len,
-            )?;
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            fallocate(&handle, flags, offset, len)?;
             handle.sync_all()
         };
-        paced(&self.pacer(), Task::Reclaim, attempt)
-            .map(drop)
-            .map_err(|e| disk_fault("discarding", file, offset, e))
+
+        let result = paced(&self.pacer(), Task::Reclaim, attempt);
+        result.map(drop).map_err(|e| disk_fault("discarding", file, offset, e))
     }
 
     /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the
@@ -336,10 +401,12 @@ impl DataDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(e) => return Err(e),
         };
+
         let length = spare.metadata()?.len().saturating_sub(PAGE as u64);
         spare.set_len(length)?;
         reserve_space(&spare, length);
         spare.sync_all()?;
+
         fs::rename(self.spare_path(), self.path_of(file))?;
         self.sync()?;
         Ok(true)
@@ -360,12 +427,13 @@ impl DataDir {
         let page_files = (0..)
             .map(|number| self.path_of(ports::File::Pages(number)))
             .take_while(|path| path.exists());
+
         let mut rest = bytes;
         for path in page_files.last().into_iter().chain([self.path.join(SPARE_PAGES_FILE)]) {
             let file = private_options().open(path)?;
             let len = file.metadata()?.len();
             if let part @ 1.. = rest.min(file_bytes.saturating_sub(len)) {
-                rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::KEEP_SIZE, len, part)?;
+                fallocate(&file, FallocateFlags::KEEP_SIZE, len, part)?;
                 rest -= part;
             }
             if rest == 0 {
@@ -396,12 +464,14 @@ impl DataDir {
             &temp_path,
         )?;
         late_writes::lock_for_writing(&temp_file)?;
-        self.pacer().created_bytes.fetch_add(len, std::sync::atomic::Ordering::Relaxed);
+
+        self.pacer().created_bytes.fetch_add(len, Ordering::Relaxed);
         let write_time = fill.apply(&temp_file, len, &self.pacer())?;
         temp_file.sync_all()?;
         // The zeros may be cached in large folios, and each small write would then write a whole
         // folio.
         late_writes::drop_cache(&temp_file);
+
         fs::rename(&temp_path, &final_path)?;
         self.sync().map(|()| write_time)
     }
@@ -430,10 +500,12 @@ pub fn probe_direct_flag(path: &Path) -> io::Result<i32> {
         file.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full)
     });
     let _ = fs::remove_file(path);
+
     match result {
+        Ok(()) if std::env::var_os(BUFFERED_IO_ENV).is_some() => Ok(0),
+        Ok(()) => Ok(libc::O_DIRECT),
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(0),
-        result => result
-            .map(|()| if std::env::var_os(BUFFERED_IO_ENV).is_some() { 0 } else { libc::O_DIRECT }),
+        Err(error) => Err(error),
     }
 }
 
@@ -448,6 +520,16 @@ pub struct ShrinkingFile {
 }
 
 impl ShrinkingFile {
+    fn open(
+        file: ports::File,
+        path: PathBuf,
+        target_len: Option<u64>,
+    ) -> io::Result<ShrinkingFile> {
+        let handle = open_with_retry(OpenOptions::new().write(true), &path)?;
+        let current_len = handle.metadata()?.len();
+        Ok(ShrinkingFile { file, path, handle, current_len, target_len })
+    }
+
     /// Whether the file is truncated rather than removed.
     pub fn is_truncation(&self) -> bool {
         self.target_len.is_some()
@@ -455,27 +537,27 @@ impl ShrinkingFile {
 
     /// Frees up to `SHRINK_STEP_BYTES` of the file. Returns false when no work remains.
     pub fn shrink_step(&mut self) -> Result<bool, DiskFault> {
-        let mut attempt = || {
-            match self.target_len {
-                None if self.current_len <= SHRINK_STEP_BYTES => {
-                    return fs::remove_file(&self.path).map(|()| false);
-                }
-                Some(target_len) if self.current_len <= target_len => {
-                    reserve_space(&self.handle, target_len);
-                    return Ok(false);
-                }
-                _ => {}
+        let result = match self.target_len {
+            None if self.current_len <= SHRINK_STEP_BYTES => {
+                fs::remove_file(&self.path).map(|()| false)
             }
-            self.current_len = self
-                .current_len
-                .saturating_sub(SHRINK_STEP_BYTES)
-                .max(self.target_len.unwrap_or(0));
-            self.handle.set_len(self.current_len)?;
-            self.handle.sync_all()?;
-            std::thread::sleep(SHRINK_PAUSE);
-            Ok(true)
+            Some(target_len) if self.current_len <= target_len => {
+                reserve_space(&self.handle, target_len);
+                Ok(false)
+            }
+            _ => self.cut_and_pause().map(|()| true),
         };
-        attempt().map_err(|e| disk_fault("removal", self.file, self.current_len, e))
+        result.map_err(|e| disk_fault("removal", self.file, self.current_len, e))
+    }
+
+    fn cut_and_pause(&mut self) -> io::Result<()> {
+        let min_len = self.target_len.unwrap_or(0);
+        self.current_len = self.current_len.saturating_sub(SHRINK_STEP_BYTES).max(min_len);
+        self.handle.set_len(self.current_len)?;
+        self.handle.sync_all()?;
+
+        std::thread::sleep(SHRINK_PAUSE);
+        Ok(())
     }
 }
 
@@ -522,9 +604,21 @@ fn take_lock(lock: &mut File, is_exclusive: bool, dir: &Path) -> Result<(), DirE
             return Err(DirError::Open { dir: dir.to_owned(), error });
         }
     }
+
     let mut pid = String::new();
     let _ = lock.read_to_string(&mut pid);
     Err(DirError::InUse { dir: dir.to_owned(), pid })
+}
+
+/// Records this process's id, which serves only the error message of another process that finds the
+/// directory locked. Ignores a full file system, because it must not prevent the start.
+fn write_pid(lock: &mut File) -> io::Result<()> {
+    lock.set_len(0)?;
+    write!(lock, "{}", std::process::id()).or_else(ignore_disk_full)
+}
+
+fn parse_entry(dir_entry: &fs::DirEntry) -> Option<ports::File> {
+    parse_file_name(dir_entry.file_name().to_str()?)
 }
 
 /// Parses a file name. This is the inverse of the `Display` implementation of `ports::File`.
@@ -568,7 +662,7 @@ fn open_with_retry(options: &OpenOptions, path: &Path) -> io::Result<File> {
 fn is_temporary(name: &str) -> bool {
     let stem = name.strip_suffix(TEMP_SUFFIX).map(|stem| stem.trim_end_matches(".left"));
     stem.is_some_and(|stem| {
-        [PROBE_FILE, key::KEY_FILE].contains(&stem)
+        [PROBE_FILE, KEY_FILE].contains(&stem)
             || stem.starts_with("doctor-")
             || parse_file_name(stem).is_some()
     })
@@ -661,5 +755,19 @@ mod tests {
         for name in ["lock", "segment-7", "segment-00007.new", "snapshot-x", "superb", "-"] {
             assert_eq!(parse_file_name(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_directory_keeps_its_key() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let fingerprint = |dir: &DataDir| dir.key().unwrap().unwrap().fingerprint();
+        let first_fingerprint = fingerprint(&DataDir::open(temp_dir.path()).unwrap());
+        let dir = DataDir::open(temp_dir.path()).unwrap();
+        assert_eq!(fingerprint(&dir), first_fingerprint);
+        let file = temp_dir.path().join(KEY_FILE);
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_ne!(dir.generate_key().unwrap().unwrap().fingerprint(), first_fingerprint);
+        fs::write(&file, "short").unwrap();
+        assert!(dir.key().unwrap_err().to_string().contains("5 bytes"));
     }
 }

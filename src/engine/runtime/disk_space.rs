@@ -3,18 +3,18 @@
 //! programs use the file system too.
 
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_base::ports::BlockingDisk;
 use quorate_checkpoint::volume::VolumeStats;
 use quorate_wal::{DiskSpace, LimitTooSmall, Params, superblock};
 
-use crate::DataDir;
 use crate::config::Config;
+use crate::dir::DataDir;
+use crate::dir::usage::{allocated_bytes, allocated_bytes_of};
 use crate::start_error::StartError;
 
 /// The lower and upper bound of the space that a node leaves free for other programs and for the
@@ -45,40 +45,26 @@ fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(dir)?;
     let free_bytes = stat.f_bavail * stat.f_frsize;
     let total_bytes = stat.f_blocks * stat.f_frsize;
-    Ok((free_bytes + used_bytes)
-        .saturating_sub((total_bytes / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end())))
-}
 
-/// Returns the space allocated to the node's own files. Other files in the directory are not
-/// counted.
-pub(crate) fn allocated_bytes(dir: &Path) -> u64 {
-    let prefixes = ["segment-", "pages-", "snapshot-", "twin-", "super", "spare", "lock", "key"];
-    allocated_bytes_of(dir, &prefixes)
-        + crate::blocking_disk::TEMP_FILE_BYTES.load(std::sync::atomic::Ordering::Relaxed)
+    let reserve_bytes = (total_bytes / 32).clamp(*RESERVE_BYTES.start(), *RESERVE_BYTES.end());
+    Ok((free_bytes + used_bytes).saturating_sub(reserve_bytes))
 }
 
 /// The space that the page files must leave to all other files. It includes the root files and
 /// segments that the node may yet add.
 fn non_page_bytes(dir: &Path, disk_limit: u64, params: &Params) -> u64 {
     let root_bytes = ROOT_FILES_MAX * ((1 << 20) + disk_limit / 1024);
-    let smallest_log_bytes =
-        u64::from(DiskSpace::fit_log(disk_limit, params, disk_limit).files_max())
-            * params.segment_bytes;
+
+    let smallest_log = DiskSpace::fit_log(disk_limit, params, disk_limit);
+    let smallest_log_bytes = u64::from(smallest_log.files_max()) * params.segment_bytes;
     // A full log gets another segment for the batches that it has already accepted. The smallest
     // disks cannot spare one.
     let overflow_bytes =
         if disk_limit >= 16 * params.segment_bytes { params.segment_bytes } else { 0 };
+
     allocated_bytes_of(dir, &["snapshot-", "twin-"]).max(root_bytes)
         + allocated_bytes_of(dir, &["segment-"]).max(smallest_log_bytes + overflow_bytes)
         + allocated_bytes_of(dir, &["super", "spare", "lock", "key"])
-}
-
-fn allocated_bytes_of(dir: &Path, prefixes: &[&str]) -> u64 {
-    let is_node_file =
-        |name: &[u8]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
-    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let files = files.filter(|file| is_node_file(file.file_name().as_bytes()));
-    files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * 512).sum()
 }
 
 /// Returns the directory's disk limit and its current usage, in bytes.
@@ -112,22 +98,23 @@ pub fn for_existing_directory(
 ) -> Result<DiskSpace, StartError> {
     let (limit, _) = measure(&config.data_dir, config.disk_limit)
         .map_err(|error| measure_error(config, error))?;
+
     // If the superblock is unreadable, the size of the log is unknown. Opening the directory
     // reports that error later.
     let superblock = superblock::choose_newest(&superblock::read(disk)).ok();
     let segment_bytes = superblock
         .as_ref()
         .map_or(Params::default().segment_bytes, |superblock| superblock.segment_bytes);
+
     let min_limit = DiskSpace::min_disk_limit(segment_bytes);
-    if let Some(configured_limit) =
-        config.disk_limit.filter(|limit| superblock.is_some() && *limit < min_limit)
+    if superblock.is_some()
+        && let Some(configured_limit) = config.disk_limit
+        && configured_limit < min_limit
     {
-        return Err(too_small_error(
-            config,
-            configured_limit,
-            LimitTooSmall { required_bytes: min_limit },
-        ));
+        let error = LimitTooSmall { required_bytes: min_limit };
+        return Err(too_small_error(config, configured_limit, error));
     }
+
     DiskSpace::new(limit.max(min_limit), segment_bytes)
         .map_err(|error| too_small_error(config, limit, error))
 }
@@ -140,48 +127,70 @@ pub fn watch(
     params: Params,
     volume: Arc<VolumeStats>,
 ) -> io::Result<()> {
-    let page_file_bytes = params.extent_bytes()
-        * u64::from(quorate_wal::pages::slots_per_file(params.extent_bytes()));
     let configured_limit = config.disk_limit;
-    let mut reserved_at = None;
     if let Some(limit) = configured_limit {
         dir.disk_limit.get_or_init(|| limit);
     }
-    let mut refresh = move || {
-        // On failure, keep the previous measurement.
-        let Ok((limit, used_bytes)) = measure(dir.path(), configured_limit) else { return };
-        let checkpoint_count = Some(volume.checkpoints.completed.read());
-        let reserve_bytes = (limit / 32).min(CHECKPOINT_RESERVE_MAX);
-        if let Some(limit) = configured_limit {
-            let created_bytes =
-                volume.pacer.created_bytes.load(std::sync::atomic::Ordering::Relaxed);
-            // A segment that is being filled has not taken all its space yet.
-            let unfinished_bytes = if dir.has_temp_file() { params.segment_bytes } else { 0 };
-            let page_limit = DiskSpace::page_limit(
-                limit,
-                &params,
-                non_page_bytes(dir.path(), limit, &params) + unfinished_bytes,
-            );
-            volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1) + created_bytes);
-        }
-        if reserved_at != checkpoint_count
-            && dir.reserve_pages(reserve_bytes, page_file_bytes).is_ok()
-        {
-            reserved_at = checkpoint_count;
-        }
-        volume.disk_limit.set(limit);
-        volume.used_bytes.set(used_bytes);
-        volume.state_limit.set(state_limit(dir.path(), limit, &params));
-    };
-    refresh();
+
+    let mut watcher = SpaceWatcher { dir, params, volume, configured_limit, reserved_at: None };
+    watcher.refresh();
     crate::threads::spawn("disk-space", move || {
         loop {
             std::thread::sleep(MEASURE_INTERVAL);
-            refresh();
+            watcher.refresh();
             crate::budget::decay_peak();
         }
     })?;
     Ok(())
+}
+
+/// Publishes the measurements of one directory, and reserves space for its next checkpoint.
+struct SpaceWatcher {
+    dir: Arc<DataDir>,
+    params: Params,
+    volume: Arc<VolumeStats>,
+    configured_limit: Option<u64>,
+    /// The number of completed checkpoints when space was last reserved.
+    reserved_at: Option<u64>,
+}
+
+impl SpaceWatcher {
+    fn refresh(&mut self) {
+        // On failure, keep the previous measurement.
+        let Ok((limit, used_bytes)) = measure(self.dir.path(), self.configured_limit) else {
+            return;
+        };
+
+        let checkpoint_count = self.volume.checkpoints.completed.read();
+        let reserve_bytes = (limit / 32).min(CHECKPOINT_RESERVE_MAX);
+        if let Some(configured_limit) = self.configured_limit {
+            self.update_page_limit(configured_limit, reserve_bytes);
+        }
+        if self.reserved_at != Some(checkpoint_count) && self.reserve_pages(reserve_bytes).is_ok() {
+            self.reserved_at = Some(checkpoint_count);
+        }
+
+        self.volume.disk_limit.set(limit);
+        self.volume.used_bytes.set(used_bytes);
+        self.volume.state_limit.set(state_limit(self.dir.path(), limit, &self.params));
+    }
+
+    fn update_page_limit(&self, disk_limit: u64, reserve_bytes: u64) {
+        let created_bytes = self.volume.pacer.created_bytes.load(Ordering::Relaxed);
+        // A segment that is being filled has not taken all its space yet.
+        let unfinished_bytes = if self.dir.has_temp_file() { self.params.segment_bytes } else { 0 };
+        let other_bytes = non_page_bytes(self.dir.path(), disk_limit, &self.params);
+
+        let page_limit =
+            DiskSpace::page_limit(disk_limit, &self.params, other_bytes + unfinished_bytes);
+        self.volume.page_limit.set(page_limit.saturating_sub(reserve_bytes).max(1) + created_bytes);
+    }
+
+    fn reserve_pages(&self, bytes: u64) -> io::Result<()> {
+        let extent_bytes = self.params.extent_bytes();
+        let slot_count = quorate_wal::pages::slots_per_file(extent_bytes);
+        self.dir.reserve_pages(bytes, extent_bytes * u64::from(slot_count))
+    }
 }
 
 pub fn measure_error(config: &Config, error: io::Error) -> StartError {

@@ -80,6 +80,7 @@ impl StartError {
 fn wal_exit_status(error: &OpenError) -> ExitStatus {
     match error {
         OpenError::Disk(_) | OpenError::Snapshot(SnapshotFileError::Disk(_)) => ExitStatus::Failure,
+
         // The data may be intact, but this node or this release must not use it.
         OpenError::NotFormatted
         | OpenError::Exists { .. }
@@ -90,6 +91,7 @@ fn wal_exit_status(error: &OpenError) -> ExitStatus {
         | OpenError::OldSnapshot
         | OpenError::OldRelease { .. }
         | OpenError::InvalidParams(_) => ExitStatus::InvalidConfig,
+
         OpenError::SuperblockMissing { .. }
         | OpenError::FormatInterrupted
         | OpenError::Snapshot(_)

@@ -35,15 +35,16 @@ impl FileWorker {
     pub fn start(dir: Arc<DataDir>, waker: Arc<LoopWaker>) -> std::io::Result<FileWorker> {
         let (jobs, job_receiver) = channel();
         let (result_sender, results) = channel();
+
         crate::threads::spawn("files", move || {
-            let (mut shrinking_files, mut filler) = Default::default();
-            while let Some(event) =
-                next_event(&dir, &job_receiver, &mut shrinking_files, &mut filler)
+            let mut thread = FileThread::new(dir, job_receiver);
+            while let Some(event) = thread.next_event()
                 && result_sender.send(event).is_ok()
             {
                 waker.wake();
             }
         })?;
+
         Ok(FileWorker { jobs, results, pending_jobs: 0 })
     }
 
@@ -52,6 +53,7 @@ impl FileWorker {
         if self.pending_jobs == 0 {
             return None;
         }
+
         let event = self.results.try_recv().ok()?;
         self.pending_jobs -= 1;
         Some(event)
@@ -63,51 +65,83 @@ impl FileWorker {
     }
 }
 
-/// Executes jobs until one of them completes, and returns that job's result. Returns `None` once
-/// the event loop has ended. `shrinking_files` holds the unfinished truncations and removals, each
-/// with its job's token.
-fn next_event(
-    dir: &DataDir,
-    jobs: &Receiver<Job>,
-    shrinking_files: &mut VecDeque<(u64, ShrinkingFile)>,
-    filler: &mut SegmentFiller,
-) -> Option<DiskEvent> {
-    loop {
-        let job = if shrinking_files.is_empty() { Ok(jobs.recv().ok()?) } else { jobs.try_recv() };
+/// The state of the file thread.
+struct FileThread {
+    dir: Arc<DataDir>,
+    jobs: Receiver<Job>,
+    /// The unfinished truncations and removals, each with its job's token.
+    shrinking_files: VecDeque<(u64, ShrinkingFile)>,
+    filler: SegmentFiller,
+}
+
+impl FileThread {
+    fn new(dir: Arc<DataDir>, jobs: Receiver<Job>) -> FileThread {
+        FileThread { dir, jobs, shrinking_files: VecDeque::new(), filler: SegmentFiller::default() }
+    }
+
+    /// Executes jobs until one of them completes, and returns that job's result. Returns `None`
+    /// once the event loop has ended.
+    fn next_event(&mut self) -> Option<DiskEvent> {
+        loop {
+            let job = if self.shrinking_files.is_empty() {
+                Ok(self.jobs.recv().ok()?)
+            } else {
+                self.jobs.try_recv()
+            };
+
+            let event = match job {
+                Ok(job) => self.begin(job),
+                Err(TryRecvError::Empty) => self.shrink_step(),
+                Err(TryRecvError::Disconnected) => return None,
+            };
+            if event.is_some() {
+                return event;
+            }
+        }
+    }
+
+    /// Begins a job. Returns its result, or `None` if it continues in `shrinking_files`.
+    fn begin(&mut self, job: Job) -> Option<DiskEvent> {
         match job {
-            Ok(Job::Create { token, file: file @ File::Segment(_), len }) => {
-                return Some(DiskEvent::Created {
-                    token,
-                    result: filler.fill(|fill| dir.create_file(file, len, fill)),
-                });
+            Job::Create { token, file: file @ File::Segment(_), len } => {
+                let result = self.filler.fill(|fill| self.dir.create_file(file, len, fill));
+                Some(DiskEvent::Created { token, result })
             }
-            Ok(Job::Create { token, file, len }) => {
-                return Some(DiskEvent::Created { token, result: dir.create(file, len) });
+            Job::Create { token, file, len } => {
+                Some(DiskEvent::Created { token, result: self.dir.create(file, len) })
             }
-            Ok(Job::Truncate { token, file, len }) => match dir.begin_truncate(file, len) {
-                Ok(Some(file)) => shrinking_files.push_back((token, file)),
-                result => return Some(DiskEvent::Written { token, result: result.map(drop) }),
-            },
-            Ok(Job::Discard { token, file, offset, len }) => {
-                return Some(DiskEvent::Written { token, result: dir.discard(file, offset, len) });
-            }
-            Ok(Job::Remove { token, file }) => match dir.begin_remove(file) {
-                Ok(Some(file)) => shrinking_files.push_back((token, file)),
-                result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),
-            },
-            Err(TryRecvError::Empty) => {
-                let (token, mut file) = shrinking_files
-                    .pop_front()
-                    .expect("`try_recv` is used only while a file is shrinking");
-                match file.shrink_step() {
-                    Ok(true) => shrinking_files.push_front((token, file)),
-                    result if file.is_truncation() => {
-                        return Some(DiskEvent::Written { token, result: result.map(drop) });
-                    }
-                    result => return Some(DiskEvent::Removed { token, result: result.map(drop) }),
+            Job::Truncate { token, file, len } => match self.dir.begin_truncate(file, len) {
+                Ok(Some(file)) => {
+                    self.shrinking_files.push_back((token, file));
+                    None
                 }
+                result => Some(DiskEvent::Written { token, result: result.map(drop) }),
+            },
+            Job::Discard { token, file, offset, len } => {
+                Some(DiskEvent::Written { token, result: self.dir.discard(file, offset, len) })
             }
-            Err(TryRecvError::Disconnected) => return None,
+            Job::Remove { token, file } => match self.dir.begin_remove(file) {
+                Ok(Some(file)) => {
+                    self.shrinking_files.push_back((token, file));
+                    None
+                }
+                result => Some(DiskEvent::Removed { token, result: result.map(drop) }),
+            },
+        }
+    }
+
+    /// Shrinks the oldest file by one step. Returns its job's result if no work remains.
+    fn shrink_step(&mut self) -> Option<DiskEvent> {
+        let (token, mut file) = self.shrinking_files.pop_front()?;
+        match file.shrink_step() {
+            Ok(true) => {
+                self.shrinking_files.push_front((token, file));
+                None
+            }
+            result if file.is_truncation() => {
+                Some(DiskEvent::Written { token, result: result.map(drop) })
+            }
+            result => Some(DiskEvent::Removed { token, result: result.map(drop) }),
         }
     }
 }

@@ -46,10 +46,10 @@ pub fn paced(
     let result = operation();
     let now = clock::now();
     pacer.mark(task, now);
+
     let work = now.since(started_at);
-    std::thread::sleep(Duration::from_nanos(
-        work.plus(pacer.pause_after(now, work)).min(PAUSE_MAX).0,
-    ));
+    let pause = work.plus(pacer.pause_after(now, work)).min(PAUSE_MAX);
+    std::thread::sleep(Duration::from_nanos(pause.0));
     result.map(|()| Duration::from_nanos(work.0))
 }
 
@@ -60,30 +60,32 @@ impl Fill {
         let chunk_bytes = if self == Fill::Fast { FAST_FILL_CHUNK_BYTES } else { FILL_CHUNK_BYTES };
         let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
         let log_bytes_max = pacer.log_bytes.read() + len / 2;
+
         let mut write_time = Duration::ZERO;
         for offset in (0..len).step_by(chunk_bytes) {
             let is_urgent = self == Fill::Allocate || pacer.log_bytes.read() > log_bytes_max;
-            if is_urgent {
-                match fallocate(file, FallocateFlags::empty(), offset, len - offset) {
-                    Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
-                    result => {
-                        return Ok(result
-                            .map(|()| write_time.mul_f64(len as f64 / offset.max(1) as f64))?);
-                    }
-                }
+            if is_urgent && try_allocate(file, offset, len - offset)? {
+                // Extrapolate from the part that has been written.
+                return Ok(write_time.mul_f64(len as f64 / offset.max(1) as f64));
             }
-            let write = || {
-                file.write_all_at(
-                    &zeros.padded()[..chunk_bytes.min((len - offset) as usize)],
-                    offset,
-                )
-            };
-            match is_urgent || self == Fill::Fast {
-                true => write()?,
-                false => write_time += paced(pacer, Task::Fill, write)?,
+
+            let chunk = &zeros.padded()[..chunk_bytes.min((len - offset) as usize)];
+            if is_urgent || self == Fill::Fast {
+                file.write_all_at(chunk, offset)?;
+            } else {
+                write_time += paced(pacer, Task::Fill, || file.write_all_at(chunk, offset))?;
             }
         }
         Ok(write_time)
+    }
+}
+
+/// Allocates blocks without writing them. Returns false if the file system cannot do that.
+fn try_allocate(file: &File, offset: u64, len: u64) -> io::Result<bool> {
+    match fallocate(file, FallocateFlags::empty(), offset, len) {
+        Ok(()) => Ok(true),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -104,7 +106,9 @@ impl SegmentFiller {
         if interval.is_some_and(|interval| interval < INTERVAL_TO_FILL_RATIO * self.fill_time) {
             return create(Fill::Allocate).map(drop);
         }
-        create(Fill::Throttled).map(|time| self.fill_time = time)
+
+        self.fill_time = create(Fill::Throttled)?;
+        Ok(())
     }
 }
 

@@ -48,6 +48,7 @@ impl TlsConfigs {
             return TlsConfigs::from_host_tls(host_tls).map(Some);
         }
         let Some((options, client_auth)) = &config.tls else { return Ok(None) };
+
         let credentials = Credentials::load(options)?;
         credentials.check()?;
         if config.members.len() > 1 && !credentials.node_ids().contains(&config.node) {
@@ -59,9 +60,11 @@ impl TlsConfigs {
             );
             return Err(TlsError { file: options.cert.clone(), reason });
         }
+
+        let require_cert = *client_auth == ClientAuth::Required;
         Ok(Some(TlsConfigs {
-            doors: Some(credentials.server_config(*client_auth == ClientAuth::Required, false)?),
-            http2: Some(credentials.server_config(*client_auth == ClientAuth::Required, true)?),
+            doors: Some(credentials.server_config(require_cert, false)?),
+            http2: Some(credentials.server_config(require_cert, true)?),
             admin: Some(credentials.server_config(false, false)?),
             peers: Some(credentials.server_config(true, false)?),
             outbound: Some(credentials.client_config(&AllowedNames::Node)?),
@@ -82,11 +85,13 @@ impl TlsConfigs {
             configs.admin = configs.doors.clone();
             configs.cert_info = credentials.describe();
         }
+
         if let Some(options) = peers {
             let credentials = Credentials::load(options)?;
             configs.peers = Some(credentials.server_config(true, false)?);
             configs.outbound = Some(credentials.client_config(&options.allowed_names)?);
             configs.trust = credentials.trust();
+
             let mut cert_info = credentials.describe();
             cert_info.retain(|info| !configs.cert_info.contains(info));
             configs.cert_info.extend(cert_info);
@@ -113,11 +118,9 @@ impl KeyRing {
 
     /// Loads the certificates and keys. Returns `None` if TLS is not configured.
     pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
-        let new_key_ring = |configs| KeyRing {
-            current: Mutex::new(Arc::new(configs)),
-            version: AtomicU64::new(0),
-        };
-        Ok(TlsConfigs::read(config)?.map(|configs| Arc::new(new_key_ring(configs))))
+        let Some(configs) = TlsConfigs::read(config)? else { return Ok(None) };
+        let current = Mutex::new(Arc::new(configs));
+        Ok(Some(Arc::new(KeyRing { current, version: AtomicU64::new(0) })))
     }
 
     /// Returns a `Reloader` that reloads the keys when their files change.
@@ -129,6 +132,7 @@ impl KeyRing {
             .flatten();
         let options = host_tls.chain(config.tls.iter().map(|(options, _)| options));
         let files = options.flat_map(|options| options.files().map(Path::to_owned)).collect();
+
         let key_ring = self.clone();
         let config = config.clone();
         Reloader::new(files, move || key_ring.reload(&config))
@@ -139,6 +143,7 @@ impl KeyRing {
         for CertInfo { kind, file, name, expires_at } in &configs.cert_info {
             tracing::info!("reloaded: {}, {kind} of {name:?}, until {expires_at}", file.display());
         }
+
         *self.current.lock().expect("the mutex is not poisoned") = Arc::new(configs);
         self.version.fetch_add(1, Ordering::Release);
         Ok(())

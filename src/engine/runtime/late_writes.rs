@@ -27,31 +27,41 @@ pub fn lock_for_writing(file: &File) -> io::Result<()> {
 /// would survive a power loss.
 pub fn wait_for_writers(path: &Path, timeout: Duration) -> io::Result<()> {
     let file = File::open(path)?;
+    lock_exclusively(&file, path, timeout)?;
+
+    file.sync_all()?;
+    drop_cache(&file);
+
+    // Closing the file would not release the lock while a newly forked child still has the
+    // descriptor.
+    file.unlock()
+}
+
+fn lock_exclusively(file: &File, path: &Path, timeout: Duration) -> io::Result<()> {
     let started_at = Instant::now();
     let mut has_warned = false;
     loop {
         match file.try_lock() {
-            // Closing the file would not release the lock while a newly forked child still has the
-            // descriptor.
-            Ok(()) => {
-                return file.sync_all().map(|()| drop_cache(&file)).and_then(|()| file.unlock());
-            }
+            Ok(()) => return Ok(()),
             Err(TryLockError::Error(error)) => return Err(error),
             Err(TryLockError::WouldBlock) => {}
         }
+
         let elapsed = started_at.elapsed();
         if elapsed >= timeout {
             return Err(io::Error::other(format!(
                 "{} still writes to {} after {} s, so it cannot be read yet. If that process has \
                  ended, its device does not respond: see `dmesg`; if it runs, stop it",
-                lock_holder(&file),
+                lock_holder(file),
                 path.display(),
                 elapsed.as_secs()
             )));
         }
-        if elapsed >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!("waiting for writes of {} to {}", lock_holder(&file), path.display());
+        if elapsed >= WARN_AFTER && !has_warned {
+            has_warned = true;
+            tracing::warn!("waiting for writes of {} to {}", lock_holder(file), path.display());
         }
+
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -66,6 +76,7 @@ pub fn drop_cache(file: &File) {
 fn lock_holder(file: &File) -> String {
     let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
     let inode = file.metadata().map_or(0, |metadata| metadata.ino());
+
     // Example line: `12: FLOCK  ADVISORY  READ 4711 fe:00:131 0 EOF`
     let owner = locks.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip(4);

@@ -35,6 +35,7 @@ mod kernel;
 mod key_ring;
 mod late_writes;
 mod link_monitor;
+mod loop_threads;
 mod memory;
 mod metric_sources;
 pub mod mover;

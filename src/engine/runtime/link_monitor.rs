@@ -45,12 +45,15 @@ impl LinkMonitor {
         if self.next_check() > now {
             return;
         }
-        let elapsed_ms = now.since(self.last_check_at).0 / 1_000_000;
+
+        let elapsed_ms = now.since(self.last_check_at).as_millis();
         self.last_check_at = now;
+
         self.links.retain_mut(|(conn, silent_checks)| {
             let Some(fd) = find_fd(*conn) else { return false };
             let is_silent = socket::unacked_ms(fd).is_some_and(|ms| u64::from(ms) >= elapsed_ms);
             *silent_checks = if is_silent { *silent_checks + 1 } else { 0 };
+
             if *silent_checks >= SILENT_CHECKS_MAX {
                 tracing::debug!(
                     fd = fd.as_raw_fd(),

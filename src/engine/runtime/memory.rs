@@ -25,7 +25,12 @@ const TUNABLES_ENV: &str = "GLIBC_TUNABLES";
 /// - The two thresholds let malloc reuse a batch's memory instead of mapping, zeroing and unmapping
 ///   it each time.
 /// - `top_pad` is the minimum step by which the heap grows.
-const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:glibc.malloc.top_pad=16777216:glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=134217728";
+const MALLOC_TUNABLES: &str = "\
+    glibc.malloc.hugetlb=1:\
+    glibc.malloc.arena_max=1:\
+    glibc.malloc.top_pad=16777216:\
+    glibc.malloc.mmap_threshold=33554432:\
+    glibc.malloc.trim_threshold=134217728";
 
 /// The maximum number of bytes of new heap memory that are prefaulted at once. If the heap grows by
 /// more, the cause is a single large allocation, which is already in use.
@@ -61,6 +66,7 @@ pub fn use_huge_pages() {
     if std::env::var_os(TUNABLES_ENV).is_some_and(|value| has_hugetlb_setting(&value)) {
         return;
     }
+
     let (name, value) = tunables_env();
     let error = reexec_command().env(name, value).exec();
     eprintln!("quorate: continuing without huge pages: cannot re-execute the binary: {error}");
@@ -106,6 +112,7 @@ fn prefault_loop() {
             prefault(start, end);
         }
         prefaulted_end = end;
+
         if HEAP_END.load(Ordering::Acquire) == end {
             std::thread::park();
         }

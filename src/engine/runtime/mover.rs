@@ -22,8 +22,8 @@ use quorate_tls::{self as tls, Socket, TlsError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConfig;
 
-use crate::blocking_disk::TEMP_FILE_BYTES;
 use crate::config::MoveConfig;
+use crate::dir::usage::TEMP_FILE_BYTES;
 use crate::{LoopWaker, clock, random, threads};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -34,42 +34,49 @@ pub fn query_peer(
     query: &PeerQuery,
     timeout: Duration,
 ) -> io::Result<Vec<u8>> {
-    let stream = TcpStream::connect_timeout(&target.address, timeout)?;
-    stream.set_read_timeout(Some(timeout))?;
-    stream.set_write_timeout(Some(timeout))?;
-    let mut socket = Socket::new(stream, target.host, target.tls)?;
+    let mut socket = target.connect(timeout)?;
     socket.write_all(&query.encode())?;
+
     let mut input = Vec::new();
     let mut buf = [0; 4096];
     loop {
         let count = socket.read(&mut buf)?;
+        let is_closed = count == 0;
         input.extend_from_slice(&buf[..count]);
-        if let Some(challenge) = input.strip_prefix(CHALLENGE_PREFIX).filter(|_| count > 0) {
+
+        if !is_closed && let Some(challenge) = input.strip_prefix(CHALLENGE_PREFIX) {
             let Some(challenge) = challenge.first_chunk() else { continue };
-            if target.secrets.is_none() && *query == PeerQuery::Members {
-                let message = "it requires the cluster's secret: name its file as peer-secret";
-                return Err(io::Error::other(message));
-            }
-            socket.write_all(&query.challenge_response(
-                target.node,
-                challenge,
-                target.secrets,
-                target.key,
-            ))?;
+            target.check_has_secret(query)?;
+
+            let proof =
+                query.challenge_response(target.node, challenge, target.secrets, target.key);
+            socket.write_all(&proof)?;
             input.clear();
-            continue;
+        } else if let Some(response) = decode_response(&input).map_err(io::Error::other)? {
+            return Ok(response.to_vec());
+        } else if is_closed {
+            let message = "it closed the connection; check the certificates, or the secret";
+            return Err(io::Error::other(message));
+        } else if input.len() > RESPONSE_BYTES_MAX {
+            return Err(io::Error::other("its response is too long"));
         }
-        match decode_response(&input).map_err(io::Error::other)? {
-            Some(response) => return Ok(response.to_vec()),
-            None if count == 0 => {
-                return Err(io::Error::other(
-                    "it closed the connection; check the certificates, or the secret",
-                ));
-            }
-            None if input.len() > RESPONSE_BYTES_MAX => {
-                return Err(io::Error::other("its response is too long"));
-            }
-            None => {}
+    }
+}
+
+impl QueryTarget<'_> {
+    fn connect(&self, timeout: Duration) -> io::Result<Socket> {
+        let stream = TcpStream::connect_timeout(&self.address, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        Socket::new(stream, self.host, self.tls)
+    }
+
+    /// Fails if only the cluster's secret can answer a challenge to `query`, and it is missing.
+    fn check_has_secret(&self, query: &PeerQuery) -> io::Result<()> {
+        if self.secrets.is_none() && *query == PeerQuery::Members {
+            let message = "it requires the cluster's secret: name its file as peer-secret";
+            return Err(io::Error::other(message));
         }
+        Ok(())
     }
 }

@@ -46,6 +46,10 @@ impl ReloadErrors {
     pub fn current(&self) -> Vec<String> {
         self.0.lock().expect("the mutex is not poisoned").clone()
     }
+
+    fn set(&self, messages: Vec<String>) {
+        *self.0.lock().expect("the mutex is not poisoned") = messages;
+    }
 }
 
 impl Reloader {
@@ -74,6 +78,7 @@ impl Reloader {
         if !is_forced && (!is_stable || stamps == self.applied_stamps) {
             return;
         }
+
         let error = (self.reload)();
         match &error {
             None => self.applied_stamps = stamps,
@@ -102,10 +107,10 @@ pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
             if is_forced && reloaders.is_empty() {
                 tracing::info!("a reload was requested, but this node has no files to reload");
             }
+
             reloaders.iter_mut().for_each(|reloader| reloader.poll(is_forced));
-            let messages =
-                reloaders.iter().filter_map(|reloader| reloader.last_error.clone()).collect();
-            *shared_errors.0.lock().expect("the mutex is not poisoned") = messages;
+            let messages = reloaders.iter().filter_map(|reloader| reloader.last_error.clone());
+            shared_errors.set(messages.collect());
         }
     })?;
     Ok(errors)

@@ -23,14 +23,16 @@ struct AddressCache {
 }
 
 #[derive(Debug, Default)]
-pub struct Resolver(Arc<AddressCache>);
+pub struct Resolver {
+    cache: Arc<AddressCache>,
+}
 
 impl Resolver {
     /// Starts the resolver thread, which runs until the process exits. A name is looked up after
     /// its first `resolve` call.
     pub fn start() -> io::Result<Resolver> {
-        let resolver = Resolver::default();
-        let cache = resolver.0.clone();
+        let cache = Arc::new(AddressCache::default());
+        let resolver = Resolver { cache: cache.clone() };
         crate::threads::spawn("resolver", move || {
             loop {
                 let host_count = cache.refresh();
@@ -56,6 +58,7 @@ impl AddressCache {
                 .to_socket_addrs()
                 .ok()
                 .and_then(|candidates| candidates.min_by_key(SocketAddr::is_ipv6));
+
             // If the lookup fails, keep the last known address, which is probably still valid.
             if address.is_some() {
                 self.lock().insert(host.clone(), address);
@@ -68,22 +71,20 @@ impl AddressCache {
     /// count also detects a host that was added during a refresh, when no thread was waiting for
     /// the notification.
     fn wait_for_new_host(&self, host_count: usize, timeout: Duration) {
-        drop(
-            self.host_added.wait_timeout_while(self.lock(), timeout, |addresses| {
-                addresses.len() == host_count
-            }),
-        );
+        let is_unchanged = |addresses: &mut Addresses| addresses.len() == host_count;
+        drop(self.host_added.wait_timeout_while(self.lock(), timeout, is_unchanged));
     }
 }
 
 impl NameResolver for Resolver {
     fn resolve(&self, host: &str) -> Option<SocketAddr> {
-        let mut addresses = self.0.lock();
+        let mut addresses = self.cache.lock();
         if let Some(address) = addresses.get(host) {
             return *address;
         }
+
         addresses.insert(host.to_owned(), None);
-        self.0.host_added.notify_one();
+        self.cache.host_added.notify_one();
         None
     }
 }
@@ -104,9 +105,9 @@ mod tests {
     fn a_host_added_during_a_refresh_does_not_wait_for_the_next_interval() {
         let resolver = Resolver::default();
         let started_at = std::time::Instant::now();
-        let host_count = resolver.0.refresh();
+        let host_count = resolver.cache.refresh();
         resolver.resolve("localhost:7400");
-        resolver.0.wait_for_new_host(host_count, testkit::TIMEOUT);
+        resolver.cache.wait_for_new_host(host_count, testkit::TIMEOUT);
         assert!(started_at.elapsed() < testkit::TIMEOUT);
     }
 }

@@ -48,9 +48,11 @@ impl RoundTimer {
     pub fn end(&mut self, counters: &LoopCounters, stage_group: &impl StageGroup) {
         let now = clock::now();
         let elapsed = now.since(self.started_at);
-        if elapsed.0 / 1000 > counters.longest_iteration_us.read() {
-            counters.longest_iteration_us.set(elapsed.0 / 1000);
+        let elapsed_us = elapsed.0 / 1000;
+        if elapsed_us > counters.longest_iteration_us.read() {
+            counters.longest_iteration_us.set(elapsed_us);
         }
+
         if elapsed < SLOW_THRESHOLD {
             return;
         }

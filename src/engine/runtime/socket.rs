@@ -119,6 +119,7 @@ impl LocalAddr {
                 20
             }
         };
+
         addr.header.cmsg_len = (size_of::<libc::cmsghdr>() + length) as _;
         addr
     }
@@ -186,6 +187,7 @@ pub fn start_connect(fd: BorrowedFd<'_>, address: &RawAddr) -> io::Result<()> {
     if unsafe { libc::connect(fd.as_raw_fd(), address.as_ptr(), address.len()) } == 0 {
         return Ok(());
     }
+
     let error = io::Error::last_os_error();
     if error.raw_os_error() == Some(libc::EINPROGRESS) { Ok(()) } else { Err(error) }
 }
@@ -228,20 +230,19 @@ fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: 
 /// Returns the milliseconds since the peer's last acknowledgement, or `None` if all data and
 /// keep-alive probes are acknowledged.
 pub fn unacked_ms(fd: BorrowedFd<'_>) -> Option<u32> {
-    // SAFETY: the kernel writes at most `length` bytes into the struct, and all zeros are a valid
-    // `tcp_info`.
-    let info = unsafe {
-        let mut info: libc::tcp_info = zeroed();
-        let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-        let info_ptr = &raw mut info;
-        let name = libc::TCP_INFO;
-        if libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, name, info_ptr.cast(), &mut length)
-            != 0
-        {
-            return None;
-        }
-        info
+    // SAFETY: all zeros are a valid `tcp_info`.
+    let mut info: libc::tcp_info = unsafe { zeroed() };
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    let info_ptr = (&raw mut info).cast();
+
+    // SAFETY: the kernel writes at most `length` bytes into the struct.
+    let result = unsafe {
+        libc::getsockopt(fd.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, info_ptr, &mut length)
     };
+    if result != 0 {
+        return None;
+    }
+
     (info.tcpi_unacked > 0 || info.tcpi_probes > 0).then_some(info.tcpi_last_ack_recv)
 }
 
@@ -268,12 +269,11 @@ pub fn peer_addr(fd: BorrowedFd<'_>) -> io::Result<SocketAddr> {
 /// descriptor.
 pub fn listen_unix(path: &Path) -> io::Result<TcpListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket());
-    if is_socket
-        && UnixStream::connect(path)
-            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-    {
+    let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && UnixStream::connect(path).is_err_and(is_refused) {
         std::fs::remove_file(path)?;
     }
+
     Ok(OwnedFd::from(UnixListener::bind(path)?).into())
 }
 

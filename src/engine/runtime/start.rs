@@ -9,14 +9,17 @@ use std::sync::Arc;
 use quorate_base::channel::ChannelWaker;
 use quorate_base::ports::Listener;
 use quorate_doors::{self as doors, Host};
+use quorate_pipeline::layout;
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::{Config, Runtime};
 use crate::dir::retry_while_busy;
 use crate::entropy::random;
+use crate::reload::Reloader;
 use crate::start_error::StartError;
-use crate::{LoopWaker, clock, descriptors, kernel, probes, reload::Reloader};
+use crate::waker::LoopWaker;
+use crate::{clock, descriptors, kernel, probes};
 
 /// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so
 /// all loops together get 1 MiB, but each loop gets at least 8 buffers.
@@ -47,17 +50,14 @@ pub fn recommended_file_limit(config: &Config) -> u64 {
 
 /// Returns the number of files that this process may have open.
 pub fn files_max() -> u64 {
-    get_rlimit(Resource::Nofile).0
+    soft_limit(Resource::Nofile)
 }
 
 /// Returns the limit of client connections: the configured number, or fewer if the limit of open
 /// files is too low for it.
 pub fn clients_max(config: &Config) -> usize {
-    let (_, hard_limit) = get_rlimit(Resource::Nofile);
-    config
-        .connections_max
-        .unwrap_or(DEFAULT_CLIENTS_MAX)
-        .min(descriptors::clients_within(hard_limit))
+    let configured_max = config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX);
+    configured_max.min(descriptors::clients_within(hard_limit(Resource::Nofile)))
 }
 
 /// Each edge has caches and buffers of its own, and its share of the clients' memory must hold
@@ -70,51 +70,29 @@ const CLIENTS_PER_EDGE_MIN: usize = 64;
 /// connections. Returns a note for the operator if it has removed any.
 pub fn limit_edges(config: &mut Config) -> Option<String> {
     let memory_bytes = config.memory_limit.unwrap_or_else(crate::budget::default);
-    let edges_max = ((memory_bytes / MEMORY_PER_EDGE) as usize)
-        .min(clients_max(config) / CLIENTS_PER_EDGE_MIN)
-        .max(1);
-    let edge_count = quorate_pipeline::layout::edge_count(&config.loops);
-    (edge_count > edges_max).then(|| {
-        quorate_pipeline::layout::truncate_edges(&mut config.loops, edges_max);
-        format!(
-            "{edges_max} instead of {edge_count} threads serve clients, because each needs {}M of \
-             --memory and {CLIENTS_PER_EDGE_MIN} of --max-connections",
-            MEMORY_PER_EDGE >> 20
-        )
-    })
+    let max_by_memory = (memory_bytes / MEMORY_PER_EDGE) as usize;
+    let max_by_clients = clients_max(config) / CLIENTS_PER_EDGE_MIN;
+    let edges_max = max_by_memory.min(max_by_clients).max(1);
+
+    let edge_count = layout::edge_count(&config.loops);
+    if edge_count <= edges_max {
+        return None;
+    }
+
+    layout::truncate_edges(&mut config.loops, edges_max);
+    Some(format!(
+        "{edges_max} instead of {edge_count} threads serve clients, because each needs {}M of \
+         --memory and {CLIENTS_PER_EDGE_MIN} of --max-connections",
+        MEMORY_PER_EDGE >> 20
+    ))
 }
 
 /// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions
 /// that make it slow.
 pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
-    let runtime = match config.runtime {
-        Some(Runtime::Epoll) => Runtime::Epoll,
-        Some(runtime) => check_ring(config.loops.len()).map(|()| runtime)?,
-        None => match check_ring(config.loops.len()) {
-            Ok(()) => Runtime::IoUring,
-            Err(error) => {
-                tracing::warn!(
-                    "{error}. The node uses epoll and threads instead, which takes more CPU per \
-                     write"
-                );
-                Runtime::Epoll
-            }
-        },
-    };
-    let (_, hard_limit) = get_rlimit(Resource::Nofile);
-    set_soft_limit(Resource::Nofile, hard_limit);
-    descriptors::set_file_limit(files_max());
-    let recommended_limit = recommended_file_limit(config);
-    if hard_limit < descriptors::FILE_LIMIT_MIN {
-        return Err(StartError::FileLimit { limit: hard_limit, recommended_limit });
-    }
-    if hard_limit < recommended_limit {
-        tracing::warn!(
-            "at most {hard_limit} files may be open, so this node accepts fewer clients than \
-             configured; raise the limit with `ulimit -Hn {recommended_limit}` (LimitNOFILE= in a \
-             systemd unit) or lower --max-connections"
-        );
-    }
+    let runtime = choose_runtime(config)?;
+    raise_file_limit(config)?;
+
     if let Some(name) = slow_clock_source() {
         tracing::warn!(
             "the clock source is {name}, which costs a system call per reading; if the machine's \
@@ -122,6 +100,43 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
         );
     }
     Ok(runtime)
+}
+
+fn choose_runtime(config: &Config) -> Result<Runtime, StartError> {
+    if config.runtime == Some(Runtime::Epoll) {
+        return Ok(Runtime::Epoll);
+    }
+
+    match (check_ring(config.loops.len()), config.runtime) {
+        (Ok(()), runtime) => Ok(runtime.unwrap_or(Runtime::IoUring)),
+        (Err(error), Some(_)) => Err(error),
+        (Err(error), None) => {
+            tracing::warn!(
+                "{error}. The node uses epoll and threads instead, which takes more CPU per write"
+            );
+            Ok(Runtime::Epoll)
+        }
+    }
+}
+
+/// Raises the limit of open files as far as possible, and checks that it suffices.
+fn raise_file_limit(config: &Config) -> Result<(), StartError> {
+    let limit = hard_limit(Resource::Nofile);
+    set_soft_limit(Resource::Nofile, limit);
+    descriptors::set_file_limit(files_max());
+
+    let recommended_limit = recommended_file_limit(config);
+    if limit < descriptors::FILE_LIMIT_MIN {
+        return Err(StartError::FileLimit { limit, recommended_limit });
+    }
+    if limit < recommended_limit {
+        tracing::warn!(
+            "at most {limit} files may be open, so this node accepts fewer clients than \
+             configured; raise the limit with `ulimit -Hn {recommended_limit}` (LimitNOFILE= in a \
+             systemd unit) or lower --max-connections"
+        );
+    }
+    Ok(())
 }
 
 /// Loads the shared secrets with which members authenticate each other, if any are configured.
@@ -132,7 +147,7 @@ pub fn load_secrets(config: &Config) -> Result<Option<Secrets>, StartError> {
 
 /// Returns a `Reloader` that replaces the secrets when their file changes.
 pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> {
-    let path = config.peer_secret.as_ref()?.0.clone();
+    let (path, _) = config.peer_secret.clone()?;
     let secrets = secrets.clone();
     Some(Reloader::new(vec![path.clone()], move || -> Result<(), StartError> {
         let count = read_secrets(&path, |text| secrets.replace(text))?;
@@ -156,6 +171,7 @@ pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
     let read = |file: &Path| {
         std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))
     };
+
     Host {
         edge_count: edge_wakers.len(),
         wake_edges: Arc::new(move || edge_wakers.iter().for_each(|waker| waker.wake())),
@@ -176,36 +192,36 @@ pub fn host(edge_wakers: Vec<Arc<LoopWaker>>) -> Host {
 /// Checks that io_uring is available and that the locked memory limit allows one ring per loop.
 fn check_ring(loops: usize) -> Result<(), StartError> {
     probe_ring()?;
+
     let required_bytes = locked_bytes(loops) as u64;
-    let (soft_limit, hard_limit) = get_rlimit(Resource::Memlock);
-    if hard_limit < required_bytes {
-        return Err(StartError::Memlock {
-            loops,
-            limit_kib: hard_limit >> 10,
-            required_kib: required_bytes.div_ceil(1024),
-        });
+    let limit = hard_limit(Resource::Memlock);
+    if limit < required_bytes {
+        let required_kib = required_bytes.div_ceil(1024);
+        return Err(StartError::Memlock { loops, limit_kib: limit >> 10, required_kib });
     }
-    if soft_limit < required_bytes {
-        set_soft_limit(Resource::Memlock, hard_limit);
+
+    if soft_limit(Resource::Memlock) < required_bytes {
+        set_soft_limit(Resource::Memlock, limit);
     }
     Ok(())
 }
 
 /// Checks that io_uring is available, and diagnoses the cause if it is not.
 pub fn probe_ring() -> Result<(), StartError> {
-    let Err(error) = kernel::probe() else { return Ok(()) };
-    let setting = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
-    let setting = setting.trim();
-    Err(match error.raw_os_error() {
-        Some(libc::EPERM) if !matches!(setting, "" | "0") => {
-            StartError::RingDisabled { setting: setting.to_owned() }
-        }
+    kernel::probe().map_err(diagnose_ring_error)
+}
+
+fn diagnose_ring_error(error: io::Error) -> StartError {
+    let setting = read_kernel_setting("io_uring_disabled");
+    let is_disabled = !matches!(setting.as_str(), "" | "0");
+
+    match error.raw_os_error() {
+        Some(libc::EPERM) if is_disabled => StartError::RingDisabled { setting },
         Some(libc::EPERM | libc::EACCES) => StartError::RingFiltered { error },
         // Seccomp filters can return the same errors as old kernels. The kernel release
         // distinguishes the two cases.
         Some(libc::ENOSYS | libc::EINVAL) => {
-            let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-            let release = release.trim().to_owned();
+            let release = read_kernel_setting("osrelease");
             let major = release.split('.').next().and_then(|n| n.parse::<u32>().ok());
             if major.is_some_and(|major| major < 6) {
                 StartError::KernelTooOld { release, error }
@@ -214,7 +230,13 @@ pub fn probe_ring() -> Result<(), StartError> {
             }
         }
         _ => StartError::Ring { error },
-    })
+    }
+}
+
+/// Returns the value of the sysctl `kernel.NAME`, or an empty string if it cannot be read.
+fn read_kernel_setting(name: &str) -> String {
+    let text = std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+    text.trim().to_owned()
 }
 
 #[derive(Debug)]
@@ -229,6 +251,7 @@ pub struct Listeners {
 /// from the configuration if its port is in use.
 pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
     let mut listeners = Listeners { doors: Vec::new(), datagrams: Vec::new(), admin: None };
+
     for (door, address) in std::mem::take(&mut config.listen) {
         let Some(listener) = bind_or_skip(config, door_name(door), address)? else { continue };
         if doors::listener(door).is_some_and(|spec| spec.datagrams) {
@@ -238,17 +261,11 @@ pub fn listen(config: &mut Config) -> Result<Listeners, StartError> {
         listeners.doors.push((door, listener));
         config.listen.push((door, address));
     }
+
     for (door, path) in &config.listen_unix {
-        let listen = || match config.runtime {
-            Some(crate::config::Runtime::Glommio) => {
-                Err(io::Error::other("the runtime glommio has no Unix sockets"))
-            }
-            _ => crate::socket::listen_unix(path),
-        };
-        let listener = retry_while_busy(listen, is_address_in_use)
-            .map_err(|error| StartError::ListenUnix { path: path.clone(), error })?;
-        listeners.doors.push((*door, listener));
+        listeners.doors.push((*door, bind_unix(config, path)?));
     }
+
     if let Some(address) = config.admin {
         listeners.admin = bind_or_skip(config, "admin", address)?;
         config.admin = listeners.admin.is_some().then_some(address);
@@ -268,6 +285,7 @@ fn bind_or_skip(
     let listen = |address| {
         TcpListener::bind(address).inspect(|listener| _ = rustix::net::listen(listener, 4096))
     };
+
     match bind(door, address, listen) {
         Err(StartError::PortInUse { .. }) if config.optional_listeners.contains(&address) => {
             tracing::warn!(
@@ -278,6 +296,15 @@ fn bind_or_skip(
         }
         bind_result => bind_result.map(Some),
     }
+}
+
+fn bind_unix(config: &Config, path: &Path) -> Result<TcpListener, StartError> {
+    let listen = || match config.runtime {
+        Some(Runtime::Glommio) => Err(io::Error::other("the runtime glommio has no Unix sockets")),
+        _ => crate::socket::listen_unix(path),
+    };
+    retry_while_busy(listen, is_address_in_use)
+        .map_err(|error| StartError::ListenUnix { path: path.to_owned(), error })
 }
 
 fn bind<T>(
@@ -307,10 +334,12 @@ fn slow_clock_source() -> Option<String> {
     (!fast_sources.contains(&name.trim())).then(|| name.trim().into())
 }
 
-/// Returns the soft and the hard limit.
-fn get_rlimit(resource: Resource) -> (u64, u64) {
-    let limit = getrlimit(resource);
-    (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX))
+fn soft_limit(resource: Resource) -> u64 {
+    getrlimit(resource).current.unwrap_or(u64::MAX)
+}
+
+fn hard_limit(resource: Resource) -> u64 {
+    getrlimit(resource).maximum.unwrap_or(u64::MAX)
 }
 
 /// Sets the soft limit. This call needs no privileges, as long as `soft_limit` does not exceed the

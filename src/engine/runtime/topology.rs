@@ -14,6 +14,7 @@ pub fn detect_topology() -> Topology {
         // The quota keeps the loops from being pinned to CPUs that may be outside the mask.
         return Topology { quota: Some(parallelism), ..Topology::uniform(parallelism) };
     };
+
     let ids = (0..CpuSet::MAX_CPU).filter(|&id| mask.is_set(id));
     let cpus = Vec::from_iter(ids.map(|id| read_cpu(Path::new("/sys/devices/system/cpu"), id)));
     Topology { quota: (parallelism < cpus.len()).then_some(parallelism), cpus }
@@ -28,11 +29,13 @@ fn read_cpu(sysfs: &Path, id: usize) -> Cpu {
         let list = std::fs::read_to_string(dir.join(file)).ok()?;
         list.split([',', '-', '\n']).next()?.parse().ok()
     };
+
     let caches =
         (0..).map_while(|index| first_cpu_in(&format!("cache/index{index}/shared_cpu_list")));
     let mut entries = std::fs::read_dir(&dir).into_iter().flatten().flatten();
     let numa_node =
         entries.find_map(|entry| entry.file_name().to_str()?.strip_prefix("node")?.parse().ok());
+
     Cpu {
         id,
         core: first_cpu_in("topology/thread_siblings_list").unwrap_or(id),

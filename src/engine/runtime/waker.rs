@@ -28,8 +28,12 @@ pub struct LoopWaker {
 impl LoopWaker {
     pub fn new() -> io::Result<Arc<LoopWaker>> {
         let eventfd = File::from(eventfd(0, EventfdFlags::CLOEXEC)?);
-        let (stop_requested, task_waker) = Default::default();
-        Ok(Arc::new(LoopWaker { state: AtomicU8::new(AWAKE), stop_requested, eventfd, task_waker }))
+        Ok(Arc::new(LoopWaker {
+            state: AtomicU8::new(AWAKE),
+            stop_requested: AtomicBool::new(false),
+            eventfd,
+            task_waker: Mutex::new(None),
+        }))
     }
 
     /// Requests that the loop stop its stage group.
@@ -79,14 +83,15 @@ impl AsFd for LoopWaker {
 
 impl ChannelWaker for LoopWaker {
     fn wake(&self) {
-        if self.state.swap(NOTIFIED, Ordering::SeqCst) == ASLEEP {
-            if let Some(task_waker) =
-                self.task_waker.lock().expect("the mutex is not poisoned").take()
-            {
-                return task_waker.wake();
-            }
-            let result = (&self.eventfd).write(&1u64.to_ne_bytes());
-            assert!(result.is_ok(), "cannot write to the eventfd: {result:?}");
+        if self.state.swap(NOTIFIED, Ordering::SeqCst) != ASLEEP {
+            return;
         }
+        if let Some(task_waker) = self.task_waker.lock().expect("the mutex is not poisoned").take()
+        {
+            return task_waker.wake();
+        }
+
+        let result = (&self.eventfd).write(&1u64.to_ne_bytes());
+        assert!(result.is_ok(), "cannot write to the eventfd: {result:?}");
     }
 }

@@ -11,8 +11,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::padded::{self, is_padded};
 
-/// An event loop adds its thread-local count of allocated bytes to `ALLOCATED` once that count has
-/// changed by this much.
+/// An event loop adds its thread-local count of allocated bytes to `SMALL_BYTES` once that count
+/// has changed by this much.
 const FLUSH_BYTES: i64 = 32 << 10;
 /// The minimum size of a *large* allocation. Typical large allocations are log batches and
 /// checkpoint extents.
@@ -22,9 +22,10 @@ const CACHED_SIZE_MAX: usize = 1 << 20;
 /// The capacity of `BlockCache`, in blocks.
 const CACHED_BLOCKS_MAX: usize = 128;
 
-/// The bytes in use: in small allocations at index 0, and in large allocations (including cached
-/// blocks) at index 1.
-static ALLOCATED: [AtomicI64; 2] = [const { AtomicI64::new(0) }; 2];
+/// The bytes in use in small allocations.
+static SMALL_BYTES: AtomicI64 = AtomicI64::new(0);
+/// The bytes in use in large allocations, including cached blocks.
+static LARGE_BYTES: AtomicI64 = AtomicI64::new(0);
 /// The recent peak of the bytes in large allocations.
 static LARGE_PEAK: AtomicI64 = AtomicI64::new(0);
 /// That peak raises the result of `allocated` to at most this many bytes.
@@ -35,8 +36,8 @@ static IS_COMPACT: AtomicBool = AtomicBool::new(false);
 static BLOCK_CACHE: Mutex<BlockCache> = Mutex::new(BlockCache::new(0));
 
 thread_local! {
-    /// This thread's change in allocated bytes that is not in `ALLOCATED` yet. It is added once it
-    /// reaches `FLUSH_THRESHOLD`.
+    /// This thread's change in allocated bytes that is not in `SMALL_BYTES` yet. It is added once
+    /// it reaches `FLUSH_THRESHOLD`.
     static UNFLUSHED_BYTES: Cell<i64> = const { Cell::new(0) };
     static FLUSH_THRESHOLD: Cell<i64> = const { Cell::new(0) };
 }
@@ -85,6 +86,7 @@ impl BlockCache {
         self.blocks[self.count] = (address, size);
         self.count += 1;
         self.bytes += size;
+
         while self.count == CACHED_BLOCKS_MAX || self.bytes > self.bytes_max {
             free(self.remove(0));
         }
@@ -110,14 +112,15 @@ unsafe fn record_allocation(sign: i64, ptr: *mut u8, size: usize) {
     if size >= LARGE_ALLOC_BYTES {
         // SAFETY: the caller guarantees that `ptr` is null or a live glibc allocation.
         let bytes = unsafe { libc::malloc_usable_size(ptr.cast()) };
-        ALLOCATED[1].fetch_add(sign * bytes as i64, Ordering::Relaxed);
+        LARGE_BYTES.fetch_add(sign * bytes as i64, Ordering::Relaxed);
         return;
     }
+
     // A glibc chunk has an 8-byte header, is a multiple of 16 bytes, and has at least 32 bytes.
-    let mut unflushed_bytes =
-        UNFLUSHED_BYTES.get() + sign * (size + 8).next_multiple_of(16).max(32) as i64;
+    let chunk_bytes = (size + 8).next_multiple_of(16).max(32) as i64;
+    let mut unflushed_bytes = UNFLUSHED_BYTES.get() + sign * chunk_bytes;
     if unflushed_bytes.abs() >= FLUSH_THRESHOLD.get() {
-        ALLOCATED[0].fetch_add(std::mem::take(&mut unflushed_bytes), Ordering::Relaxed);
+        SMALL_BYTES.fetch_add(std::mem::take(&mut unflushed_bytes), Ordering::Relaxed);
     }
     UNFLUSHED_BYTES.set(unflushed_bytes);
 }
@@ -136,6 +139,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
         if is_padded(layout) {
             return padded::alloc(self, layout);
         }
+
         if is_cacheable(layout.size()) {
             if let Some(address) = block_cache().take(layout) {
                 return std::ptr::with_exposed_provenance_mut(address);
@@ -144,6 +148,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
             let size = layout.size().next_multiple_of(layout.size().next_power_of_two() / 8);
             layout = Layout::from_size_align(size, layout.align()).unwrap_or(layout);
         }
+
         // SAFETY: the size is not zero, and the block is new.
         unsafe {
             let ptr = System.alloc(layout);
@@ -162,6 +167,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
                 }
                 return ptr;
             }
+
             let ptr = System.alloc_zeroed(layout);
             record_allocation(1, ptr, layout.size());
             ptr
@@ -175,6 +181,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
             if is_padded(layout) {
                 return padded::dealloc(self, ptr, layout);
             }
+
             let free = |ptr: *mut u8| {
                 record_allocation(-1, ptr, layout.size());
                 libc::free(ptr.cast());
@@ -203,6 +210,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
                 }
                 return new_ptr;
             }
+
             record_allocation(-1, ptr, layout.size());
             let new_ptr = System.realloc(ptr, layout, size);
             if new_ptr.is_null() {
@@ -222,6 +230,7 @@ pub fn configure(heap_bytes: u64, cache_bytes: u64) {
     // This excess makes the node evict data. A larger one would make it reject writes long after a
     // peak.
     ESTIMATE_MAX.store(heap_bytes.saturating_add(heap_bytes / 20), Ordering::Relaxed);
+
     block_cache().bytes_max = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
     COMPACT_THRESHOLD.store(heap_bytes / 2, Ordering::Relaxed);
 }
@@ -233,20 +242,22 @@ pub fn configure(heap_bytes: u64, cache_bytes: u64) {
 /// the memory budget between two peaks, and the next peak would exceed the budget, because evicting
 /// leaves does not shrink the heap.
 pub fn allocated() -> u64 {
-    let [small_bytes, large_bytes] =
-        ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
+    let small_bytes = SMALL_BYTES.load(Ordering::Relaxed);
+    let large_bytes = LARGE_BYTES.load(Ordering::Relaxed);
+    let used_bytes = small_bytes + large_bytes;
+
     let peak = LARGE_PEAK.load(Ordering::Relaxed);
     if large_bytes > peak {
         LARGE_PEAK.store(large_bytes, Ordering::Relaxed);
     }
-    if small_bytes + large_bytes > COMPACT_THRESHOLD.load(Ordering::Relaxed) {
+
+    if used_bytes > COMPACT_THRESHOLD.load(Ordering::Relaxed) {
         COMPACT_THRESHOLD.store(i64::MAX, Ordering::Relaxed);
         enable_compact_mode();
     }
-    (small_bytes + peak)
-        .min(ESTIMATE_MAX.load(Ordering::Relaxed))
-        .max(small_bytes + large_bytes)
-        .max(0) as u64
+
+    let estimate = (small_bytes + peak).min(ESTIMATE_MAX.load(Ordering::Relaxed));
+    estimate.max(used_bytes).max(0) as u64
 }
 
 /// Lowers the recorded peak of large allocations by 1/64. Call this function every few seconds.
@@ -323,7 +334,7 @@ mod tests {
         live_blocks
             .into_iter()
             .for_each(|(ptr, layout, _)| unsafe { CountingAllocator.dealloc(ptr, layout) });
-        assert_eq!(ALLOCATED[1].load(Ordering::Relaxed), block_cache().bytes as i64);
+        assert_eq!(LARGE_BYTES.load(Ordering::Relaxed), block_cache().bytes as i64);
 
         // A short-lived thread frees what this thread has allocated.
         let layout = Layout::new::<[u8; 30_000]>();
@@ -336,6 +347,6 @@ mod tests {
             };
             std::thread::spawn(free).join().unwrap();
         }
-        assert!(ALLOCATED[0].load(Ordering::Relaxed).abs() < FLUSH_BYTES, "the count drifts");
+        assert!(SMALL_BYTES.load(Ordering::Relaxed).abs() < FLUSH_BYTES, "the count drifts");
     }
 }

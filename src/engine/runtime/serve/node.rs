@@ -29,11 +29,12 @@ use crate::balancer::Balancer;
 use crate::config::{Config, Runtime};
 use crate::entropy::{random, random_bytes};
 use crate::exit::LoopError;
+use crate::loop_threads::LoopThreads;
 use crate::mover::PreparedMover;
 use crate::resolver::Resolver;
 use crate::start::{self, Listeners};
 use crate::start_error::{StartError, wal_error};
-use crate::threads::{self, LoopThreads};
+use crate::threads;
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
 
