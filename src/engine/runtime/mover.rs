@@ -22,8 +22,8 @@ use rustls::ClientConfig;
 use quorate_etcd::exchange::MoverChannels;
 use quorate_etcd::mover::{Endpoint, IoRequest, LinkId, Mailbox, Mover, Services, Spool};
 
-use crate::blocking_disk::TEMP_FILE_BYTES;
 use crate::config::MoveConfig;
+use crate::dir::usage::TEMP_FILE_BYTES;
 use crate::{LoopWaker, clock, random, threads};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
