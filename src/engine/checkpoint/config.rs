@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_base::ports::PageReader;
+use quorate_api::Realms;
 
 use crate::message::StateProgress;
 use crate::volume::VolumeStats;
@@ -101,6 +102,8 @@ impl Default for CheckpointLimits {
 /// The settings and shared handles that the storage stage and the apply stage both use.
 #[derive(Clone)]
 pub struct CheckpointConfig {
+    /// The realms of each state that is loaded.
+    pub realms: Realms,
     pub limits: CheckpointLimits,
     pub extent_bytes: u64,
     pub volume: Arc<VolumeStats>,
@@ -111,6 +114,6 @@ impl Default for CheckpointConfig {
     fn default() -> CheckpointConfig {
         let limits = CheckpointLimits::default();
         let extent_bytes = quorate_wal::pages::EXTENT_MAX;
-        CheckpointConfig { limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
+        CheckpointConfig { realms: Realms::default(), limits, extent_bytes, volume: VolumeStats::unlimited(), reader: None }
     }
 }

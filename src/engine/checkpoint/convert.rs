@@ -14,8 +14,8 @@ use quorate_tables::snapshot::{Loader, SnapshotError};
 use quorate_wal::message::Base;
 use quorate_wal::pages::{Extent, Root, locate, slots_per_file};
 use quorate_wal::snapshot::{self, SnapshotFileError, Trailer, round_up_to_page};
-use quorate_api::Machine;
 use quorate_api::level::OLDEST_LEVEL;
+use quorate_api::{Realms, Machine};
 
 /// The size of one read from a snapshot file.
 const READ_BYTES: u64 = 1 << 20;
@@ -56,6 +56,7 @@ impl Conversion {
     /// on can open the result.
     pub fn new(
         disk: &mut impl BlockingDisk,
+        realms: &Realms,
         index: Index,
         extent_bytes: u64,
         feature_level: u16,
@@ -73,7 +74,7 @@ impl Conversion {
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Ok(Conversion {
             loader: Loader::new(index),
-            converter: SnapshotConverter::new(index.0, Machine::new(&quorate_doors::realms()).tables_at(feature_level)),
+            converter: SnapshotConverter::new(index.0, Machine::new(realms).tables_at(feature_level)),
             writer: ExtentWriter { receiver, root, page_files, next_slot },
         })
     }
@@ -169,13 +170,14 @@ impl ExtentWriter {
 /// either the snapshot or a complete checkpoint.
 pub fn replace_snapshot_file(
     disk: &mut impl BlockingDisk,
+    realms: &Realms,
     cluster: ClusterId,
     file: File,
     base: Base,
     extent_bytes: u64,
 ) -> Result<(), ConvertError> {
     let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
-    let mut conversion = Conversion::new(disk, base.index, extent_bytes, OLDEST_LEVEL)?;
+    let mut conversion = Conversion::new(disk, realms, base.index, extent_bytes, OLDEST_LEVEL)?;
     conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
     let root_file = if let File::Snapshot(index) = file {
         File::AltSnapshot(index)

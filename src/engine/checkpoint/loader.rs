@@ -10,7 +10,7 @@ use quorate_tables::checkpoint::{
 use quorate_tables::snapshot::LoadedPart;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
-use quorate_api::{InconsistentState, Machine};
+use quorate_api::{Realms, InconsistentState, Machine};
 
 use crate::CheckpointConfig;
 use crate::blocking_reads::read_blocking;
@@ -98,7 +98,7 @@ impl Load {
             self.opener = Some(opener);
             return Ok(None);
         }
-        let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root))?;
+        let (state, index) = build_state(&cx.config.realms, self.base, *opener, cx.config.leaf_reader(&root))?;
         Ok(Some(LoadedCheckpoint { state, index, root }))
     }
 
@@ -126,6 +126,7 @@ pub(crate) fn open(root: &Root, leaf_mode: LeafMode) -> Result<CheckpointOpener,
 }
 
 pub(crate) fn build_state(
+    realms: &Realms,
     base: Base,
     opener: CheckpointOpener,
     leaf_reader: Option<Arc<dyn LeafReader>>,
@@ -143,13 +144,14 @@ pub(crate) fn build_state(
             LoadedPart::History(history) => history.attach(checkpoint.saved_blocks(leaf_reader)),
         }
     }
-    let mut machine = Machine::new(&quorate_doors::realms());
+    let mut machine = Machine::new(realms);
     machine.install(parts)?;
     Ok((LoadedState { base, machine, saved_tables }, checkpoint))
 }
 
 /// Reads and verifies the whole checkpoint with blocking calls. Tools and tests use this function.
 pub fn load(
+    realms: &Realms,
     base: Base,
     root: &Root,
     mut read: impl FnMut(File, u64, &mut [u8]) -> Result<(), DiskFault>,
@@ -166,7 +168,7 @@ pub fn load(
                 .or_else(|error| try_read(request.second_copy().ok_or(error)?))?;
         }
         if !opener.has_work() {
-            return Ok(build_state(base, opener, None)?.0.machine);
+            return Ok(build_state(realms, base, opener, None)?.0.machine);
         }
         opener.step()?;
     }

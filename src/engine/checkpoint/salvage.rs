@@ -12,7 +12,7 @@ use quorate_tables::checkpoint::{
 use quorate_tables::loss::LostRange;
 use quorate_wal::message::Base;
 use quorate_wal::pages::Root;
-use quorate_api::Machine;
+use quorate_api::{Realms, Machine};
 
 use crate::loader::{build_state, open};
 use crate::{LoadError, read_blocking};
@@ -80,6 +80,7 @@ impl LenientReader {
 
 /// Fails if both copies of the index are damaged, or a large table that cannot be evicted.
 pub fn load(
+    realms: &Realms,
     base: Base,
     root: Arc<Root>,
     pages: Arc<dyn PageReader>,
@@ -110,7 +111,7 @@ pub fn load(
     reader.scan(|leaf, _| {
         leaves.extend(opener.lost_offsets.contains(&leaf.offset()).then(|| leaf.clone()))
     })?;
-    let machine = build_state(base, opener, Some(reader))?.0.machine;
+    let machine = build_state(realms, base, opener, Some(reader))?.0.machine;
     let lost_ranges = leaves
         .iter()
         .filter_map(|leaf| machine.lost_range(leaf))

@@ -13,6 +13,7 @@ use quorate_wal::message::Base;
 use quorate_wal::pages::{self, Root};
 use quorate_wal::snapshot::{self, SealedSnapshot, SnapshotFileError};
 use quorate_wal::{Log, OpenError};
+use quorate_api::Realms;
 
 use crate::convert::{self, ConvertError};
 
@@ -49,6 +50,7 @@ pub struct PageFiles {
 /// snapshot but no checkpoint, converts that snapshot.
 pub fn scan(
     disk: &mut impl BlockingDisk,
+    realms: &Realms,
     cluster: ClusterId,
     log: &Log,
 ) -> Result<SnapshotFiles, OpenError> {
@@ -58,7 +60,7 @@ pub fn scan(
     }
     for &(file, base) in snapshot_files.snapshots.iter().rev() {
         tracing::info!("converting {file} into a checkpoint");
-        match convert::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes())
+        match convert::replace_snapshot_file(disk, realms, cluster, file, base, log.params().extent_bytes())
         {
             Ok(()) => break,
             // An unreadable or damaged snapshot does not prevent the start, because a peer can

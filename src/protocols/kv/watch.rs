@@ -23,7 +23,7 @@ pub use events::{Events, HistoryPage};
 pub use interval_tree::{Handle, IntervalTree};
 use quorate_base::{ConnId, work};
 use quorate_frames::reply::{Reply, Status};
-use quorate_api::door::{Consistency, Cx, SessionAccess};
+use quorate_api::door::{UNSENT_BYTES_MAX, Consistency, Cx, SessionAccess};
 
 use crate::realm::Kv;
 use crate::realm::ops::{EventGroup, Record, self};

@@ -4,10 +4,9 @@ use quorate_base::{BootCount, Chain, Epoch, Incarnation, MemberId, Membership, N
 use quorate_tables::snapshot::EncodeStep;
 use quorate_wal::test_disk::TestDisk;
 use quorate_wal::{ExpectedOwner, OpenError, Params};
-use quorate_kv::ops::{Op, Put, WRITE, Write};
-use quorate_api::{ApplyContext, Effects};
 use quorate_tables::{Command, Envelope};
-use quorate_kv::Kv;
+use quorate_api::{ApplyContext, Effects};
+use quorate_api::register::{Registers, self};
 
 use super::*;
 use crate::snapshot_files;
@@ -15,19 +14,18 @@ use crate::snapshot_files;
 const CLUSTER: ClusterId = ClusterId(7);
 const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), ticks: Nanos(0) };
 
+fn realms() -> Realms {
+    Realms::new([register::spec()])
+}
+
 /// Returns a data directory like the one that a restore creates in release 0.3.1, and the digest of
-/// its state. The state results from `put_count` writes to 100 keys.
-fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
-    let mut machine = Machine::new(&quorate_doors::realms());
+/// its state. The state results from writes to `register_count` registers.
+fn directory_with_snapshot(register_count: u32) -> (TestDisk, u128) {
+    let mut machine = Machine::new(&realms());
     let mut disk = TestDisk::default();
-    for n in 0..put_count {
-        let put = Put {
-            key: (n % 100).to_be_bytes().to_vec(),
-            value: vec![n as u8; 200],
-            ..Put::default()
-        };
-        let envelope = Envelope { realm: Kv::ID, kind: WRITE, ..Envelope::default() };
-        let command = Command { envelope, payload: &Write { ops: vec![Op::Put(put)] }.encode() };
+    for n in 0..register_count {
+        let envelope = Envelope { realm: Registers::ID, kind: register::WRITE, ..Envelope::default() };
+        let command = Command { envelope, payload: &register::encode_write(n, n.into()) };
         _ = machine
             .apply(&ApplyContext::default(), &command, false, &mut Effects::default())
             .unwrap();
@@ -60,17 +58,17 @@ fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
 /// usable checkpoint.
 fn scan_like_startup(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
     let log = quorate_wal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
-    let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();
+    let newest = snapshot_files::scan(disk, &realms(), CLUSTER, &log)?.usable.pop();
     Ok(newest.map(|(base, root)| {
         assert_eq!(base, BASE);
-        crate::load(base, &root, |file, offset, buf| disk.read(file, offset, buf)).unwrap().digest()
+        crate::load(&realms(), base, &root, |file, offset, buf| disk.read(file, offset, buf)).unwrap().digest()
     }))
 }
 
 #[test]
 fn a_snapshot_becomes_a_checkpoint_with_the_same_state() {
-    for put_count in [0, 10_000] {
-        let (mut disk, digest) = directory_with_snapshot(put_count);
+    for register_count in [0, 100_000] {
+        let (mut disk, digest) = directory_with_snapshot(register_count);
         assert_eq!(scan_like_startup(&mut disk), Ok(Some(digest)));
         assert!(!disk.files.contains_key(&File::Snapshot(BASE.index)));
         let writes = disk.writes;
@@ -84,7 +82,7 @@ fn a_snapshot_becomes_a_checkpoint_with_the_same_state() {
 
 #[test]
 fn a_crash_at_any_write_of_the_conversion_loses_nothing() {
-    let (original, digest) = directory_with_snapshot(150);
+    let (original, digest) = directory_with_snapshot(2_500);
     for writes_left in 1.. {
         let mut disk = TestDisk { writes_left: Some(writes_left), ..original.clone() };
         let is_complete = scan_like_startup(&mut disk).is_ok();
@@ -98,7 +96,7 @@ fn a_crash_at_any_write_of_the_conversion_loses_nothing() {
 
 #[test]
 fn a_damaged_snapshot_is_kept_but_not_used() {
-    let (mut disk, _) = directory_with_snapshot(150);
+    let (mut disk, _) = directory_with_snapshot(2_500);
     disk.files.get_mut(&File::Snapshot(BASE.index)).unwrap()[5_000] ^= 1;
     assert_eq!(scan_like_startup(&mut disk), Ok(None));
     assert!(disk.files.contains_key(&File::Snapshot(BASE.index)));

@@ -65,7 +65,7 @@ impl Harness {
 
     /// Hands over an empty state for a checkpoint.
     fn begin_checkpoint(&mut self, index: u64) {
-        let mut machine = Machine::new(&quorate_doors::realms());
+        let mut machine = Machine::new(&CheckpointConfig::default().realms);
         let mut tables = SavedTables::default();
         self.apply.0.send(StateEvent::CheckpointBegun(
             base(index),

@@ -21,6 +21,7 @@ use super::model::{Model, ModelRecord, OpResult};
 use super::ops::*;
 use super::*;
 use crate::decode_reply;
+use super::ops::Query;
 
 fn at_level(level: u16) -> ApplyContext {
     ApplyContext { level, ..ApplyContext::default() }

@@ -91,7 +91,7 @@ impl Tree {
 mod tests {
     use quorate_base::{Nanos, Origin};
     use quorate_tables::{Command, Envelope};
-    use quorate_api::Realm;
+    use quorate_api::LeaderTasks;
     use quorate_api::testing::{apply_all_turns, due_commands};
 
     use super::*;

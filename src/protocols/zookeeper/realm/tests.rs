@@ -7,7 +7,7 @@ mod world;
 
 use quorate_base::Nanos;
 use world::*;
-use quorate_api::Realm;
+use quorate_api::LeaderTasks;
 use quorate_api::testing::due_commands;
 
 use super::acl::{self, Scheme, perm};

@@ -76,7 +76,7 @@ impl EvictedKv {
         let label = format!("{query:?}");
         let query = query.encode();
         let request_leaves =
-            |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&query, prefetch);
+            |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&quorate_api::Query::new(&query), prefetch);
         self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
     }
 }

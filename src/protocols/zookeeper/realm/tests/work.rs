@@ -1,7 +1,7 @@
 //! Tests the limit on the work of a multi.
 
 use quorate_api::level::LIMITS_LEVEL;
-use quorate_api::{Progress, QueryBudget, Realm};
+use quorate_api::{Progress, QueryBudget};
 
 use super::super::ops::{code, op};
 use super::super::read::Query;

@@ -11,6 +11,7 @@ use super::super::jute::{Reader, Stat, Write, strings};
 use super::super::ops::{code, kind, op};
 use super::super::precheck;
 use super::super::read::{Query, internal_op};
+use crate::realm::store::table::NODES;
 
 pub struct World {
     pub tree: Tree,
@@ -90,7 +91,7 @@ impl World {
             if let Some(disk) = &self.disk {
                 let mut requests = Vec::new();
                 self.tree.request_leaves(&command, &mut requests);
-                disk.load_leaves(&mut self.tree.tables_mut()[crate::realm::NODES], requests);
+                disk.load_leaves(&mut self.tree.tables_mut()[NODES], requests);
             }
             progress = self.tree.apply(&self.ctx, &command, &mut effects);
             self.disk.iter().for_each(|disk| disk.end_turn());
