@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::PAGE;
 use quorate_base::ports::{PageReader, TempFile};
-use quorate_tables::checkpoint::CheckpointWriter;
+use quorate_tables::checkpoint::{CheckpointWriter, CopiedSpill};
 use quorate_wal::pages::Root;
 
 use crate::stage::Context;
@@ -117,12 +117,12 @@ impl TempFile for PinnedCopy {
 
 /// Frees the oldest spilled block that the checkpoint has written, if disk space is short.
 pub(crate) fn free_copied_block(writer: &mut CheckpointWriter, cx: &mut Context) {
-    if let Some((spilled, positions)) = writer.copied_spills.front()
+    if let Some(CopiedSpill { spilled, positions }) = writer.oldest_copied_spill()
         && cx.config.volume.is_space_short()
         && let Some(reader) = cx.config.reader.clone()
         && let Some(extents) = cx.pages.pin_written(positions)
     {
         spilled.relocate(Arc::new(PinnedCopy { extents, reader }), positions.start);
-        writer.copied_spills.pop_front();
+        writer.pop_copied_spill();
     }
 }

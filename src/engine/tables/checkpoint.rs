@@ -25,6 +25,7 @@ mod scan;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod write;
 
 pub use checkpoint_index::{CheckpointIndex, IndexedLeaf};
@@ -34,7 +35,7 @@ pub use open::{CheckpointOpener, LeafMode, OpenedCheckpoint};
 pub use repair::{RepairRequest, RepairResponder, RepairSource};
 pub use saved_tables::{ChangedLeaves, CheckpointStart, FoundLeaves, SavedTables, TableReplaced};
 pub use scan::IndexScan;
-pub use write::{CheckpointWriter, WriteStep};
+pub use write::{CheckpointWriter, CopiedSpill, WriteStep};
 
 pub use crate::location::{CorruptionError, Location, PartId};
 pub use crate::table::LeafReader;
@@ -121,4 +122,16 @@ pub fn covering_range(leaves: &[LeafRequest]) -> (u64, usize) {
 fn split_key(key: &[u8]) -> (PartId, &[u8]) {
     let (id, key) = key.split_first_chunk().expect("a key of the index begins with an id");
     (*id, key)
+}
+
+/// The table id at the start of an index key.
+fn table_of(key: &[u8]) -> PartId {
+    let (id, _) = split_key(key);
+    id
+}
+
+/// Looks up the summary function of a table in the result of `StateParts::tables`.
+fn summary_fn_of(tables: &[(PartId, Option<SummaryFn>)], id: PartId) -> Option<SummaryFn> {
+    let (_, summary_fn) = tables.iter().find(|(other, _)| *other == id)?;
+    *summary_fn
 }

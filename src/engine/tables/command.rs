@@ -43,7 +43,8 @@ pub enum RealmId {
 
 /// The header that the server puts before each command's payload.
 /// ```text
-/// 0 length u32 | 4 realm u8 | 5 kind u8 | 6 feature u16 | 8 principal u32 | 12 rejected_replies u32
+/// 0 length u32 | 4 realm u8 | 5 kind u8 | 6 feature u16
+/// 8 principal u32 | 12 rejected_replies u32
 /// 16 session u64 | 24 request u64 | 32 origin u64 | 40 sequence u64
 /// ```
 /// The short format omits the 8-byte words at offsets 8, 16 and 24 if they are zero, so most writes
@@ -105,6 +106,7 @@ impl Envelope {
     fn begin(&self, out: &mut Vec<u8>) -> usize {
         debug_assert!(out.len().is_multiple_of(16));
         let start = out.len();
+
         let mut header = [0u8; ENVELOPE_BYTES];
         let mut end = 8;
         let mut flags = FLAG_SHORT;
@@ -121,10 +123,12 @@ impl Envelope {
                 flags |= bit;
             }
         }
+
         header[0..4].copy_from_slice(&flags.to_le_bytes());
         header[4] = self.realm;
         header[5] = self.kind;
         header[6..8].copy_from_slice(&self.feature.to_le_bytes());
+
         out.extend_from_slice(&header[..end]);
         start
     }
@@ -155,6 +159,7 @@ impl Envelope {
         let header = input.first_chunk::<8>()?;
         let flags = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         let start = Envelope::size(flags);
+
         let (mut fields, _) = input.get(8..start)?.as_chunks::<8>();
         let mut take_field = |bit: u32| {
             let is_present = flags & FLAG_SHORT == 0 || flags & bit != 0;
@@ -162,6 +167,7 @@ impl Envelope {
             fields = rest;
             Some(u64::from_le_bytes(*value))
         };
+
         let principal = take_field(FLAG_PRINCIPAL).unwrap_or(0);
         let envelope = Envelope {
             realm: header[4],
@@ -174,6 +180,7 @@ impl Envelope {
             origin: Origin(take_field(FLAG_SHORT)?),
             sequence: take_field(FLAG_SHORT)?,
         };
+
         let length = if flags & FLAG_SHORT == 0 { flags } else { flags & LENGTH_MASK };
         Some((envelope, start, start.checked_add(length as usize)?))
     }
@@ -192,12 +199,14 @@ impl<'a> Command<'a> {
         let start = envelope.begin(out);
         let payload_start = out.len();
         write_payload(out);
+
         let length = out.len() - payload_start;
         if length > PAYLOAD_MAX {
             out.truncate(start);
             out.shrink_to_fit();
             return Err(CommandTooLarge(length));
         }
+
         Envelope::finish(out, start);
         Ok(())
     }

@@ -74,12 +74,9 @@ impl Iterator for FrozenHistory {
         if !block.is_evicted() {
             return Some(block);
         }
-        Some(
-            self.paging
-                .read(&block, OnDamage::Wait)
-                .unwrap_or_else(|error| block.substitute(error))
-                .into(),
-        )
+
+        let result = self.paging.read(&block, OnDamage::Wait);
+        Some(Arc::new(result.unwrap_or_else(|error| block.substitute(error))))
     }
 }
 
@@ -138,6 +135,7 @@ impl Block {
             "the history block at {} is neither in memory nor in the checkpoint",
             self.first
         );
+
         out.clear();
         out.extend_from_slice(self.ends.as_flattened());
         out.extend_from_slice(spilled_bytes.as_ref().unwrap_or(&self.bytes));
@@ -262,17 +260,20 @@ impl History {
         if self.blocks.back().is_none_or(|block| block.is_full()) {
             self.open_block();
         }
+
         let block = self.blocks.back_mut().expect("just opened");
         if Arc::strong_count(block) > 1 {
             self.superseded_bytes += block.bytes.capacity() as u64;
         }
         let block = Arc::make_mut(block);
+
         block.has_no_deletes &= kind != ChangeKind::Deleted;
         if kind != ChangeKind::Updated
             && let Some(lifecycle_entries) = &mut block.lifecycle_entries
         {
             lifecycle_entries.push(block.ends.len() as u32);
         }
+
         let old_len = block.bytes.len();
         // Prefetch the memory that later entries will be written to. A new block is not in the CPU
         // cache.
@@ -281,9 +282,11 @@ impl History {
         parts.iter().for_each(|part| block.bytes.extend_from_slice(part));
         let new_len = block.bytes.len();
         block.ends.push((new_len as u32).to_le_bytes());
+
         if block.is_full() {
             self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
         }
+
         self.bytes += (new_len - old_len) as u64;
         self.links.push(self.end, distance);
         self.end += 1;
@@ -296,6 +299,7 @@ impl History {
         if self.is_empty() {
             self.start_at(first);
         }
+
         // Blocks must end where appending would have ended them: otherwise replicas would drop
         // different blocks.
         if first != self.end
@@ -304,25 +308,30 @@ impl History {
         {
             return Err(error);
         }
+
         let mut start = 0;
         for (number, end) in (first..).zip(ends) {
             let end = u32::from_le_bytes(*end) as usize;
             let mut raw_entry =
                 bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(error)?;
-            let distance = varint::decode(&mut raw_entry)
-                .filter(|distance| *distance <= number)
-                .ok_or(error)?;
+            let distance = varint::decode(&mut raw_entry).ok_or(error)?;
+            if distance > number {
+                return Err(error);
+            }
+
             self.links.push(number, distance);
             start = end;
         }
         if start != bytes.len() {
             return Err(error);
         }
+
         let mut block =
             Block { first, ends: ends.to_vec(), bytes: bytes.to_vec(), ..Block::default() };
         if block.is_full() {
             self.sealed_digest = self.sealed_digest.wrapping_add(block.seal());
         }
+
         self.bytes += bytes.len() as u64;
         self.end = block.end();
         self.blocks.push_back(Arc::new(block));
@@ -353,6 +362,7 @@ impl History {
             if Arc::strong_count(&block) > 1 {
                 self.superseded_bytes += block.bytes.capacity() as u64;
             }
+
             // Keep the block's memory for reuse if it has the usual size and no frozen view shares
             // it.
             self.spare_block = Arc::try_unwrap(block)
@@ -368,6 +378,7 @@ impl History {
         if number < first.first || number >= self.end {
             return None;
         }
+
         // Check both ends first: compaction reads the oldest entries, and most other reads need the
         // newest.
         if number < first.end() {
@@ -405,32 +416,28 @@ impl History {
     /// returned.
     pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
         self.blocks_from(number).flat_map(|(block, first_position)| {
-            let listed_positions = block.lifecycle_entries.as_deref().unwrap_or_default();
-            let unlisted_positions = if block.lifecycle_entries.is_some() {
-                0..0
-            } else {
-                first_position..block.ends.len()
+            let (listed, unlisted) = match &block.lifecycle_entries {
+                Some(positions) => (&positions[..], 0..0),
+                None => (&[][..], first_position..block.ends.len()),
             };
-            let listed_positions = &listed_positions
-                [listed_positions.partition_point(|&index| (index as usize) < first_position)..];
-            listed_positions
-                .iter()
-                .map(|&index| index as usize)
-                .chain(unlisted_positions)
-                .map(|index| block.entry(index))
+
+            let skipped_count = listed.partition_point(|&index| (index as usize) < first_position);
+            let listed = listed[skipped_count..].iter().map(|&index| index as usize);
+            listed.chain(unlisted).map(|index| block.entry(index))
         })
     }
 
     /// Binary-searches for the number of the first entry for which `is_before` returns false. That
     /// function may read only the first eight bytes of a body.
     pub fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> u64 {
-        let block_count = self.blocks.partition_point(|block| is_before(block.first_and_last()[0]));
+        let block_count = self.blocks.partition_point(|block| is_before(block.first_body()));
         let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else {
             return self.first();
         };
-        if is_before(block.first_and_last()[1]) {
+        if is_before(block.last_body()) {
             return block.end();
         }
+
         let mut low = 0;
         let mut high = block.ends.len();
         let block = self.paging.load(block);
@@ -456,9 +463,10 @@ impl History {
         can_drop: impl Fn(&[u8]) -> bool,
     ) -> Option<(u64, u64)> {
         let block = &self.blocks[self.block_index(number)?];
-        if !block.has_no_deletes || !can_drop(block.first_and_last()[1]) {
+        if !block.has_no_deletes || !can_drop(block.last_body()) {
             return None;
         }
+
         let index = (number - block.first) as usize;
         let end = block.ends.len().min(index + max_entries as usize);
         Some(((end - index) as u64, (block.start(end) - block.start(index)) as u64))
@@ -479,6 +487,7 @@ impl History {
         if let Some(links) = self.view_links.as_deref().or((!self.is_view).then_some(&self.links)) {
             return links.walk_back(number, limit, steps);
         }
+
         let mut current = number;
         while let Some(older) = self.predecessor(current).filter(|older| *older >= limit) {
             current = older;
@@ -490,10 +499,8 @@ impl History {
     /// Like `view`, with a copy of the links for the entries from `partition_point(is_before)` on.
     /// The view must not be used for earlier entries.
     pub fn view_with_links(&self, is_before: impl Fn(&[u8]) -> bool) -> History {
-        let block_index = self
-            .blocks
-            .partition_point(|block| is_before(block.first_and_last()[0]))
-            .saturating_sub(1);
+        let block_count = self.blocks.partition_point(|block| is_before(block.first_body()));
+        let block_index = block_count.saturating_sub(1);
         let first = self.blocks.get(block_index).map_or(self.end, |block| block.first);
         History { view_links: Some(Arc::new(self.links.copy_from(first))), ..self.view() }
     }

@@ -1,8 +1,9 @@
 //! The format of a snapshot: all tables of all realms at one index, in chunks with checksums.
 //!
 //! ```text
-//! chunk   0 magic u32 | 4 version u16 | 6 kind u16 | 8 index u64 | 16 number u64 | 24 records u32 | 28 length u32
-//!         32 crc u32 of the body | 36 crc u32 of bytes 0..36 | 40 body | zeros up to the next page
+//! chunk   0 magic u32 | 4 version u16 | 6 kind u16 | 8 index u64 | 16 number u64
+//!         24 records u32 | 28 length u32 | 32 crc u32 of the body | 36 crc u32 of bytes 0..36
+//!         40 body | zeros up to the next page
 //! record  0 realm u8 | 1 table u8 | 2 key length u16 | 4 value length u32 | key | value
 //! footer  per table: 0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | records u64 | digest u128
 //! ```
@@ -12,7 +13,8 @@
 //! table `HISTORY_TABLE`. Each history block is a separate chunk, with the same layout as in
 //! memory:
 //! ```text
-//! block   0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | 8 number of the first entry u64 | per entry its end u32 | bytes
+//! block   0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | 8 number of the first entry u64
+//!         per entry its end u32 | bytes
 //! ```
 //! The last chunk is the footer. It lists every table with its count and digest, which the loader
 //! verifies.
@@ -24,7 +26,7 @@ use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
 
 use super::history::{self, FrozenHistory, History};
 use super::location::PartId;
-use super::table::{Builder, FrozenTable, LeafImage, OutOfOrder, Table};
+use super::table::{Builder, FrozenTable, Key, LeafImage, OutOfOrder, Table};
 
 pub const CHUNK_RECORDS: u32 = 4096;
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -165,6 +167,7 @@ impl SnapshotEncoder {
     /// table number.
     pub fn new(index: Index, mut parts: Vec<(u8, u8, Part)>) -> SnapshotEncoder {
         assert!(parts.is_sorted_by_key(|(realm, table_number, _)| (*realm, *table_number)));
+
         let mut footer = Vec::new();
         for (realm, table_number, part) in &parts {
             let (count, digest) = part.count_and_digest();
@@ -172,6 +175,7 @@ impl SnapshotEncoder {
             footer.extend_from_slice(&count.to_le_bytes());
             footer.extend_from_slice(&digest.to_le_bytes());
         }
+
         let footer_entry_count = parts.len() as u32;
         parts.reverse();
         let chunk = BlockMut::with_capacity(0);
@@ -196,18 +200,9 @@ impl SnapshotEncoder {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((realm, table_number, part)) = self.parts.last_mut() else {
-                if self.record_count > 0 {
-                    return EncodeStep::Chunk(self.seal(KIND_RECORDS));
-                }
-                if std::mem::replace(&mut self.is_done, true) {
-                    return EncodeStep::End;
-                }
-                self.record_count = self.footer_entry_count;
-                self.chunk = BlockMut::with_capacity(HEADER_BYTES + self.footer.len());
-                self.chunk.grow(HEADER_BYTES);
-                self.chunk.extend(&self.footer);
-                return EncodeStep::Chunk(self.seal(KIND_FOOTER));
+                return self.finish();
             };
+
             let next_record = match part {
                 Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Part::Table(table) => table.next(),
@@ -227,19 +222,13 @@ impl SnapshotEncoder {
                 self.parts.pop();
                 continue;
             };
+
             if self.record_count == 0 {
                 self.chunk = BlockMut::with_capacity(CHUNK_BYTES + 8 * PAGE);
                 self.chunk.grow(HEADER_BYTES);
             }
-            let mut header = [0; RECORD_HEADER_BYTES];
-            header[0] = *realm;
-            header[1] = *table_number;
-            header[2..4].copy_from_slice(&(key.len() as u16).to_le_bytes());
-            header[4..8].copy_from_slice(&(value.len() as u32).to_le_bytes());
-            let (prefix, tail) = key.parts();
-            for piece in [&header[..], prefix, tail, value] {
-                self.chunk.extend(piece);
-            }
+
+            append_record(&mut self.chunk, [*realm, *table_number], key, value);
             self.record_count += 1;
             if self.record_count == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES
             {
@@ -249,15 +238,33 @@ impl SnapshotEncoder {
         EncodeStep::More
     }
 
+    /// Returns the last chunk of records, then the footer, and then `End`.
+    fn finish(&mut self) -> EncodeStep {
+        if self.record_count > 0 {
+            return EncodeStep::Chunk(self.seal(KIND_RECORDS));
+        }
+        if std::mem::replace(&mut self.is_done, true) {
+            return EncodeStep::End;
+        }
+
+        self.record_count = self.footer_entry_count;
+        self.chunk = BlockMut::with_capacity(HEADER_BYTES + self.footer.len());
+        self.chunk.grow(HEADER_BYTES);
+        self.chunk.extend(&self.footer);
+        EncodeStep::Chunk(self.seal(KIND_FOOTER))
+    }
+
     fn encode_block(&mut self, id: PartId, block: &history::Block) -> Block {
         let ends = block.ends.as_flattened();
         self.chunk =
             BlockMut::with_capacity(HEADER_BYTES + BLOCK_HEADER_BYTES + block.stored_len());
         self.chunk.grow(HEADER_BYTES);
+
         let mut header = [0; BLOCK_HEADER_BYTES];
         header[..2].copy_from_slice(&id);
         header[8..].copy_from_slice(&block.first.to_le_bytes());
         [&header[..], ends, &block.bytes].into_iter().for_each(|piece| self.chunk.extend(piece));
+
         self.record_count = block.ends.len() as u32;
         self.seal(KIND_BLOCK)
     }
@@ -267,6 +274,7 @@ impl SnapshotEncoder {
         let body = &chunk.bytes()[HEADER_BYTES..];
         let length = body.len() as u32;
         let crc = checksum::crc32c(body);
+
         let header = &mut chunk.bytes_mut()[..HEADER_BYTES];
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&VERSION.to_le_bytes());
@@ -278,11 +286,25 @@ impl SnapshotEncoder {
         header[32..36].copy_from_slice(&crc.to_le_bytes());
         let crc = checksum::crc32c(&header[..36]);
         header[36..40].copy_from_slice(&crc.to_le_bytes());
+
         self.chunk_number += 1;
         self.record_count = 0;
         let padding = chunk.len().next_multiple_of(PAGE) - chunk.len();
         chunk.grow(padding); // Chunks start on page boundaries.
         chunk.freeze()
+    }
+}
+
+#[inline]
+fn append_record(chunk: &mut BlockMut, id: PartId, key: Key<'_>, value: &[u8]) {
+    let mut header = [0; RECORD_HEADER_BYTES];
+    header[..2].copy_from_slice(&id);
+    header[2..4].copy_from_slice(&(key.len() as u16).to_le_bytes());
+    header[4..8].copy_from_slice(&(value.len() as u32).to_le_bytes());
+
+    let (prefix, tail) = key.parts();
+    for piece in [&header[..], prefix, tail, value] {
+        chunk.extend(piece);
     }
 }
 
@@ -331,6 +353,7 @@ impl ChunkHeader {
             |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
         let u64_at =
             |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
+
         if u32_at(0) != MAGIC {
             return Err(SnapshotError::BadMagic { offset });
         }
@@ -344,6 +367,7 @@ impl ChunkHeader {
         if length > BODY_MAX {
             return Err(SnapshotError::Malformed { chunk_number: expected_number });
         }
+
         let kind = u16_at(6);
         let index = Index(u64_at(8));
         Ok(ChunkHeader {
@@ -374,9 +398,11 @@ impl Loader {
                 .map(|header| ChunkHeader::decode(header, self.offset, self.chunk_number));
             let needed_len =
                 decoded_header.transpose()?.map_or(HEADER_BYTES, |header| header.padded_len());
+
             let (piece, rest) = bytes.split_at(bytes.len().min(needed_len - partial_chunk.len()));
             partial_chunk.extend_from_slice(piece);
             bytes = rest;
+
             let consumed_bytes = self.load_chunks(&partial_chunk)?;
             if consumed_bytes < partial_chunk.len() {
                 self.partial_chunk = partial_chunk;
@@ -385,6 +411,7 @@ impl Loader {
                 return Ok(self.is_complete);
             }
         }
+
         let consumed_bytes = self.load_chunks(bytes)?;
         self.partial_chunk.extend_from_slice(&bytes[consumed_bytes..]);
         Ok(self.is_complete)
@@ -398,10 +425,12 @@ impl Loader {
         {
             let header = ChunkHeader::decode(header, self.offset, self.chunk_number)?;
             let Some(chunk) = bytes[consumed_bytes..].get(..header.padded_len()) else { break };
+
             // Check the padding too, so that every byte of the snapshot is verified.
             if chunk[HEADER_BYTES + header.length..].iter().any(|&byte| byte != 0) {
                 return Err(SnapshotError::Checksum { chunk_number: self.chunk_number });
             }
+
             self.load_chunk(&header, &chunk[HEADER_BYTES..HEADER_BYTES + header.length])?;
             self.offset += chunk.len() as u64;
             consumed_bytes += chunk.len();
@@ -417,6 +446,7 @@ impl Loader {
         if header.index != self.index || header.chunk_number != chunk_number {
             return Err(SnapshotError::Misplaced { chunk_number });
         }
+
         self.chunk_number += 1;
         match header.kind {
             KIND_RECORDS => self.load_records(header.records, body, chunk_number),
@@ -444,6 +474,7 @@ impl Loader {
             let (record, rest) =
                 rest.split_at_checked(key_len + value_len).ok_or_else(malformed)?;
             body = rest;
+
             let Some(PartBuilder::Table(table)) = self.part_builder(realm, table_number) else {
                 return Err(SnapshotError::Misplaced { chunk_number });
             };
@@ -463,22 +494,25 @@ impl Loader {
         let (header, rest) =
             body.split_first_chunk::<BLOCK_HEADER_BYTES>().ok_or(malformed.clone())?;
         let (ends, bytes) = rest.split_at_checked(count as usize * 4).ok_or(malformed)?;
+        let (ends, _) = ends.as_chunks();
         let first = u64::from_le_bytes(header[8..].try_into().unwrap());
+
         let Some(PartBuilder::History(history)) = self.part_builder(header[0], header[1]) else {
             return Err(SnapshotError::Misplaced { chunk_number });
         };
-        let result = history.load(first, ends.as_chunks().0, bytes);
+        let result = history.load(first, ends, bytes);
         result.map_err(|source| SnapshotError::OutOfOrder { chunk_number, source })
     }
 
     /// Returns the builder for this table, and creates the builder if needed. Returns `None` if the
     /// table is out of order.
     fn part_builder(&mut self, realm: u8, table_number: u8) -> Option<&mut PartBuilder> {
-        let current_id = self.current_part.as_ref().map(|part| (part.0, part.1));
+        let current_id = self.current_part.as_ref().map(|(realm, number, _)| (*realm, *number));
         if current_id != Some((realm, table_number)) {
             if current_id.is_some_and(|current_id| current_id > (realm, table_number)) {
                 return None;
             }
+
             self.finish_part();
             let part = match table_number {
                 HISTORY_TABLE => PartBuilder::History(History::default()),
@@ -508,15 +542,21 @@ impl Loader {
         if body.len() != count as usize * FOOTER_ENTRY_BYTES {
             return Err(SnapshotError::Malformed { chunk_number });
         }
+
         let mut verified_parts = Vec::new();
         let mut loaded_parts = std::mem::take(&mut self.parts).into_iter().peekable();
-        for entry in body.as_chunks::<FOOTER_ENTRY_BYTES>().0 {
+        let (entries, _) = body.as_chunks::<FOOTER_ENTRY_BYTES>();
+        for entry in entries {
             let realm = entry[0];
             let table_number = entry[1];
             let count = u64::from_le_bytes(entry[8..16].try_into().unwrap());
             let digest = u128::from_le_bytes(entry[16..32].try_into().unwrap());
-            let part = match loaded_parts.next_if(|part| (part.0, part.1) == (realm, table_number))
-            {
+
+            // An empty table or history has no chunk.
+            let loaded_part = loaded_parts.next_if(|(other_realm, number, _)| {
+                (*other_realm, *number) == (realm, table_number)
+            });
+            let part = match loaded_part {
                 Some((.., part)) => part,
                 None if table_number == HISTORY_TABLE => LoadedPart::History(History::default()),
                 None => LoadedPart::Table(Table::new()),
@@ -526,9 +566,11 @@ impl Loader {
             }
             verified_parts.push((realm, table_number, part));
         }
+
         if let Some((realm, table, _)) = loaded_parts.next() {
             return Err(SnapshotError::DigestMismatch { realm, table });
         }
+
         self.parts = verified_parts;
         self.is_complete = true;
         Ok(())

@@ -156,6 +156,7 @@ impl Table {
             Node::Leaf(leaf) => return PageView(self.page(leaf)),
             Node::Inner(inner) => inner,
         };
+
         loop {
             let index = node.find(key);
             match &node.children {
@@ -182,6 +183,7 @@ impl Table {
         if index < page.count() {
             return Some((page.key(index), page.value(index)));
         }
+
         // `key` sorts after the last record of its page, so the result is the first record of the
         // next page, if there is one.
         if let Node::Leaf(_) = self.root { None } else { self.ascend(Bound::Included(key)).next() }
@@ -191,10 +193,12 @@ impl Table {
     pub fn rank(&self, key: &[u8]) -> u64 {
         let rank_in_leaf =
             |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
+
         let mut node = match &self.root {
             Node::Leaf(page) => return rank_in_leaf(page),
             Node::Inner(inner) => inner,
         };
+
         let mut rank = 0;
         loop {
             let index = node.find(key);
@@ -214,10 +218,8 @@ impl Table {
 
     /// Counts the records whose keys start with `prefix`.
     pub fn count_prefix(&self, prefix: &[u8]) -> u64 {
-        let end = prefix
-            .iter()
-            .rposition(|byte| *byte < u8::MAX)
-            .map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
+        let last_raisable = prefix.iter().rposition(|byte| *byte < u8::MAX);
+        let end = last_raisable.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
         self.count_range(prefix, end.as_deref())
     }
 
@@ -233,6 +235,7 @@ impl Table {
             Node::Leaf(page) => (None, PageView(self.page(page))),
             Node::Inner(inner) => (Some(inner), PageView(&[])),
         };
+
         while let Some(inner) = node.take() {
             let index = inner.find(key);
             path.push(index);
@@ -241,6 +244,7 @@ impl Table {
                 Children::Inners(inners) => node = Some(&inners[index]),
             }
         }
+
         path.level = 0;
         path.slot = leaf.find(key);
         path
@@ -253,6 +257,7 @@ impl Table {
             Node::Leaf(page) => return Some(page),
             Node::Inner(inner) => inner,
         };
+
         loop {
             let index = path.next_child();
             match &node.children {
@@ -283,6 +288,7 @@ impl Table {
             self.put_at(path, key, value);
             return;
         };
+
         let page = self.root.page_mut(path, &mut self.pool);
         let (from, to) = PageView(page).value_range(slot);
         let old_value = &mut page_pool::make_mut(page)[from..to];
@@ -291,6 +297,7 @@ impl Table {
             self.put_at(path, key, value);
             return;
         }
+
         let key_hash = hash64(key);
         self.digest = self
             .digest
@@ -302,31 +309,15 @@ impl Table {
     fn put_at(&mut self, path: TreePath, key: &[u8], value: &[u8]) -> bool {
         let key_hash = hash64(key);
         let mut put = Put { key, value, key_hash, replaced: None, pool: &mut self.pool };
-        let new_siblings: Vec<(Vec<u8>, Node)> = match &mut self.root {
-            Node::Leaf(leaf) => {
-                let new_siblings =
-                    page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
-                let changes = &mut put.pool.changes;
-                new_siblings
-                    .into_iter()
-                    .map(|(separator, page)| (separator, Node::Leaf(changes.new_leaf(page))))
-                    .collect()
-            }
-            Node::Inner(inner) => {
-                let new_siblings = Inner::put(inner, path, &mut put);
-                new_siblings
-                    .into_iter()
-                    .map(|(separator, inner)| (separator, Node::Inner(inner)))
-                    .collect()
-            }
-        };
+        let new_siblings = self.root.put(path, &mut put);
         let replaced = put.replaced;
+
         if !new_siblings.is_empty() {
-            let nodes = std::iter::once((Vec::new(), std::mem::take(&mut self.root)))
-                .chain(new_siblings)
-                .collect();
+            let old_root = (Vec::new(), std::mem::take(&mut self.root));
+            let nodes = std::iter::once(old_root).chain(new_siblings).collect();
             self.root = Node::Inner(Arc::new(Inner::new(nodes)));
         }
+
         self.digest = self.digest.wrapping_add(record_hash(key_hash, value));
         match replaced {
             Some((old_hash, len)) => {
@@ -346,11 +337,11 @@ impl Table {
         let Some(value) = self.get(key) else { return false };
         let old_hash = record_hash(hash64(key), value);
         let len = key.len() + value.len();
+
         match &mut self.root {
             Node::Leaf(leaf) => {
-                let index = PageView(self.pool.paging.page(leaf))
-                    .find(key)
-                    .expect("the key was found above");
+                let page = PageView(self.pool.paging.page(leaf));
+                let index = page.find(key).expect("the key was found above");
                 page::remove(self.pool.mark_dirty(leaf, index == 0), index, &mut self.pool);
             }
             Node::Inner(inner) => {
@@ -358,6 +349,7 @@ impl Table {
                 self.collapse_root();
             }
         }
+
         self.digest = self.digest.wrapping_sub(old_hash);
         self.count -= 1;
         self.bytes -= len as u64;

@@ -47,16 +47,16 @@ impl Timers {
     /// was logged. A later renewal, received while the command was in flight, is preserved.
     pub fn set(&mut self, id: u64, timeout: Nanos, now: Nanos) {
         self.last_generation += 1;
+        let generation = self.last_generation;
         let renewed_at = self.timers.get(&id).map_or(now, |old| old.renewed_at.max(now));
-        self.timers.insert(
-            id,
-            Timer { timeout, renewed_at, generation: self.last_generation, is_expiring: false },
-        );
-        self.queue.push(Reverse((now.plus(timeout), id, self.last_generation)));
+
+        self.timers.insert(id, Timer { timeout, renewed_at, generation, is_expiring: false });
+        self.queue.push(Reverse((now.plus(timeout), id, generation)));
     }
 
     pub fn remove(&mut self, id: u64) {
         self.timers.remove(&id);
+
         // Removal leaves a stale queue entry. Purge those entries once they make up more than half
         // of the queue.
         if self.queue.len() > 64 && self.queue.len() > 2 * self.timers.len() {
@@ -85,6 +85,7 @@ impl Timers {
     /// this node's clock in an earlier epoch may have been ahead of the current cluster time.
     pub fn restart_all(&mut self, now: Nanos) {
         self.leader_since = now;
+
         let restart = |(&id, timer): (&u64, &mut Timer)| {
             timer.renewed_at = timer.renewed_at.min(now);
             timer.is_expiring = false;
@@ -107,16 +108,19 @@ impl Timers {
             if time > now || remaining == 0 {
                 return;
             }
+
             self.queue.pop();
             let Some(timer) = self.timers.get(&id).filter(|timer| timer.generation == generation)
             else {
                 continue;
             };
+
             let deadline = self.deadline(timer);
             if deadline > now {
                 self.queue.push(Reverse((deadline, id, generation)));
                 continue;
             }
+
             if let Some(timer) = self.timers.get_mut(&id) {
                 timer.is_expiring = true;
             }

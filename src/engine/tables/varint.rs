@@ -17,6 +17,7 @@ pub fn decode(input: &mut &[u8]) -> Option<u64> {
         *input = rest;
         return Some((*byte).into());
     }
+
     let mut number = 0;
     for (index, &byte) in input.iter().enumerate().take(10) {
         number |= u64::from(byte & 127) << (7 * index);

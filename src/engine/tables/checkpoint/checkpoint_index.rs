@@ -6,9 +6,10 @@ use super::index::decode_record;
 use super::manifest::Manifest;
 use super::repair::DamageSearch;
 use super::runs::{MergeStep, RunMerger};
-use super::{Location, PartId, split_key};
-use crate::Table;
+use super::usage::ExtentUsage;
+use super::{Location, PartId, split_key, table_of};
 use crate::table::{Builder, KeyList, LeafRef, LeafRequest};
+use crate::{Table, TableKey};
 
 /// The maximum number of entries that one call of `merge` loads into the in-memory index.
 const MERGES_PER_STEP: usize = 2048;
@@ -21,10 +22,8 @@ pub struct CheckpointIndex {
     /// One `Entry` per leaf, keyed by the table id and the leaf's first key. The writer updates the
     /// entries in place while a checkpoint is in progress.
     pub(super) index: Table,
-    /// The sorted runs of entries from disk, and the builder that merges them into `index` after
-    /// startup. The node serves clients during the merge. The field is `None` once `index` is
-    /// complete.
-    pub(super) pending_load: Option<Box<(RunMerger, Builder)>>,
+    /// Set from startup until `index` is complete. The node serves clients meanwhile.
+    pub(super) pending_load: Option<Box<PendingLoad>>,
     /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks
     /// are applied last to first.
     pub(super) undo: Vec<Vec<u8>>,
@@ -36,6 +35,28 @@ pub struct CheckpointIndex {
     /// Extents that are unreadable or corrupt.
     pub(super) damaged_extents: BTreeSet<u64>,
     pub(super) search: DamageSearch,
+}
+
+/// Merges the sorted runs from disk into the in-memory index.
+pub(super) struct PendingLoad {
+    runs: RunMerger,
+    builder: Builder,
+}
+
+impl PendingLoad {
+    /// `runs` must hold all its chunks, and they must be verified.
+    pub fn new(runs: RunMerger) -> PendingLoad {
+        PendingLoad { runs, builder: Builder::new() }
+    }
+
+    /// Loads the next entry. Returns false if none is left.
+    fn load_entry(&mut self) -> bool {
+        let step = self.runs.advance().expect("the opener has verified the runs");
+        let MergeStep::Entry = step else { return false };
+
+        let (key, value) = self.runs.entry();
+        self.builder.push(key, value).is_ok()
+    }
 }
 
 /// One pass of the *cleaner* over the index, which may span several checkpoints. As in a
@@ -57,10 +78,12 @@ pub(super) struct CleanerPass {
 impl CleanerPass {
     fn new(mut victims: Vec<u64>, live_bytes: u64) -> CleanerPass {
         victims.sort_unstable();
+
         let mut filter = vec![0; FILTER_BITS / 64];
-        victims
-            .iter()
-            .for_each(|extent| filter[*extent as usize % FILTER_BITS / 64] |= 1 << (extent % 64));
+        for &extent in &victims {
+            filter[extent as usize % FILTER_BITS / 64] |= 1 << (extent % 64);
+        }
+
         CleanerPass { victims, filter, live_bytes, last_key: Vec::new() }
     }
 
@@ -95,88 +118,25 @@ impl IndexedLeaf {
     }
 
     pub(super) fn table_id(&self) -> PartId {
-        split_key(&self.key).0
+        table_of(&self.key)
     }
 
     pub fn first_key(&self) -> &[u8] {
-        split_key(&self.key).1
-    }
-}
-
-/// Tracks the live bytes of each extent.
-#[derive(Clone, Default)]
-pub(super) struct ExtentUsage {
-    pub extent_bytes: u64,
-    /// Pairs of extent number and live bytes, sorted by number.
-    pub extents: Vec<(u64, u64)>,
-    /// A cache of positions in `extents`, indexed by the low bits of the extent number. It avoids a
-    /// binary search when startup looks up the extent of every leaf.
-    position_hints: Vec<u32>,
-}
-
-impl ExtentUsage {
-    pub fn new(extent_bytes: u64, extents: Vec<(u64, u64)>) -> ExtentUsage {
-        ExtentUsage {
-            extent_bytes,
-            position_hints: vec![0; (4 * extents.len()).next_power_of_two()],
-            extents,
-        }
-    }
-
-    pub fn contains(&self, number: u64) -> bool {
-        self.extents.binary_search_by_key(&number, |extent| extent.0).is_ok()
-    }
-
-    /// Counts `location` as live. Returns the position of its first extent, or `None` if any of its
-    /// extents is not listed.
-    #[inline]
-    pub fn add(&mut self, location: Location) -> Option<usize> {
-        self.update(location, |used_bytes, bytes| *used_bytes += bytes)
-    }
-
-    pub fn remove(&mut self, location: Location) {
-        let release = |used_bytes: &mut u64, bytes| {
-            assert!(bytes <= *used_bytes, "a leaf is released twice: {location:?}");
-            *used_bytes -= bytes;
-        };
-        self.update(location, release).expect("an extent is listed while it is in use");
-    }
-
-    #[inline]
-    fn update(&mut self, location: Location, update: impl Fn(&mut u64, u64)) -> Option<usize> {
-        let extent_numbers = location.extents(self.extent_bytes);
-        let extent_size = self.extent_bytes;
-        let slot = extent_numbers.start as usize & (self.position_hints.len() - 1);
-        let hint = &mut self.position_hints[slot];
-        if self.extents.get(*hint as usize).is_none_or(|extent| extent.0 != extent_numbers.start) {
-            *hint =
-                self.extents.binary_search_by_key(&extent_numbers.start, |extent| extent.0).ok()?
-                    as u32;
-        }
-        let first_position = *hint as usize;
-        for (index, number) in (first_position..).zip(extent_numbers) {
-            let (_, used_bytes) =
-                self.extents.get_mut(index).filter(|extent| extent.0 == number)?;
-            update(
-                used_bytes,
-                location.end().min((number + 1) * extent_size)
-                    - location.offset.max(number * extent_size),
-            );
-        }
-        Some(first_position)
+        let (_, first_key) = split_key(&self.key);
+        first_key
     }
 }
 
 impl CheckpointIndex {
     /// Creates an empty index, for a state that has no checkpoint yet.
     pub fn new(extent_bytes: u64) -> CheckpointIndex {
-        let usage = ExtentUsage::new(extent_bytes, Vec::new());
+        let usage = ExtentUsage::new(extent_bytes, std::iter::empty());
         CheckpointIndex { usage, ..CheckpointIndex::default() }
     }
 
     /// The total size of the extents that the newest checkpoint uses.
     pub fn size_bytes(&self) -> u64 {
-        self.usage.extents.len() as u64 * self.usage.extent_bytes
+        self.usage.extent_count() as u64 * self.usage.extent_bytes()
     }
 
     /// The number of damaged extents that the newest checkpoint uses.
@@ -187,7 +147,7 @@ impl CheckpointIndex {
     /// Whether `location` overlaps a damaged extent.
     pub(super) fn is_damaged(&self, location: Location) -> bool {
         location
-            .extents(self.usage.extent_bytes)
+            .extents(self.usage.extent_bytes())
             .any(|extent| self.damaged_extents.contains(&extent))
     }
 
@@ -199,29 +159,32 @@ impl CheckpointIndex {
     /// Does one step of loading the index after startup, or of rolling it back after an abandoned
     /// checkpoint.
     pub fn merge(&mut self) {
-        if let Some(mut pending_load) = self.pending_load.take() {
-            let (runs, index) = &mut *pending_load;
-            let has_more = (0..MERGES_PER_STEP).all(|_| {
-                let is_entry = matches!(
-                    runs.advance().expect("the opener has verified the runs"),
-                    MergeStep::Entry
-                );
-                is_entry && index.push(runs.entry().0, runs.entry().1).is_ok()
-            });
-            match has_more {
-                true => self.pending_load = Some(pending_load),
-                false => self.index = pending_load.1.finish(),
-            }
+        self.load_entries();
+        self.undo_chunk();
+    }
+
+    fn load_entries(&mut self) {
+        let Some(mut load) = self.pending_load.take() else { return };
+
+        let has_more = (0..MERGES_PER_STEP).all(|_| load.load_entry());
+        if has_more {
+            self.pending_load = Some(load);
+        } else {
+            self.index = load.builder.finish();
         }
-        let chunk = self.undo.pop().unwrap_or_default();
+    }
+
+    fn undo_chunk(&mut self) {
+        let Some(chunk) = self.undo.pop() else { return };
+
         let mut key = Vec::new();
         let mut rest = &chunk[..];
         while let Some(value) = decode_record(&mut rest, &mut key) {
-            _ = if value.is_empty() {
-                self.index.remove(&key)
+            if value.is_empty() {
+                self.index.remove(&key);
             } else {
-                self.index.put(crate::TableKey::for_index(&key), value)
-            };
+                self.index.put(TableKey::for_index(&key), value);
+            }
         }
     }
 
@@ -236,40 +199,38 @@ impl CheckpointIndex {
         disk_limit: u64,
         changed_bytes: u64,
     ) -> Option<CleanerPass> {
-        let extent_size = self.usage.extent_bytes;
-        let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
-        let changed_bytes = if self.size_bytes() + changed_bytes > disk_limit {
-            changed_bytes.min(used_bytes)
-        } else {
-            0
-        };
-        let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
-        let mut excess_bytes = (self.size_bytes() + changed_bytes)
-            .saturating_sub(disk_limit.clamp(used_bytes / 5 * 6, used_bytes / 5 * 9 + 4));
+        let extent_size = self.usage.extent_bytes();
+        let used_bytes = self.usage.live_bytes();
+        let is_space_tight = self.size_bytes() + changed_bytes > disk_limit;
+        let changed_bytes = if is_space_tight { changed_bytes.min(used_bytes) } else { 0 };
+
+        let target_bytes = disk_limit.clamp(used_bytes / 5 * 6, used_bytes / 5 * 9 + 4);
+        let mut excess_bytes = (self.size_bytes() + changed_bytes).saturating_sub(target_bytes);
+        if excess_bytes < extent_size {
+            return None;
+        }
+
+        // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning
+        // would not free them.
+        let index_chunks = self.manifest.index_chunks();
+        let index_extents = BTreeSet::from_iter(index_chunks.flat_map(|c| c.extents(extent_size)));
+        let mut candidates = self.usage.emptiest_first();
+        candidates.retain(|extent| !index_extents.contains(&extent.number));
+
         let mut victims = Vec::new();
         let mut victim_live_bytes = 0;
-        if excess_bytes >= extent_size {
-            // Skip extents that hold index chunks. The index is only rewritten as a whole, so
-            // cleaning would not free them.
-            let index_extents: BTreeSet<u64> = self
-                .manifest
-                .index_chunks()
-                .flat_map(|location| location.extents(extent_size))
-                .collect();
-            let mut extents = self.usage.extents.clone();
-            extents.sort_unstable_by_key(|&(number, used_bytes)| (used_bytes, number));
-            for (number, used_bytes) in
-                extents.into_iter().filter(|(number, _)| !index_extents.contains(number))
-            {
-                let used_bytes = surviving_bytes(used_bytes);
-                if excess_bytes == 0 || used_bytes > extent_size / 6 * 5 {
-                    break;
-                }
-                excess_bytes = excess_bytes.saturating_sub(extent_size - used_bytes);
-                victims.push(number);
-                victim_live_bytes += used_bytes;
+        for extent in candidates {
+            let superseded_bytes = extent.live_bytes * changed_bytes / used_bytes.max(1);
+            let surviving_bytes = extent.live_bytes - superseded_bytes;
+            if excess_bytes == 0 || surviving_bytes > extent_size / 6 * 5 {
+                break;
             }
+
+            excess_bytes = excess_bytes.saturating_sub(extent_size - surviving_bytes);
+            victims.push(extent.number);
+            victim_live_bytes += surviving_bytes;
         }
+
         (!victims.is_empty()).then(|| CleanerPass::new(victims, victim_live_bytes))
     }
 }

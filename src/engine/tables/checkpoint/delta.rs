@@ -10,7 +10,8 @@
 //!
 //! ```text
 //! 1 header manifest with only the tables and histories, and their digests
-//! 2 keep   key: the receiver keeps its records from this key on, up to the next item's key or the end of the table
+//! 2 keep   key: the receiver keeps its records from this key on, up to the next item's key or the
+//!          end of the table
 //! 3 leaf   key | entry | canonical form
 //! 4 block  history block, as in a manifest | its bytes, unless the receiver has them
 //! 5 end
@@ -48,6 +49,7 @@ impl<'a> Item<'a> {
             Item::Block(_, bytes) => (4, &[bytes]),
             Item::End => (5, &[]),
         };
+
         out.push(kind);
         if let Item::Block(block, _) = self {
             block.encode(out);
@@ -63,6 +65,7 @@ impl<'a> Item<'a> {
             varint::decode(input).and_then(|len| varint::take_bytes(input, len))
         };
         let key = |input: &mut &'a [u8]| take_field(input).filter(|key| key.len() >= 2);
+
         Some(match varint::take_array(input)? {
             [1] => Item::Header(take_field(input)?),
             [2] => Item::Keep(key(input)?),

@@ -6,9 +6,11 @@
 //! independently.
 //!
 //! ```text
-//! record  bytes shared with the previous key | length of the rest | value length | rest of the key | value
-//! value   location | number of records | log index of the last change | summaries, as records;  empty for a removed leaf
+//! record  bytes shared with the previous key | length of the rest | value length
+//!         | rest of the key | value
+//! value   location | number of records | log index of the last change | summaries, as records
 //! ```
+//! The value of a removed leaf is empty.
 
 use super::{CorruptionError, Location, PartId, SummaryFn};
 use crate::table::{LeafImage, LeafRef};
@@ -60,10 +62,12 @@ impl<'a> Entry<'a> {
 /// The length of the prefix that two keys share.
 #[inline]
 pub fn common_prefix_len(left: &[u8], right: &[u8]) -> usize {
-    let words = left.as_chunks::<8>().0.iter().zip(right.as_chunks::<8>().0);
-    let equal_len = 8 * words.take_while(|(a, b)| a == b).count();
-    equal_len
-        + left[equal_len..].iter().zip(&right[equal_len..]).take_while(|(a, b)| a == b).count()
+    let (left_words, _) = left.as_chunks::<8>();
+    let (right_words, _) = right.as_chunks::<8>();
+    let equal_len = 8 * left_words.iter().zip(right_words).take_while(|(a, b)| a == b).count();
+
+    let rest = left[equal_len..].iter().zip(&right[equal_len..]);
+    equal_len + rest.take_while(|(a, b)| a == b).count()
 }
 
 /// Encodes records in key order, with prefix compression of the keys.
@@ -97,6 +101,7 @@ impl RecordEncoder {
                 }
             }
         }
+
         key.clear();
         key.extend_from_slice(&id);
         image.first_key().append_to(key);
@@ -109,6 +114,7 @@ impl RecordEncoder {
         }
         self.bytes.extend_from_slice(&key[shared_len..]);
         self.bytes.extend_from_slice(value);
+
         self.last_key.truncate(shared_len);
         self.last_key.extend_from_slice(&key[shared_len..]);
     }
@@ -121,6 +127,7 @@ pub fn decode_record<'a>(input: &mut &'a [u8], key: &mut Vec<u8>) -> Option<&'a 
     let shared_len = varint::decode(input)?;
     let suffix_len = varint::decode(input)?;
     let value_len = varint::decode(input)?;
+
     key.truncate(usize::try_from(shared_len).ok().filter(|shared_len| *shared_len <= key.len())?);
     key.extend_from_slice(varint::take_bytes(input, suffix_len)?);
     varint::take_bytes(input, value_len)

@@ -3,7 +3,8 @@
 //! ```text
 //! number of the next extent | parts | blocks | runs, each a list of locations
 //! part   id, 2 bytes | 1 if it has summaries | records | bytes | digest u128
-//! block  history id | number of its first entry | entries | log index of its last change | location
+//! block  history id | number of its first entry | entries | log index of its last change
+//!        | location
 //! ```
 //! Each list begins with its length. Numbers without a type are `varint`s.
 
@@ -70,9 +71,9 @@ impl HistoryBlock {
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id);
-        [self.first_entry, self.entries, self.modified_index]
-            .into_iter()
-            .for_each(|n| varint::encode(n, out));
+        for number in [self.first_entry, self.entries, self.modified_index] {
+            varint::encode(number, out);
+        }
         self.location.encode(out);
     }
 
@@ -81,13 +82,27 @@ impl HistoryBlock {
         let first_entry = varint::decode(input)?;
         let entries = varint::decode(input)?;
         let modified_index = varint::decode(input)?;
-        Some(HistoryBlock {
-            id,
-            first_entry,
-            entries,
-            modified_index,
-            location: Location::decode(input)?,
-        })
+        let location = Location::decode(input)?;
+        Some(HistoryBlock { id, first_entry, entries, modified_index, location })
+    }
+}
+
+impl Part {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.id);
+        for number in [self.has_summaries.into(), self.count, self.bytes] {
+            varint::encode(number, out);
+        }
+        out.extend_from_slice(&self.digest.to_le_bytes());
+    }
+
+    fn decode(input: &mut &[u8]) -> Option<Part> {
+        let id = varint::take_array(input)?;
+        let has_summaries = varint::decode(input)? == 1;
+        let count = varint::decode(input)?;
+        let bytes = varint::decode(input)?;
+        let digest = u128::from_le_bytes(varint::take_array(input)?);
+        Some(Part { id, has_summaries, count, bytes, digest })
     }
 }
 
@@ -95,13 +110,7 @@ impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         varint::encode(self.next_extent, &mut out);
-        encode_list(&self.parts, &mut out, |part, out| {
-            out.extend_from_slice(&part.id);
-            [part.has_summaries.into(), part.count, part.bytes]
-                .into_iter()
-                .for_each(|n| varint::encode(n, out));
-            out.extend_from_slice(&part.digest.to_le_bytes());
-        });
+        encode_list(&self.parts, &mut out, Part::encode);
         encode_list(&self.blocks, &mut out, HistoryBlock::encode);
         encode_list(&self.runs, &mut out, |run, out| {
             encode_list(run, out, |location, out| location.encode(out))
@@ -116,21 +125,10 @@ impl Manifest {
     fn parse(mut bytes: &[u8]) -> Option<Manifest> {
         let input = &mut bytes;
         let next_extent = varint::decode(input)?;
-        let parts = decode_list(input, |input| {
-            let id = varint::take_array(input)?;
-            let has_summaries = varint::decode(input)? == 1;
-            let count = varint::decode(input)?;
-            let bytes = varint::decode(input)?;
-            Some(Part {
-                id,
-                has_summaries,
-                count,
-                bytes,
-                digest: u128::from_le_bytes(varint::take_array(input)?),
-            })
-        })?;
+        let parts = decode_list(input, Part::decode)?;
         let blocks = decode_list(input, HistoryBlock::decode)?;
         let runs = decode_list(input, |input| decode_list(input, Location::decode))?;
+
         let is_valid = input.is_empty() && parts.is_sorted_by(|a, b| a.id < b.id);
         is_valid.then_some(Manifest { next_extent, parts, blocks, runs })
     }

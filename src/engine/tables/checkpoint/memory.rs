@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::index::Entry;
-use super::{CheckpointIndex, CorruptionError, PartId, StateParts, split_key};
+use super::{CheckpointIndex, CorruptionError, PartId, StateParts, table_of};
 use crate::history::SavedBlocks;
 use crate::table::{
     KeyList, LeafDecoder, LeafImage, LeafReader, LeafRef, LeafRequest, PrefetchSet,
@@ -23,7 +23,9 @@ pub struct LeafLoader {
 
 /// Verified leaves that are not in their tables yet.
 #[derive(Default)]
-pub struct LoadedLeaves(Vec<(LeafRequest, LeafImage)>);
+pub struct LoadedLeaves {
+    leaves: Vec<(LeafRequest, LeafImage)>,
+}
 
 impl LeafLoader {
     /// Decodes `leaf` from `bytes`, which were read from `offset` in the checkpoint stream, and
@@ -34,16 +36,19 @@ impl LeafLoader {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), CorruptionError> {
-        let image =
-            self.decoder.decode(leaf.leaf_ref, leaf.leaf_ref.location.slice(offset, bytes))?;
-        self.loaded.0.push((leaf, image));
+        let bytes = leaf.leaf_ref.location.slice(offset, bytes);
+        let image = self.decoder.decode(leaf.leaf_ref, bytes)?;
+        self.loaded.leaves.push((leaf, image));
         Ok(())
     }
 
     /// Decodes `leaf` from a peer's response. Returns false if the response has other records.
     pub fn repair(&mut self, leaf: LeafRequest, response: &[u8]) -> bool {
         let image = self.decoder.decode(leaf.leaf_ref, response).ok();
-        image.map(|image| self.loaded.0.push((leaf, image))).is_some()
+        let Some(image) = image else { return false };
+
+        self.loaded.leaves.push((leaf, image));
+        true
     }
 
     /// Returns the leaves that were decoded since the last call.
@@ -54,13 +59,13 @@ impl LeafLoader {
 
 impl LoadedLeaves {
     pub fn size_bytes(&self) -> usize {
-        self.0.iter().map(|(_, image)| image.size()).sum()
+        self.leaves.iter().map(|(_, image)| image.size()).sum()
     }
 
     /// Puts each leaf into its table, unless the table no longer refers to it.
     pub fn install(self, parts: &mut impl StateParts) {
         let mut key = Vec::new();
-        for (leaf, image) in self.0 {
+        for (leaf, image) in self.leaves {
             parts.table(leaf.id).install_leaf(leaf.leaf_ref, image, &mut key);
         }
     }
@@ -102,11 +107,8 @@ impl CheckpointIndex {
 
     /// Locates the history's blocks. `reader` must read the newest checkpoint.
     pub fn saved_blocks(&self, reader: Arc<dyn LeafReader>) -> SavedBlocks {
-        let blocks = self
-            .manifest
-            .blocks
-            .iter()
-            .map(|block| (block.first_entry, block.as_leaf().leaf_request()));
+        let blocks = self.manifest.blocks.iter();
+        let blocks = blocks.map(|block| (block.first_entry, block.as_leaf().leaf_request()));
         SavedBlocks { reader, blocks: blocks.collect() }
     }
 
@@ -118,11 +120,8 @@ impl CheckpointIndex {
     /// Looks up the place of each leaf on disk. The result is valid until the next checkpoint is
     /// committed.
     pub fn locate(&self, cold: &mut ColdLeaves) {
-        cold.leaf_refs = cold
-            .keys
-            .iter()
-            .map(|key| Some(Entry::decode_trusted(self.index.get(key)?).leaf_ref))
-            .collect();
+        let leaf_ref = |key| Some(Entry::decode_trusted(self.index.get(key)?).leaf_ref);
+        cold.leaf_refs = cold.keys.iter().map(leaf_ref).collect();
     }
 }
 
@@ -136,16 +135,16 @@ impl Preloader {
     pub fn scan_index(&mut self, checkpoint: &CheckpointIndex) -> bool {
         let Some(last_key) = self.last_key.take() else { return false };
         let paged_tables: Vec<PartId> = checkpoint.paged_tables().collect();
-        for (index, (key, value)) in checkpoint.index.ascend(Bound::Excluded(&last_key)).enumerate()
-        {
-            let id = split_key(&key.to_vec()).0;
+        let entries = checkpoint.index.ascend(Bound::Excluded(&last_key));
+
+        for (index, (key, value)) in entries.enumerate() {
+            let id = table_of(&key.to_vec());
             if paged_tables.contains(&id) {
                 let leaf = LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref };
-                self.leaves_by_extent
-                    .entry(leaf.offset() / checkpoint.usage.extent_bytes)
-                    .or_default()
-                    .push(leaf);
+                let extent = leaf.offset() / checkpoint.usage.extent_bytes();
+                self.leaves_by_extent.entry(extent).or_default().push(leaf);
             }
+
             if index == ENTRIES_PER_STEP {
                 self.last_key = Some(key.to_vec());
                 break;
@@ -157,7 +156,10 @@ impl Preloader {
     /// Returns the leaves that start in the next extent, newest extent first. Some of the leaves
     /// may already be in memory.
     pub fn next_group(&mut self) -> Option<PrefetchSet> {
-        Some(self.last_key.is_none().then(|| self.leaves_by_extent.pop_last())??.1)
+        if self.last_key.is_some() {
+            return None;
+        }
+        self.leaves_by_extent.pop_last().map(|(_, leaves)| leaves)
     }
 
     pub fn is_done(&self) -> bool {

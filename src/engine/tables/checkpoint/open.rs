@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::checksum::hash64;
 
-use super::checkpoint_index::ExtentUsage;
+use super::checkpoint_index::PendingLoad;
 use super::index::{self, Entry, MALFORMED};
-use super::manifest::{Manifest, Part};
+use super::manifest::{HistoryBlock, Manifest, Part};
 use super::runs::{MergeStep, RunMerger, distinct_runs};
+use super::usage::ExtentUsage;
 use super::{
     CheckpointIndex, CorruptionError, PartId, ReadRequest, ReadTag, ReadTask, SavedTables,
     covering_range,
@@ -77,8 +78,7 @@ pub struct CheckpointOpener {
     builders: TableBuilders,
     /// One table per part of the manifest. Empty until the index is merged.
     tables: Vec<Table>,
-    /// The leaves that are being read, keyed by the position of their extent in
-    /// `ExtentUsage::extents`.
+    /// The leaves that are being read, keyed by the position of their extent in the `ExtentUsage`.
     leaves_in_flight: BTreeMap<usize, PrefetchSet>,
     decoder: LeafDecoder,
 }
@@ -86,9 +86,8 @@ pub struct CheckpointOpener {
 /// Builds the tables from the index entries.
 #[derive(Default)]
 struct TableBuilders {
-    /// For each part of the manifest: its metadata, a builder for its inner nodes, a builder for
-    /// its record summaries, and the sum of its leaf checksums.
-    parts: Vec<(Part, InnerNodeBuilder, Builder, u64)>,
+    /// One for each part of the manifest.
+    parts: Vec<PartBuilder>,
     part_index: usize,
     /// The key of the previous entry if its leaf holds only one record, and otherwise empty.
     previous_sole_key: Vec<u8>,
@@ -98,6 +97,14 @@ struct TableBuilders {
     /// The leaves that must be read before the state is used, indexed by the position of their
     /// extent in `usage`.
     required_leaves: Vec<PrefetchSet>,
+}
+
+struct PartBuilder {
+    part: Part,
+    inner_nodes: InnerNodeBuilder,
+    summaries: Builder,
+    /// The sum of the leaves' checksums.
+    checksum_total: u64,
 }
 
 impl CheckpointOpener {
@@ -110,28 +117,26 @@ impl CheckpointOpener {
         leaf_mode: LeafMode,
     ) -> Result<CheckpointOpener, CorruptionError> {
         let manifest = Manifest::decode(manifest)?;
-        let mut usage = ExtentUsage::new(extent_bytes, extents.map(|number| (number, 0)).collect());
-        for location in
-            manifest.index_chunks().chain(manifest.blocks.iter().map(|block| block.location))
-        {
+
+        let mut usage = ExtentUsage::new(extent_bytes, extents);
+        let block_locations = manifest.blocks.iter().map(|block| block.location);
+        for location in manifest.index_chunks().chain(block_locations) {
             usage.add(location).ok_or(UNLISTED_EXTENT)?;
         }
+
         let builders = TableBuilders {
-            parts: manifest
-                .parts
-                .iter()
-                .map(|part| (*part, InnerNodeBuilder::default(), Builder::new(), 0))
-                .collect(),
-            required_leaves: vec![Vec::new(); usage.extents.len()],
+            parts: manifest.parts.iter().copied().map(PartBuilder::new).collect(),
+            required_leaves: vec![Vec::new(); usage.extent_count()],
             leaf_mode,
             usage,
             ..TableBuilders::default()
         };
+        let chunk_counts = distinct_runs(&manifest.runs).map(|equal_runs| equal_runs[0].len());
+        let missing_chunk_count = chunk_counts.sum();
+
         Ok(CheckpointOpener {
             runs: RunMerger::new(&manifest.runs),
-            missing_chunk_count: distinct_runs(&manifest.runs)
-                .map(|equal_runs| equal_runs[0].len())
-                .sum(),
+            missing_chunk_count,
             manifest,
             builders,
             ..CheckpointOpener::default()
@@ -140,37 +145,47 @@ impl CheckpointOpener {
 
     fn on_block_read(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
         let location = self.manifest.blocks[index].location;
+        let is_lost =
+            self.lost_offsets.contains(&{ location.offset }) && self.history_bytes_max.is_some();
         let bytes = match location.verify_checksum(hash64(bytes)) {
-            Err(_)
-                if self.lost_offsets.contains(&{ location.offset })
-                    && self.history_bytes_max.is_some() =>
-            {
-                None
-            }
-            result => result.map(|()| Some(bytes.to_vec()))?,
+            Ok(()) => Some(bytes.to_vec()),
+            Err(_) if is_lost => None,
+            Err(error) => return Err(error),
         };
         self.early_blocks.insert(index, bytes);
+
         while let Some(bytes) = self.early_blocks.remove(&self.loaded_block_count) {
             let block = self.manifest.blocks[self.loaded_block_count];
             self.loaded_block_count += 1;
-            let history = self.histories.entry(block.id).or_default();
-            let Some(bytes) = bytes else {
-                history.load_lost(
-                    block.first_entry,
-                    block.entries as usize,
-                    block.location.len - 4 * block.entries as u32,
-                );
-                continue;
-            };
-            let ends_and_bytes = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
-            let load_result = ends_and_bytes.and_then(|(ends, bytes)| {
-                history.load(block.first_entry, ends.as_chunks().0, bytes).ok()
-            });
-            load_result.ok_or(CorruptionError::Malformed("a block of its history is malformed"))?;
-            while self.history_bytes_max.is_some_and(|max| history.resident_bytes() > max)
-                && history.evict_oldest()
-            {}
+            self.load_block(block, bytes.as_deref())?;
         }
+        Ok(())
+    }
+
+    /// Appends a block to its history. `stored` is `None` if the block is lost.
+    fn load_block(
+        &mut self,
+        block: HistoryBlock,
+        stored: Option<&[u8]>,
+    ) -> Result<(), CorruptionError> {
+        const MALFORMED_BLOCK: CorruptionError =
+            CorruptionError::Malformed("a block of its history is malformed");
+
+        let history = self.histories.entry(block.id).or_default();
+        let Some(stored) = stored else {
+            let entry_bytes = block.location.len - 4 * block.entries as u32;
+            history.load_lost(block.first_entry, block.entries as usize, entry_bytes);
+            return Ok(());
+        };
+
+        let ends_len = (block.entries as usize).saturating_mul(4);
+        let (ends, bytes) = stored.split_at_checked(ends_len).ok_or(MALFORMED_BLOCK)?;
+        let (ends, _) = ends.as_chunks();
+        history.load(block.first_entry, ends, bytes).map_err(|_| MALFORMED_BLOCK)?;
+
+        while self.history_bytes_max.is_some_and(|max| history.resident_bytes() > max)
+            && history.evict_oldest()
+        {}
         Ok(())
     }
 
@@ -184,25 +199,27 @@ impl CheckpointOpener {
             .leaves_in_flight
             .get_mut(&extent)
             .expect("a group stays until its leaves have arrived");
+
+        // A damaged leaf stays in the group, so that another read continues with it.
         while let Some(&LeafRequest { id, leaf_ref }) = group.last() {
             let index = self.manifest.parts.partition_point(|part| part.id < id);
             let bytes = leaf_ref.location.slice(offset, bytes);
-            if self.manifest.parts[index].has_summaries
-                && self.builders.leaf_mode == LeafMode::Verify
-            {
-                if !self.lost_offsets.contains(&{ leaf_ref.location.offset }) {
-                    self.decoder.verify(leaf_ref, bytes)?;
-                }
-            } else {
+            let stays_on_disk = self.manifest.parts[index].has_summaries
+                && self.builders.leaf_mode == LeafMode::Verify;
+
+            if !stays_on_disk {
                 let image = self.decoder.decode(leaf_ref, bytes)?;
                 if !self.tables[index].install_leaf(leaf_ref, image, &mut self.builders.key) {
                     return Err(CorruptionError::Malformed(
                         "a leaf differs from its entry in the index",
                     ));
                 }
+            } else if !self.lost_offsets.contains(&{ leaf_ref.location.offset }) {
+                self.decoder.verify(leaf_ref, bytes)?;
             }
             group.pop();
         }
+
         self.leaves_in_flight.remove(&extent);
         Ok(())
     }
@@ -224,24 +241,8 @@ impl CheckpointOpener {
     }
 
     fn finish_tables(&mut self) -> Result<(), CorruptionError> {
-        for (part, inner_builder, summaries, checksum_total) in
-            std::mem::take(&mut self.builders.parts)
-        {
-            let mut table = inner_builder.finish(
-                part.id,
-                part.bytes,
-                part.digest,
-                part.has_summaries.then(|| summaries.finish()),
-            );
-            if part.id[1] != HISTORY_TABLE
-                && (table.len(), checksum_total) != (part.count, part.digest as u64)
-            {
-                return Err(CorruptionError::Malformed(
-                    "its leaves do not match the digests of their tables",
-                ));
-            }
-            table.begin_generation(FIRST_GENERATION + 1, None);
-            self.tables.push(table);
+        for builder in std::mem::take(&mut self.builders.parts) {
+            self.tables.push(builder.finish()?);
         }
         self.is_merged = true;
         Ok(())
@@ -256,18 +257,19 @@ impl CheckpointOpener {
 
     pub fn finish(mut self) -> Result<OpenedCheckpoint, CorruptionError> {
         let usage = self.builders.usage;
-        if usage.extents.iter().any(|(_, used)| *used == 0) {
+        if usage.has_unused_extent() {
             return Err(CorruptionError::Malformed("it lists an extent that it does not use"));
         }
+
         let mut parts = Vec::new();
         let mut table_ids = Vec::new();
         for (part, table) in self.manifest.parts.iter().zip(self.tables) {
             let [realm, table_number] = part.id;
             if table_number == HISTORY_TABLE {
                 let history = self.histories.remove(&part.id).unwrap_or_default();
-                if history.len() != part.count
-                    || history.digest() != part.digest && history.last_lost_block().is_none()
-                {
+                let is_digest_wrong =
+                    history.digest() != part.digest && history.last_lost_block().is_none();
+                if history.len() != part.count || is_digest_wrong {
                     return Err(CorruptionError::Malformed(
                         "its history differs from the manifest",
                     ));
@@ -278,37 +280,49 @@ impl CheckpointOpener {
                 parts.push((realm, table_number, LoadedPart::Table(table)));
             }
         }
+
         let checkpoint = CheckpointIndex {
             manifest: self.manifest,
             usage,
-            pending_load: Some(Box::new((self.runs, Builder::new()))),
+            pending_load: Some(Box::new(PendingLoad::new(self.runs))),
             ..Default::default()
         };
         Ok(OpenedCheckpoint { parts, checkpoint, saved_tables: SavedTables::opened(table_ids) })
+    }
+
+    fn next_block_read(&mut self) -> Option<ReadRequest> {
+        let index = self.requested_block_count;
+        let block = self.manifest.blocks.get(index)?;
+        if index >= self.loaded_block_count + BLOCKS_AHEAD_MAX {
+            return None;
+        }
+
+        self.requested_block_count += 1;
+        Some(ReadRequest::new(block.location, ReadTag::Block(index)))
+    }
+
+    /// Returns one read for all required leaves that begin in the newest remaining extent.
+    fn next_leaves_read(&mut self) -> Option<ReadRequest> {
+        if !self.is_merged {
+            return None;
+        }
+
+        let required_leaves = &mut self.builders.required_leaves;
+        let group = std::iter::from_fn(|| required_leaves.pop()).find(|group| !group.is_empty())?;
+        let extent = required_leaves.len();
+
+        let (offset, len) = covering_range(&group);
+        self.leaves_in_flight.insert(extent, group);
+        Some(ReadRequest { offset, len, copy_offset: None, tag: ReadTag::Leaves(extent as u64, 0) })
     }
 }
 
 impl ReadTask for CheckpointOpener {
     fn next_read(&mut self) -> Option<ReadRequest> {
-        if let Some(read) = self.runs.next_read(usize::MAX) {
-            return Some(read);
-        }
-        if let Some(block) = self.manifest.blocks.get(self.requested_block_count)
-            && self.requested_block_count < self.loaded_block_count + BLOCKS_AHEAD_MAX
-        {
-            self.requested_block_count += 1;
-            return Some(ReadRequest::new(
-                block.location,
-                ReadTag::Block(self.requested_block_count - 1),
-            ));
-        }
-        let required_leaves = &mut self.builders.required_leaves;
-        let group = std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?)
-            .find(|group| !group.is_empty())?;
-        let (offset, len) = covering_range(&group);
-        let extent = required_leaves.len();
-        self.leaves_in_flight.insert(extent, group);
-        Some(ReadRequest { offset, len, copy_offset: None, tag: ReadTag::Leaves(extent as u64, 0) })
+        self.runs
+            .next_read(usize::MAX)
+            .or_else(|| self.next_block_read())
+            .or_else(|| self.next_leaves_read())
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
@@ -330,30 +344,57 @@ impl TableBuilders {
             .filter(|(_, key)| key.len() <= KEY_MAX)
             .ok_or(MALFORMED)?;
         let Entry { leaf_ref, mut summaries, .. } = Entry::decode(value).ok_or(MALFORMED)?;
-        while self.parts.get(self.part_index).ok_or(MALFORMED)?.0.id != id {
+
+        while self.parts.get(self.part_index).ok_or(MALFORMED)?.part.id != id {
             self.part_index += 1;
             self.previous_sole_key.clear();
         }
-        let (part, inner_builder, summary_builder, checksum_total) =
-            &mut self.parts[self.part_index];
+        let builder = &mut self.parts[self.part_index];
+
         let extent = self.usage.add(leaf_ref.location).ok_or(UNLISTED_EXTENT)?;
-        if !part.has_summaries || self.leaf_mode != LeafMode::Lazy {
+        if !builder.part.has_summaries || self.leaf_mode != LeafMode::Lazy {
             self.required_leaves[extent].push(LeafRequest { id, leaf_ref });
         }
-        *checksum_total = checksum_total.wrapping_add(leaf_ref.location.checksum);
+        builder.checksum_total = builder.checksum_total.wrapping_add(leaf_ref.location.checksum);
+
         // The separator in the inner node only has to sort after the previous leaf's last key. If
         // that key is known, use the shortest prefix of `key` that sorts after it.
         let separator_len = match &self.previous_sole_key[..] {
             [] => key.len(),
             previous_key => index::common_prefix_len(previous_key, key) + 1,
         };
-        inner_builder.push(&key[..separator_len], leaf_ref);
+        builder.inner_nodes.push(&key[..separator_len], leaf_ref);
         self.previous_sole_key.clear();
         self.previous_sole_key.extend_from_slice(if leaf_ref.records == 1 { key } else { &[] });
-        while part.has_summaries && !summaries.is_empty() {
+
+        while builder.part.has_summaries && !summaries.is_empty() {
             let value = index::decode_record(&mut summaries, &mut self.key).ok_or(MALFORMED)?;
-            summary_builder.push(&self.key, value).map_err(|_| MALFORMED)?;
+            builder.summaries.push(&self.key, value).map_err(|_| MALFORMED)?;
         }
         Ok(())
+    }
+}
+
+impl PartBuilder {
+    fn new(part: Part) -> PartBuilder {
+        let inner_nodes = InnerNodeBuilder::default();
+        PartBuilder { part, inner_nodes, summaries: Builder::new(), checksum_total: 0 }
+    }
+
+    /// Returns the table, after comparing its leaves with the manifest.
+    fn finish(self) -> Result<Table, CorruptionError> {
+        let PartBuilder { part, inner_nodes, summaries, checksum_total } = self;
+        let summaries = part.has_summaries.then(|| summaries.finish());
+        let mut table = inner_nodes.finish(part.id, part.bytes, part.digest, summaries);
+
+        let matches_manifest = table.len() == part.count && checksum_total == part.digest as u64;
+        if part.id[1] != HISTORY_TABLE && !matches_manifest {
+            return Err(CorruptionError::Malformed(
+                "its leaves do not match the digests of their tables",
+            ));
+        }
+
+        table.begin_generation(FIRST_GENERATION + 1, None);
+        Ok(table)
     }
 }

@@ -17,7 +17,7 @@ use quorate_base::checksum::hash64;
 use super::index::{Entry, decode_record};
 use super::{
     CheckpointIndex, CorruptionError, IndexedLeaf, Location, ReadRequest, ReadTag, ReadTask,
-    StateParts, split_key,
+    StateParts, split_key, table_of,
 };
 use crate::snapshot::HISTORY_TABLE;
 use crate::table::{LeafDecoder, LeafRequest, PAGE_MAX, SavedLeaf};
@@ -40,11 +40,10 @@ pub(super) struct DamageSearch {
 impl IndexedLeaf {
     /// If this is a history block, returns the number of its first entry.
     pub fn first_history_entry(&self) -> Option<u64> {
-        self.first_key()
-            .try_into()
-            .ok()
-            .filter(|_| self.key[1] == HISTORY_TABLE)
-            .map(u64::from_be_bytes)
+        if self.key[1] != HISTORY_TABLE {
+            return None;
+        }
+        self.first_key().try_into().ok().map(u64::from_be_bytes)
     }
 
     /// Returns the stored form of this leaf, if the `summaries` in its index entry are a full copy
@@ -52,11 +51,12 @@ impl IndexedLeaf {
     pub fn rebuild(&self, mut summaries: &[u8]) -> Option<Vec<u8>> {
         let mut key = Vec::new();
         let mut records = Vec::new();
-        let mut bytes = Vec::new();
         while let Some(value) = decode_record(&mut summaries, &mut key) {
             records.push((key.clone(), value));
         }
         let records = records.iter().map(|(key, value)| (Key::new(&[], key), *value)).collect();
+
+        let mut bytes = Vec::new();
         LeafDecoder::default().pack(&records)?.encode(&mut bytes);
         self.leaf_request().is_intact(&bytes).then_some(bytes)
     }
@@ -79,7 +79,9 @@ impl CheckpointIndex {
     }
 
     pub fn on_damaged_leaf(&mut self, location: Location) {
-        location.extents(self.usage.extent_bytes).for_each(|extent| self.on_damaged_extent(extent));
+        for extent in location.extents(self.usage.extent_bytes()) {
+            self.on_damaged_extent(extent);
+        }
     }
 
     pub fn is_searching(&self) -> bool {
@@ -90,23 +92,25 @@ impl CheckpointIndex {
     /// finds to `suspects`.
     pub fn search(&mut self, suspects: &mut Vec<IndexedLeaf>) {
         let search = &mut self.search;
-        let extent_size = self.usage.extent_bytes;
+        let extent_size = self.usage.extent_bytes();
         if search.extents.is_empty() {
             search.extents = std::mem::take(&mut search.next_extents);
             search.last_key.clear();
         }
-        for (index, (key, value)) in
-            self.index.ascend(Bound::Excluded(&search.last_key)).enumerate()
-        {
+
+        let entries = self.index.ascend(Bound::Excluded(&search.last_key));
+        for (index, (key, value)) in entries.enumerate() {
             let leaf_ref = Entry::decode_trusted(value).leaf_ref;
-            if leaf_ref.location.extents(extent_size).any(|extent| search.extents.contains(&extent))
-            {
+            let mut extents = leaf_ref.location.extents(extent_size);
+            if extents.any(|extent| search.extents.contains(&extent)) {
                 suspects.push(IndexedLeaf { key: key.to_vec(), leaf_ref });
             }
+
             if index == VISITS_PER_STEP {
                 return key.copy_to(&mut search.last_key);
             }
         }
+
         search.extents.clear();
     }
 }
@@ -124,14 +128,32 @@ pub struct RepairRequest {
 #[derive(Default)]
 pub struct RepairSource {
     leaves: Vec<SavedLeaf>,
-    /// The number of entries of a history block, and its stored form.
-    block: Option<(usize, Vec<u8>)>,
+    block: Option<StoredBlock>,
+}
+
+/// A history block in its stored form.
+struct StoredBlock {
+    entry_count: usize,
+    bytes: Vec<u8>,
+}
+
+impl StoredBlock {
+    /// The stored form of a block that has only the first `count` entries.
+    fn prefix(&self, count: usize) -> Option<Vec<u8>> {
+        let (ends, entries) = self.bytes.split_at_checked(4 * self.entry_count)?;
+        let (ends, _) = ends.as_chunks::<4>();
+
+        let ends = ends.get(..count)?;
+        let entries = entries.get(..u32::from_le_bytes(*ends.last()?) as usize)?;
+        Some([ends.as_flattened(), entries].concat())
+    }
 }
 
 impl RepairRequest {
     pub fn decode(mut bytes: &[u8]) -> Option<RepairRequest> {
         let records = u32::try_from(varint::decode(&mut bytes)?).ok()? as usize;
         let checksum = u64::from_le_bytes(varint::take_array(&mut bytes)?);
+
         let request =
             (bytes.len() >= 2).then(|| RepairRequest { records, checksum, key: bytes.to_vec() });
         request.filter(|request| records <= RECORDS_MAX || request.is_for_history())
@@ -145,18 +167,25 @@ impl RepairRequest {
     pub fn find_in_state(&self, parts: &mut impl StateParts) -> RepairSource {
         let (id, from) = split_key(&self.key);
         let mut source = RepairSource::default();
-        if parts.tables().iter().any(|table| table.0 == id) {
+
+        if parts.tables().iter().any(|(other, _)| *other == id) {
             source.leaves = parts.table(id).find_leaves(from, self.records);
-        } else if let Some((_, history)) =
-            parts.histories().into_iter().find(|history| history.0 == id)
-            && let Ok(first) = from.try_into().map(u64::from_be_bytes)
-        {
-            match history.resident_block(first) {
-                Some(block) => {
-                    block.store(&mut source.block.insert((block.ends.len(), Vec::new())).1)
-                }
-                None => source.leaves.extend(history.locate_evicted(first).map(SavedLeaf::Evicted)),
+            return source;
+        }
+
+        let histories = parts.histories();
+        let Some((_, history)) = histories.into_iter().find(|(other, _)| *other == id) else {
+            return source;
+        };
+        let Ok(first) = from.try_into().map(u64::from_be_bytes) else { return source };
+
+        match history.resident_block(first) {
+            Some(block) => {
+                let mut bytes = Vec::new();
+                block.store(&mut bytes);
+                source.block = Some(StoredBlock { entry_count: block.ends.len(), bytes });
             }
+            None => source.leaves.extend(history.locate_evicted(first).map(SavedLeaf::Evicted)),
         }
         source
     }
@@ -170,10 +199,12 @@ impl RepairRequest {
         if leaf.key <= self.key {
             source.leaves.clear();
         }
+
         let record_count = |leaf: &SavedLeaf| {
             if let SavedLeaf::Evicted(leaf) = leaf { leaf.leaf_ref.records } else { 0 }
         };
-        if (source.leaves.iter().skip(1).map(record_count).sum::<u32>() as usize) < self.records {
+        let later_records: u32 = source.leaves.iter().skip(1).map(record_count).sum();
+        if (later_records as usize) < self.records {
             source.leaves.push(SavedLeaf::Evicted(leaf.leaf_request()));
         }
     }
@@ -181,17 +212,15 @@ impl RepairRequest {
     /// Finds the requested records in the newest checkpoint. That helps if the peer is blocked on a
     /// command that has already changed them on this node.
     pub fn find_in_checkpoint(&self, checkpoint: &CheckpointIndex) -> RepairSource {
-        let id = split_key(&self.key).0;
-        let mut record_count = 0;
         let mut source = RepairSource::default();
         if self.is_for_history() {
-            checkpoint
-                .manifest
-                .blocks
-                .iter()
-                .for_each(|block| self.find_in_scan(&block.as_leaf(), &mut source));
+            for block in &checkpoint.manifest.blocks {
+                self.find_in_scan(&block.as_leaf(), &mut source);
+            }
             return source;
         }
+
+        let mut record_count = 0;
         let first_entry = checkpoint.index.descend(Bound::Included(&self.key)).next();
         let later_entries =
             checkpoint.index.ascend(Bound::Excluded(&self.key)).take_while(|(_, value)| {
@@ -199,6 +228,8 @@ impl RepairRequest {
                 record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
                 is_needed
             });
+
+        let id = table_of(&self.key);
         let entries =
             first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
         let leaves = entries
@@ -230,6 +261,7 @@ impl RepairResponder {
         source.leaves.retain(|leaf| {
             may_be_large || !matches!(leaf, SavedLeaf::Evicted(leaf) if is_large(leaf))
         });
+
         RepairResponder {
             source,
             read_position: 0,
@@ -253,22 +285,20 @@ impl RepairResponder {
 
     /// Returns the encoded leaf, or `None` if the records differ from the requested ones.
     pub fn response(&mut self, request: &RepairRequest) -> Option<Vec<u8>> {
-        if let Some((entry_count, stored)) = &self.source.block {
+        if let Some(block) = &self.source.block {
             // This node's block may have later entries too.
-            let (ends, entries) = stored.split_at_checked(4 * entry_count)?;
-            let ends = ends.as_chunks::<4>().0.get(..request.records)?;
-            let bytes =
-                [ends.as_flattened(), entries.get(..u32::from_le_bytes(*ends.last()?) as usize)?]
-                    .concat();
+            let bytes = block.prefix(request.records)?;
             return (hash64(&bytes) == request.checksum).then_some(bytes);
         }
+
         let images = self.source.leaves.iter().filter_map(|leaf| {
             if let SavedLeaf::Resident(image) = leaf { Some(image) } else { None }
         });
-        let from = split_key(&request.key).1;
+        let (_, from) = split_key(&request.key);
         let records =
             images.flat_map(|image| image.records()).filter(|(key, _)| key.compare(from).is_ge());
         let image = self.decoder.pack(&records.take(request.records).collect())?;
+
         let mut bytes = Vec::new();
         (image.encode(&mut bytes) == request.checksum).then_some(bytes)
     }
@@ -291,14 +321,17 @@ impl ReadTask for RepairResponder {
             && let SavedLeaf::Evicted(leaf) = self.source.leaves[position]
         {
             self.source.leaves[position] = SavedLeaf::Superseded;
+
             if !leaf.is_intact(bytes) {
                 self.damaged_locations.push(leaf.leaf_ref.location);
                 if self.requested_checksum == { leaf.leaf_ref.location.checksum } {
                     self.damaged_copy = Some(bytes.into());
                 }
             }
+
             if leaf.id[1] == HISTORY_TABLE {
-                self.source.block = Some((leaf.leaf_ref.records as usize, bytes.to_vec()));
+                let entry_count = leaf.leaf_ref.records as usize;
+                self.source.block = Some(StoredBlock { entry_count, bytes: bytes.to_vec() });
             } else if let Ok(image) = self.decoder.decode(leaf.leaf_ref, bytes) {
                 self.source.leaves[position] = SavedLeaf::Resident(image);
             }

@@ -41,7 +41,7 @@ impl RunWriter {
 
     fn write_copies(&mut self, stream: &mut Appender) {
         while let Some(original) = self.run.get(self.copy.len())
-            && original.extents(stream.usage.extent_bytes).end <= stream.next_extent
+            && original.extents(stream.usage.extent_bytes()).end <= stream.next_extent()
             && let Some(chunk) = self.uncopied_chunks.pop_front()
         {
             self.copy.push(stream.append_raw(&chunk));
@@ -53,6 +53,7 @@ impl RunWriter {
         stream.close_extent();
         self.write_copies(stream);
         stream.close_extent();
+
         if !self.run.is_empty() {
             runs.extend([&mut self.run, &mut self.copy].map(std::mem::take));
         }
@@ -90,13 +91,12 @@ impl Cursor {
             self.decoded_chunk_count += 1;
             self.value = 0..0;
         }
+
         let Some(Some(chunk)) = self.chunks.front() else {
-            return Ok(if self.decoded_chunk_count == self.locations.len() {
-                MergeStep::End
-            } else {
-                MergeStep::Wait
-            });
+            let is_at_end = self.decoded_chunk_count == self.locations.len();
+            return Ok(if is_at_end { MergeStep::End } else { MergeStep::Wait });
         };
+
         let mut rest = &chunk[self.value.end..];
         let value = decode_record(&mut rest, &mut self.key).ok_or(MALFORMED)?;
         let end = chunk.len() - rest.len();
@@ -135,6 +135,7 @@ impl RunMerger {
             let location =
                 *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
             cursor.chunks.push_back(None);
+
             let copy_offset = cursor.copies.get(index).map(|copy| copy.offset);
             Some(ReadRequest {
                 copy_offset,
@@ -167,8 +168,10 @@ impl RunMerger {
                 }
                 self.consumed_runs.pop();
             }
+
             let Some(run) = self.sorted_runs.pop() else { return Ok(MergeStep::End) };
             self.consumed_runs.push(run);
+
             let Cursor { key, value, .. } = &self.cursors[run];
             match key.cmp(&self.last_key) {
                 Ordering::Less => return Err(MALFORMED),

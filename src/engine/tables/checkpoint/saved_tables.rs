@@ -12,8 +12,8 @@ use super::{
     COPIED_TABLE_BYTES_MAX, ColdLeaves, IndexedLeaf, LeafReader, PartId, StateParts, SummaryFn,
     WHOLE_RECORD, split_key,
 };
-use crate::history;
 use crate::table::{FIRST_GENERATION, KeyList, LeafImage, SavedLeaf};
+use crate::{Key, history};
 
 /// The number of inner nodes that one call of `collect` visits. That takes about a quarter of a
 /// millisecond when the table is far larger than the CPU's caches.
@@ -31,9 +31,16 @@ pub struct SavedTables {
     /// The tables that may have changed leaves which the checkpoint in progress has not collected
     /// yet.
     uncollected_tables: VecDeque<PartId>,
-    /// The hand of the CLOCK eviction algorithm: a position in `saved_generations`, and a key of
-    /// that table.
-    clock_hand: (usize, Vec<u8>),
+    clock_hand: ClockHand,
+}
+
+/// The hand of the CLOCK eviction algorithm.
+#[derive(Default)]
+struct ClockHand {
+    /// A position in `saved_generations`.
+    table: usize,
+    /// A key of that table.
+    key: Vec<u8>,
 }
 
 /// The state at the start of a checkpoint, without its leaves.
@@ -59,17 +66,18 @@ pub struct ChangedLeaves {
 pub struct TableReplaced;
 
 /// The current state of some leaves that the index lists.
-pub struct FoundLeaves(pub(super) Vec<SavedLeaf>);
+pub struct FoundLeaves {
+    pub(super) leaves: Vec<SavedLeaf>,
+}
 
 impl Default for SavedTables {
     /// Describes a state that has no checkpoint yet.
     fn default() -> SavedTables {
-        let (saved_generations, uncollected_tables, clock_hand) = Default::default();
         SavedTables {
             generation: FIRST_GENERATION,
-            saved_generations,
-            uncollected_tables,
-            clock_hand,
+            saved_generations: BTreeMap::new(),
+            uncollected_tables: VecDeque::new(),
+            clock_hand: ClockHand::default(),
         }
     }
 }
@@ -98,6 +106,7 @@ impl SavedTables {
     /// checkpoint is then abandoned.
     pub fn begin_checkpoint(&mut self, parts: &mut impl StateParts) -> CheckpointStart {
         assert!(!parts.is_busy(), "a checkpoint begins during a command");
+
         let mut start = CheckpointStart { tables: parts.tables(), ..CheckpointStart::default() };
         for &mut (id, ref mut summary_fn) in &mut start.tables {
             let saved_generation = self.saved_generation(id, parts).unwrap_or_else(|| {
@@ -105,22 +114,19 @@ impl SavedTables {
                 start.unsaved_tables.push(id);
                 0
             });
+
             let table = parts.table(id);
-            start
-                .stale_keys
-                .push((id, table.begin_generation(self.generation + 1, Some(saved_generation))));
+            let stale_keys = table.begin_generation(self.generation + 1, Some(saved_generation));
+            start.stale_keys.push((id, stale_keys));
+
+            let has_summaries = summary_fn.is_some();
             let count = table.len();
             let bytes = table.size_bytes();
-            let digest = table.digest();
-            start.parts.push(Part {
-                id,
-                has_summaries: summary_fn.is_some(),
-                count,
-                bytes,
-                digest,
-            });
+            start.parts.push(Part { id, has_summaries, count, bytes, digest: table.digest() });
+
             *summary_fn = summary_fn.or((bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD));
         }
+
         for (id, history) in parts.histories() {
             let count = history.len();
             let bytes = history.size_bytes();
@@ -129,6 +135,7 @@ impl SavedTables {
             start.blocks.extend(history.freeze().blocks.into_iter().map(|block| (id, block)));
         }
         start.parts.sort_by_key(|part| part.id);
+
         self.generation += 1;
         self.uncollected_tables = start.tables.iter().map(|(id, _)| *id).collect();
         start
@@ -150,6 +157,7 @@ impl SavedTables {
                 self.uncollected_tables.clear();
                 return Err(TableReplaced);
             }
+
             if table.collect(|image| leaves.push((id, image))) {
                 self.uncollected_tables.pop_front();
             }
@@ -167,18 +175,15 @@ impl SavedTables {
             }
             found
         };
-        FoundLeaves(leaves.iter().map(pin_leaf).collect())
+        FoundLeaves { leaves: leaves.iter().map(pin_leaf).collect() }
     }
 
     fn find(&self, parts: &mut impl StateParts, leaf: &IndexedLeaf) -> SavedLeaf {
         let Some(saved_generation) = self.saved_generation(leaf.table_id(), parts) else {
             return SavedLeaf::Superseded;
         };
-        parts.table(leaf.table_id()).find_saved(
-            leaf.first_key(),
-            leaf.leaf_ref.location,
-            saved_generation,
-        )
+        let table = parts.table(leaf.table_id());
+        table.find_saved(leaf.first_key(), leaf.leaf_ref.location, saved_generation)
     }
 
     /// Records that the checkpoint in progress is durable. Without a `reader` for that checkpoint,
@@ -186,10 +191,11 @@ impl SavedTables {
     pub fn commit(&mut self, parts: &mut impl StateParts, reader: Option<Arc<dyn LeafReader>>) {
         for (id, summary_fn) in parts.tables() {
             self.saved_generations.insert(id, self.generation - 1);
-            if let Some(reader) =
-                reader.clone().filter(|_| summary_fn.is_some() || parts.table(id).is_attached())
+
+            if let Some(reader) = &reader
+                && (summary_fn.is_some() || parts.table(id).is_attached())
             {
-                parts.table(id).attach(id, reader);
+                parts.table(id).attach(id, reader.clone());
             }
         }
     }
@@ -201,6 +207,7 @@ impl SavedTables {
         if parts.is_busy() && !parts.table(leaf.table_id()).is_attached() {
             return false;
         }
+
         match self.find(parts, leaf) {
             SavedLeaf::Resident(_) => {
                 parts.table(leaf.table_id()).mark_for_rewrite(leaf.first_key())
@@ -214,24 +221,25 @@ impl SavedTables {
     /// Adds the unchanged leaves below the next inner node that were not used recently to `cold`.
     /// Returns true at the end of a sweep over all leaves. Changes no node of a table.
     pub fn find_cold(&mut self, parts: &mut impl StateParts, cold: &mut ColdLeaves) -> bool {
-        let (position, key) = std::mem::take(&mut self.clock_hand);
-        let mut ids = self.saved_generations.keys().copied().enumerate().skip(position);
+        let hand = std::mem::take(&mut self.clock_hand);
+        let mut ids = self.saved_generations.keys().copied().enumerate().skip(hand.table);
         let Some((position, id)) = ids.find(|(_, id)| parts.table(*id).is_attached()) else {
             return true;
         };
+
+        let skips_shared = cold.skips_shared;
+        let add_leaf = |first_key: Key<'_>, bytes: usize| {
+            cold.keys.push(&id, first_key);
+            cold.bytes += bytes as u64;
+        };
         let next_key = self.saved_generation(id, parts).and_then(|saved_generation| {
-            parts.table(id).find_cold(
-                &key,
-                saved_generation,
-                cold.skips_shared,
-                |first_key, bytes| {
-                    cold.keys.push(&id, first_key);
-                    cold.bytes += bytes as u64;
-                },
-            )
+            parts.table(id).find_cold(&hand.key, saved_generation, skips_shared, add_leaf)
         });
-        self.clock_hand =
-            (position + usize::from(next_key.is_none()), next_key.unwrap_or_default());
+
+        self.clock_hand = match next_key {
+            Some(key) => ClockHand { table: position, key },
+            None => ClockHand { table: position + 1, key: Vec::new() },
+        };
         false
     }
 

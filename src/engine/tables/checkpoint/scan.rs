@@ -35,16 +35,20 @@ impl IndexScan {
                 visit(&block.as_leaf(), &[]);
                 continue;
             }
+
             match self.runs.advance()? {
                 MergeStep::End => return Ok(true),
                 MergeStep::Wait => {
                     self.is_waiting_for_read = true;
                     break;
                 }
-                MergeStep::Entry => self.runs.entry().0.clone_into(&mut key),
+                MergeStep::Entry => {}
             }
-            let entry =
-                Entry::decode(self.runs.entry().1).filter(|_| key.len() >= 2).ok_or(MALFORMED)?;
+
+            let (index_key, value) = self.runs.entry();
+            index_key.clone_into(&mut key);
+            let entry = Entry::decode(value).filter(|_| key.len() >= 2).ok_or(MALFORMED)?;
+
             let leaf = IndexedLeaf { key, leaf_ref: entry.leaf_ref };
             visit(&leaf, entry.summaries);
             key = leaf.key;

@@ -6,17 +6,18 @@ use quorate_base::checksum::hash64;
 use quorate_base::{Block, BlockMut};
 
 use super::Location;
-use super::checkpoint_index::ExtentUsage;
+use super::usage::ExtentUsage;
 
 #[derive(Default)]
 pub(super) struct Appender {
+    /// Appended bytes count as live. The caller counts the bytes that it keeps or gives up.
     pub usage: ExtentUsage,
     /// The number of the extent that is being filled.
-    pub next_extent: u64,
+    next_extent: u64,
     /// The extent that is being filled. It is `None` until the first byte is appended to it.
     extent: Option<BlockMut>,
     /// Completed extents and their numbers, waiting for the caller to write them.
-    pub full_extents: VecDeque<(u64, Block)>,
+    full_extents: VecDeque<(u64, Block)>,
 }
 
 impl Appender {
@@ -24,24 +25,42 @@ impl Appender {
         Appender { usage, next_extent, ..Appender::default() }
     }
 
+    /// The number of the first extent that is not complete.
+    pub fn next_extent(&self) -> u64 {
+        self.next_extent
+    }
+
+    pub fn has_full_extent(&self) -> bool {
+        !self.full_extents.is_empty()
+    }
+
+    /// Removes the oldest complete extent, and returns it with its number.
+    pub fn pop_full_extent(&mut self) -> Option<(u64, Block)> {
+        self.full_extents.pop_front()
+    }
+
     pub fn append(&mut self, bytes: &[u8], checksum: u64) -> Location {
-        let extent_size = self.usage.extent_bytes as usize;
-        let offset = self.next_extent * extent_size as u64
-            + self.extent.as_ref().map_or(0, BlockMut::len) as u64;
+        let extent_size = self.usage.extent_bytes() as usize;
+        let filled_bytes = self.extent.as_ref().map_or(0, BlockMut::len);
+        let offset = self.next_extent * extent_size as u64 + filled_bytes as u64;
+
         let mut rest = bytes;
         while !rest.is_empty() {
             let extent = self.extent.get_or_insert_with(|| {
-                self.usage.extents.push((self.next_extent, 0));
+                self.usage.push_extent(self.next_extent);
                 BlockMut::with_capacity(extent_size)
             });
+
             let (part, tail) = rest.split_at(rest.len().min(extent_size - extent.len()));
             extent.extend(part);
-            self.usage.extents.last_mut().expect("added above").1 += part.len() as u64;
+            self.usage.add_to_newest(part.len() as u64);
             rest = tail;
+
             if extent.len() == extent_size {
                 self.close_extent();
             }
         }
+
         Location { offset, len: bytes.len() as u32, checksum }
     }
 
@@ -53,7 +72,7 @@ impl Appender {
     /// Pads the current extent with zeros and moves it to `full_extents`.
     pub fn close_extent(&mut self) {
         if let Some(mut extent) = self.extent.take() {
-            extent.grow(self.usage.extent_bytes as usize - extent.len());
+            extent.grow(self.usage.extent_bytes() as usize - extent.len());
             self.full_extents.push_back((self.next_extent, extent.freeze()));
             self.next_extent += 1;
         }
@@ -65,10 +84,8 @@ impl Appender {
             self.extent.is_none() && self.full_extents.is_empty(),
             "a checkpoint ends with unwritten extents"
         );
-        let overfull_extent =
-            self.usage.extents.iter().find(|(_, used)| *used > self.usage.extent_bytes);
-        assert_eq!(overfull_extent, None, "an extent has more live bytes than it can hold");
-        self.usage.extents.retain(|(_, used)| *used > 0);
-        self.usage.extents.iter().map(|extent| extent.0).collect()
+
+        self.usage.drop_unused();
+        self.usage.numbers().collect()
     }
 }

@@ -9,30 +9,29 @@
 //! A checkpoint can be abandoned at any point. The writer updates the [`CheckpointIndex`] in place
 //! and keeps an undo log for that case.
 
-mod plan;
+mod cleaner;
+mod history;
+mod index;
+mod leaves;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
-
+use cleaner::Cleaner;
+pub use history::CopiedSpill;
+use history::HistoryWriter;
+use index::IndexWriter;
+use leaves::LeafWriter;
 use quorate_base::Block;
-use quorate_base::checksum::hash64;
-use triomphe::Arc;
 
-use super::checkpoint_index::{CheckpointIndex, CleanerPass, ExtentUsage};
-use super::index::{CHUNK_BYTES, Entry, RecordEncoder};
-use super::manifest::{HistoryBlock, Manifest};
-use super::runs::RunWriter;
+use super::manifest::Manifest;
 use super::stream::Appender;
 use super::{
-    CheckpointStart, CorruptionError, IndexedLeaf, PartId, ReadRequest, ReadTag, ReadTask,
-    SummaryFn,
+    ChangedLeaves, CheckpointIndex, CheckpointStart, CorruptionError, FoundLeaves, IndexedLeaf,
+    PartId, ReadRequest, ReadTag, ReadTask,
 };
-use crate::table::{LeafDecoder, LeafImage, LeafRef, PREFETCH_KEYS_MAX};
-use crate::{Table, history};
+use crate::PrefetchSet;
 
-/// A step ends once it has written this many leaves, or `LEAF_BYTES_PER_STEP` bytes.
-const LEAVES_PER_STEP: usize = 96;
-const LEAF_BYTES_PER_STEP: usize = 128 << 10;
+/// The maximum number of index entries that one step removes. That takes about a quarter of a
+/// millisecond when the index is far larger than the CPU's caches.
+const RETIRES_PER_STEP: usize = 128;
 
 /// The result of [`CheckpointWriter::step`].
 #[derive(Debug)]
@@ -53,13 +52,16 @@ pub enum WriteStep {
     },
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// Waiting for the changed leaves.
     Collect,
-    /// Removing stale index entries. The fields are the position of a key list in
-    /// `CheckpointIndex::stale_keys`, and the position of the next key in that list.
-    Retire(usize, usize),
+    /// Removing stale index entries. The next key is at `position` in the key list number `list` of
+    /// `CheckpointIndex::stale_keys`.
+    Retire {
+        list: usize,
+        position: usize,
+    },
     /// Removing the index entries of tables that are rewritten in full.
     Replace,
     /// Writing the dirty leaves, then the leaves that the cleaner moves.
@@ -68,131 +70,222 @@ enum Phase {
     Pin,
     Blocks,
     Index,
-    #[default]
     Done,
 }
 
-#[derive(Default)]
+/// Takes a checkpoint through its phases. In each phase, one part of the writer appends to the
+/// stream.
 pub struct CheckpointWriter {
     phase: Phase,
-    tables: Vec<(PartId, Option<SummaryFn>)>,
+    /// The log index of the state that this checkpoint saves.
+    log_index: u64,
     /// The tables that are rewritten in full, and whose old entries are still in the index.
     unsaved_tables: Vec<PartId>,
-    /// The log index of the state that this checkpoint saves.
-    index: u64,
     manifest: Manifest,
     stream: Appender,
-    run: RunWriter,
-    cleaner_pass: Option<CleanerPass>,
-    /// How many more index entries the cleaner may visit.
-    visit_quota: usize,
-    /// How many more bytes the cleaner may move.
-    move_quota_bytes: usize,
-    /// The leaves to write, each with its `modified_index`. A leaf that is only moved keeps its old
-    /// `modified_index`.
-    leaves: VecDeque<(PartId, LeafImage, u64)>,
-    /// The leaves that the cleaner will move once they are in memory, each with its
-    /// `modified_index`.
-    pending_moves: Vec<(IndexedLeaf, u64)>,
-    /// Whether all of `pending_moves` were evicted at the last look, and no leaf has been loaded
-    /// since.
-    awaits_leaves: bool,
-    disk_limit: u64,
-    /// Whether this checkpoint exceeds its disk limit unless the cleaner frees extents.
-    is_space_tight: bool,
-    /// The leaves that the cleaner copies from the previous checkpoint, by offset, each with its
-    /// `modified_index`.
-    leaf_copies: BTreeMap<u64, (IndexedLeaf, u64)>,
-    /// The reads for `leaf_copies` that have not started.
-    leaf_reads: Vec<ReadRequest>,
-    leaf_decoder: LeafDecoder,
-    leaf_bytes: usize,
-    blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
-    /// The spilled blocks that were appended to the stream, with the positions of their entries.
-    pub copied_spills: VecDeque<(std::sync::Arc<history::SpilledBytes>, std::ops::Range<u64>)>,
-    /// The evicted history blocks that must move, as positions in `manifest.blocks`.
-    block_moves: Vec<usize>,
-    is_reading: bool,
-    /// The changed index entries, which form the new sorted run of the index unless `is_full_run`
-    /// is set.
-    changes: Table,
-    /// The undo log of the index, with one chunk of former entries per step. `step_undo` collects
-    /// the current step's chunk.
-    undo: Vec<Vec<u8>>,
-    step_undo: RecordEncoder,
-    /// Whether the new run holds the whole index and replaces all earlier runs.
-    is_full_run: bool,
-    /// The last key that was written to the new run of the index.
-    last_key: Vec<u8>,
-    encoder: RecordEncoder,
-    key: Vec<u8>,
-    scratch: Vec<u8>,
+    leaves: LeafWriter,
+    cleaner: Cleaner,
+    history: HistoryWriter,
+    index: IndexWriter,
 }
 
 impl CheckpointWriter {
-    /// Begins a checkpoint of the state at log index `index`. The cleaner tries to keep the used
-    /// extents within `disk_limit` bytes.
+    /// Begins a checkpoint of the state at `log_index`. The cleaner tries to keep the used extents
+    /// within `disk_limit` bytes.
     pub fn begin(
         checkpoint: &mut CheckpointIndex,
         start: CheckpointStart,
-        index: u64,
+        log_index: u64,
         disk_limit: u64,
     ) -> CheckpointWriter {
         assert!(!checkpoint.is_merging(), "a checkpoint begins before its index is complete");
+
         let CheckpointStart { tables, unsaved_tables, parts, stale_keys, blocks } = start;
         checkpoint.stale_keys.extend(stale_keys);
+
         let manifest = Manifest { parts, ..checkpoint.manifest.clone() };
-        let usage =
-            ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
+        let stream = Appender::new(checkpoint.usage.fork(), manifest.next_extent);
         CheckpointWriter {
             phase: Phase::Collect,
-            tables,
+            log_index,
             unsaved_tables,
-            index,
-            stream: Appender::new(usage, manifest.next_extent),
             manifest,
-            disk_limit,
-            blocks: blocks.into_iter().map(|(id, block)| (id, block, index)).collect(),
-            ..CheckpointWriter::default()
+            stream,
+            leaves: LeafWriter::new(tables),
+            cleaner: Cleaner::new(disk_limit),
+            history: HistoryWriter::new(blocks, log_index),
+            index: IndexWriter::new(log_index),
         }
+    }
+
+    /// Adds the result of `SavedTables::collect`.
+    pub fn on_changed(&mut self, changed: ChangedLeaves) {
+        assert_eq!(self.phase, Phase::Collect, "changed leaves arrive after the last ones");
+
+        for (id, image) in changed.leaves {
+            self.leaves.push_changed(id, image, self.log_index);
+        }
+        if changed.is_last {
+            self.phase = Phase::Retire { list: 0, position: 0 };
+        }
+    }
+
+    /// Queues the pinned leaves for writing. Skips those that changed after the checkpoint began,
+    /// because the next checkpoint writes them, unless space is tight. Returns the evicted leaves,
+    /// which the caller must load.
+    pub fn on_pinned(&mut self, checkpoint: &CheckpointIndex, found: FoundLeaves) -> PrefetchSet {
+        assert_eq!(self.phase, Phase::Pin, "the cleaner has requested no leaves");
+
+        self.phase = Phase::Leaves;
+        self.cleaner.on_pinned(checkpoint, found, &mut self.leaves)
+    }
+
+    /// Resumes the cleaner after a leaf has been loaded or found damaged.
+    pub fn wake(&mut self) {
+        self.cleaner.wake();
     }
 
     /// Whether `step` can do something without further input.
     pub fn has_work(&self) -> bool {
         !matches!(self.phase, Phase::Collect | Phase::Pin)
-            && !self.awaits_leaves
+            && !self.cleaner.awaits_leaves()
             && !self.awaits_block()
-            && self.leaf_copies.is_empty()
+            && !self.cleaner.is_copying()
     }
 
     /// Does a bounded amount of work. Must not be called again after `Done`.
     pub fn step(&mut self, checkpoint: &mut CheckpointIndex) -> WriteStep {
-        if self.stream.full_extents.is_empty() {
+        if !self.stream.has_full_extent() {
             match self.phase {
                 Phase::Collect | Phase::Pin => {}
-                Phase::Retire(list, position) => self.retire_stale(list, position, checkpoint),
+                Phase::Retire { list, position } => self.retire_stale(list, position, checkpoint),
                 Phase::Replace => return self.retire_replaced(checkpoint),
-                Phase::Leaves if !self.leaves.is_empty() => self.write_leaves(checkpoint),
-                Phase::Leaves if !self.leaf_copies.is_empty() => {}
+                Phase::Leaves if !self.leaves.is_empty() => {
+                    self.leaves.write(&mut self.stream, &mut self.index, &mut checkpoint.index);
+                }
+                Phase::Leaves if self.cleaner.is_copying() => {}
                 Phase::Leaves => return self.clean(checkpoint),
                 Phase::Blocks if self.awaits_block() => {}
                 Phase::Blocks => self.write_block(),
                 Phase::Index => self.write_index_chunk(checkpoint),
-                Phase::Done => {
-                    assert!(self.leaves.is_empty(), "a checkpoint ends with unwritten leaves");
-                    assert!(self.blocks.is_empty(), "a checkpoint ends with unwritten history");
-                    self.manifest.next_extent = self.stream.next_extent;
-                    return WriteStep::Done {
-                        manifest: self.manifest.encode(),
-                        extents: self.stream.used_extents(),
-                    };
-                }
+                Phase::Done => return self.finish(),
             }
         }
-        self.stream
-            .full_extents
-            .pop_front()
-            .map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
+
+        match self.stream.pop_full_extent() {
+            Some((number, block)) => WriteStep::Extent(number, block),
+            None => WriteStep::More,
+        }
+    }
+
+    /// Removes the index entries of up to `RETIRES_PER_STEP` keys that no longer begin a leaf.
+    fn retire_stale(
+        &mut self,
+        mut list: usize,
+        mut position: usize,
+        checkpoint: &mut CheckpointIndex,
+    ) {
+        let usage = &mut self.stream.usage;
+        let mut index_key = Vec::new();
+        for _ in 0..RETIRES_PER_STEP {
+            let Some((id, keys)) = checkpoint.stale_keys.get(list) else { break };
+            let Some(key) = keys.get(position) else {
+                list += 1;
+                position = 0;
+                continue;
+            };
+
+            index_key.clear();
+            index_key.extend(id.iter().chain(key));
+            self.index.extend_previous_range(&mut checkpoint.index, usage, &index_key);
+            self.index.remove_entry(&mut checkpoint.index, usage, &index_key);
+            position += 1;
+        }
+        self.index.end_step();
+
+        let has_more = list < checkpoint.stale_keys.len();
+        self.phase = if has_more { Phase::Retire { list, position } } else { Phase::Replace };
+    }
+
+    /// Removes up to `RETIRES_PER_STEP` index entries of the next table that is rewritten in full.
+    fn retire_replaced(&mut self, checkpoint: &mut CheckpointIndex) -> WriteStep {
+        let Some(id) = self.unsaved_tables.last() else { return self.finish_plan(checkpoint) };
+
+        let entries = checkpoint.index.scan_prefix(id).take(RETIRES_PER_STEP);
+        let keys = Vec::from_iter(entries.map(|(key, _)| key.to_vec()));
+        for key in &keys {
+            self.index.remove_entry(&mut checkpoint.index, &mut self.stream.usage, key);
+        }
+        self.index.end_step();
+
+        if keys.len() < RETIRES_PER_STEP {
+            self.unsaved_tables.pop();
+        }
+        WriteStep::More
+    }
+
+    /// Decides how much to clean, which history blocks to write, and whether to rewrite the whole
+    /// index.
+    fn finish_plan(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
+        let usage = &mut self.stream.usage;
+        let moved_bytes = self.cleaner.plan(checkpoint, &self.leaves);
+
+        let extent_bytes = usage.extent_bytes();
+        let must_move = |location| {
+            checkpoint.is_damaged(location) || self.cleaner.should_move(location, extent_bytes)
+        };
+        let history_bytes = self.history.plan(&mut self.manifest.blocks, usage, must_move);
+        let index_bytes = self.index.plan(checkpoint, &mut self.manifest, usage, self.leaves.len());
+
+        self.phase = Phase::Leaves;
+        let changed_bytes = self.leaves.changed_bytes() as u64;
+        WriteStep::Planned(changed_bytes + moved_bytes + history_bytes + index_bytes)
+    }
+
+    /// Continues the cleaner's pass. All dirty leaves must already be written.
+    fn clean(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
+        if self.cleaner.can_advance() {
+            self.cleaner.advance(checkpoint);
+            return WriteStep::More;
+        }
+
+        let leaves = self.cleaner.leaves_to_pin();
+        if leaves.is_empty() {
+            self.phase = Phase::Blocks;
+            WriteStep::More
+        } else {
+            self.phase = Phase::Pin;
+            WriteStep::Pin(leaves)
+        }
+    }
+
+    fn awaits_block(&self) -> bool {
+        self.phase == Phase::Blocks && self.history.has_moves() && !self.stream.has_full_extent()
+    }
+
+    fn write_block(&mut self) {
+        if self.history.is_empty() {
+            self.manifest.blocks.sort_by_key(|block| (block.id, block.first_entry));
+            self.phase = Phase::Index;
+        } else {
+            let block = self.history.write_next(&mut self.stream);
+            self.manifest.blocks.push(block);
+        }
+    }
+
+    fn write_index_chunk(&mut self, checkpoint: &CheckpointIndex) {
+        if !self.index.write_chunk(&checkpoint.index, &mut self.stream) {
+            self.index.finish(&mut self.stream, &mut self.manifest.runs);
+            self.phase = Phase::Done;
+        }
+    }
+
+    fn finish(&mut self) -> WriteStep {
+        assert!(self.leaves.is_empty(), "a checkpoint ends with unwritten leaves");
+        assert!(self.history.is_empty(), "a checkpoint ends with unwritten history");
+
+        self.manifest.next_extent = self.stream.next_extent();
+        WriteStep::Done { manifest: self.manifest.encode(), extents: self.stream.used_extents() }
     }
 
     /// Makes this checkpoint the basis of the next checkpoint. Call this method only after the
@@ -203,150 +296,34 @@ impl CheckpointWriter {
             self.manifest.next_extent >= checkpoint.manifest.next_extent,
             "extent numbers would be reused"
         );
+
         checkpoint.stale_keys.clear();
         checkpoint.damaged_extents.retain(|number| self.stream.usage.contains(*number));
         checkpoint.manifest = self.manifest;
         checkpoint.usage = self.stream.usage;
-        checkpoint.cleaner_pass = self.cleaner_pass;
+        checkpoint.cleaner_pass = self.cleaner.into_unfinished_pass();
     }
 
     /// Discards this checkpoint and schedules the rollback of the index. Its leaves stay dirty for
     /// the next checkpoint.
     pub fn abandon(self, checkpoint: &mut CheckpointIndex) {
         assert!(checkpoint.undo.is_empty(), "two checkpoints are rolled back at once");
-        checkpoint.undo = self.undo;
-    }
-
-    /// Sets an index entry, or removes it if `value` is empty. A step must set each key at most
-    /// once, because an undo chunk is replayed in forward order. The step must then call
-    /// `end_step`.
-    fn set_entry(&mut self, index: &mut Table, key: &[u8], value: &mut Vec<u8>) {
-        let mut record_undo = |old: Option<&[u8]>| {
-            self.step_undo.push(key, old.unwrap_or_default());
-            if let Some(old) = old {
-                self.stream.usage.remove(Entry::decode_trusted(old).leaf_ref.location);
-            }
-        };
-        if !value.is_empty() {
-            index.put_with(crate::TableKey::for_index(key), value, |old, _| record_undo(old));
-        } else if let Some(old) = index.get(key) {
-            record_undo(Some(old));
-            index.remove(key);
-        } else {
-            return;
-        }
-        if !self.is_full_run {
-            self.changes.put(crate::TableKey::for_index(key), value);
-        }
-    }
-
-    fn end_step(&mut self) {
-        self.undo.push(self.step_undo.bytes.clone());
-        self.step_undo.clear();
-    }
-
-    /// Writes the next leaves. They are handled in groups, so that the CPU can wait for the cache
-    /// misses of a whole group at once.
-    fn write_leaves(&mut self, checkpoint: &mut CheckpointIndex) {
-        let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) =
-            Default::default();
-        let mut leaf_count = 0;
-        let mut bytes = 0;
-        while leaf_count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty()
-        {
-            let mut group_len = 0;
-            while group_len < PREFETCH_KEYS_MAX
-                && bytes < LEAF_BYTES_PER_STEP
-                && let Some((id, image, modified_index)) = self.leaves.pop_front()
-            {
-                self.leaves.get(1).inspect(|(_, next_image, _)| next_image.prefetch());
-                self.write_leaf(
-                    id,
-                    modified_index,
-                    &image,
-                    &mut keys[group_len],
-                    &mut values[group_len],
-                );
-                group_len += 1;
-                bytes += image.size();
-            }
-            checkpoint.index.prefetch_paths(&keys[..group_len]);
-            for (key, value) in keys.iter().zip(&mut values).take(group_len) {
-                self.set_entry(&mut checkpoint.index, key, value);
-            }
-            leaf_count += group_len;
-        }
-        self.end_step();
-    }
-
-    /// Appends a leaf to the stream, and stores its index entry in `key` and `value`.
-    fn write_leaf(
-        &mut self,
-        id: PartId,
-        modified_index: u64,
-        image: &LeafImage,
-        key: &mut Vec<u8>,
-        value: &mut Vec<u8>,
-    ) {
-        self.scratch.clear();
-        let checksum = image.encode(&mut self.scratch);
-        let leaf_ref = LeafRef {
-            location: self.stream.append(&self.scratch, checksum),
-            records: image.count() as u32,
-        };
-        let summary_fn = self.tables.iter().find(|table| table.0 == id).and_then(|table| table.1);
-        self.encoder.summarize_leaf(id, image, summary_fn, key);
-        value.clear();
-        Entry { leaf_ref, modified_index, summaries: &self.encoder.bytes }.encode(value);
-    }
-
-    fn write_block(&mut self) {
-        let Some((id, block, modified_index)) = self.blocks.pop_front() else {
-            self.manifest.blocks.sort_by_key(|block| (block.id, block.first_entry));
-            self.phase = Phase::Index;
-            return;
-        };
-        block.store(&mut self.scratch);
-        let location = self.stream.append_raw(&self.scratch);
-        if let Some(spilled) = block.spilled() {
-            let end = location.offset + u64::from(location.len);
-            self.copied_spills.push_back((spilled.clone(), end - block.entry_bytes() as u64..end));
-        }
-        self.manifest.blocks.push(HistoryBlock::new(id, &block, modified_index, location));
-    }
-
-    /// Writes the next chunk of the index's new run. That run holds either the changed entries or
-    /// the whole index.
-    fn write_index_chunk(&mut self, checkpoint: &CheckpointIndex) {
-        let entries = if self.is_full_run { &checkpoint.index } else { &self.changes };
-        self.encoder.clear();
-        for (key, value) in entries.ascend(Bound::Excluded(&self.last_key)) {
-            key.copy_to(&mut self.key);
-            self.encoder.push(&self.key, value);
-            if self.encoder.bytes.len() >= CHUNK_BYTES {
-                break;
-            }
-        }
-        if self.encoder.bytes.is_empty() {
-            self.run.finish(&mut self.stream, &mut self.manifest.runs);
-            self.phase = Phase::Done;
-            return;
-        }
-        self.last_key.clone_from(&self.encoder.last_key);
-        self.run.push(&self.encoder.bytes, &mut self.stream);
-    }
-
-    fn awaits_block(&self) -> bool {
-        self.phase == Phase::Blocks
-            && !self.block_moves.is_empty()
-            && self.stream.full_extents.is_empty()
+        checkpoint.undo = self.index.into_undo_log();
     }
 
     /// Ends the current read of a history block. If the read has failed, the block stays where it
     /// is.
     pub fn end_read(&mut self) {
-        self.block_moves.pop();
-        self.is_reading = false;
+        self.history.end_move();
+    }
+
+    /// The oldest spilled block that was appended to the stream, until `pop_copied_spill`.
+    pub fn oldest_copied_spill(&self) -> Option<&CopiedSpill> {
+        self.history.oldest_copied_spill()
+    }
+
+    pub fn pop_copied_spill(&mut self) {
+        self.history.pop_copied_spill();
     }
 }
 
@@ -354,30 +331,22 @@ impl CheckpointWriter {
 /// checkpoint.
 impl ReadTask for CheckpointWriter {
     fn next_read(&mut self) -> Option<ReadRequest> {
-        if let Some(read) = self.leaf_reads.pop() {
+        if let Some(read) = self.cleaner.next_read() {
             return Some(read);
         }
-        let position =
-            *self.block_moves.last().filter(|_| self.awaits_block() && !self.is_reading)?;
-        self.is_reading = true;
+        if !self.awaits_block() {
+            return None;
+        }
+
+        let position = self.history.begin_move()?;
         Some(ReadRequest::new(self.manifest.blocks[position].location, ReadTag::Block(position)))
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         let ReadTag::Block(position) = read.tag else {
-            let (leaf, modified_index) =
-                self.leaf_copies.remove(&read.offset).expect("the leaf was requested");
-            // A damaged leaf stays where it is, because the next checkpoint replaces it.
-            if let Ok(image) = self.leaf_decoder.decode(leaf.leaf_ref, bytes) {
-                self.leaves.push_back((leaf.table_id(), image, modified_index));
-            }
+            self.cleaner.on_read(read.offset, bytes, &mut self.leaves);
             return Ok(());
         };
-        let location = &mut self.manifest.blocks[position].location;
-        location.verify_checksum(hash64(bytes))?;
-        self.stream.usage.remove(*location);
-        *location = self.stream.append(bytes, location.checksum);
-        self.end_read();
-        Ok(())
+        self.history.on_read(&mut self.manifest.blocks[position], bytes, &mut self.stream)
     }
 }

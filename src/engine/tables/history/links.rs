@@ -67,10 +67,8 @@ fn encode_jump(rank: u32, distance: u64) -> u32 {
 
 impl Links {
     fn position(&self, number: u64) -> (usize, usize) {
-        (
-            (number / CHUNK_LEN as u64 - self.first_chunk) as usize,
-            (number % CHUNK_LEN as u64) as usize,
-        )
+        let chunk = (number / CHUNK_LEN as u64 - self.first_chunk) as usize;
+        (chunk, (number % CHUNK_LEN as u64) as usize)
     }
 
     fn get(&self, number: u64) -> Link {
@@ -91,12 +89,15 @@ impl Links {
             self.first = number;
             self.linked_end = number;
         }
-        if self.position(number).0 == self.chunks.len() {
+        let (chunk, _) = self.position(number);
+        if chunk == self.chunks.len() {
             self.chunks.push(Box::new([Link::default(); CHUNK_LEN]));
         }
+
         *self.get_mut(number) =
             Link { prev: u32::try_from(distance).unwrap_or(u32::MAX), ..Link::default() };
         self.end = number + 1;
+
         self.prefetch(number - distance);
         if self.end - self.linked_end >= UNLINKED_MAX {
             self.link_pending();
@@ -109,12 +110,14 @@ impl Links {
             let prev = number.saturating_sub(self.get(number).prev.into()).max(self.first);
             self.prefetch(prev - self.get(prev).jump_distance());
         }
+
         for number in unlinked_numbers {
             let Some(prev) =
                 self.get(number).prev_number(number).filter(|prev| *prev >= self.first)
             else {
                 continue;
             };
+
             let prev_link = self.get_mut(prev);
             // The distance fits, because both entries are in memory and 2^32 entries would take a
             // hundred gigabytes.
@@ -122,6 +125,7 @@ impl Links {
             let rank = prev_link.rank();
             let middle = prev - prev_link.jump_distance();
             let middle_link = self.get(middle.max(self.first));
+
             // If the predecessor's jump and the jump after it have equal rank, combine them into
             // one jump of the next rank.
             let long_jump = encode_jump(rank + 1, number - middle + middle_link.jump_distance());
@@ -132,6 +136,7 @@ impl Links {
             self.get_mut(number).jump =
                 std::hint::select_unpredictable(combines, long_jump, encode_jump(1, number - prev));
         }
+
         self.linked_end = self.end;
     }
 
@@ -151,7 +156,8 @@ impl Links {
     /// Copies the links of the entries from number `first` on.
     pub fn copy_from(&self, first: u64) -> Links {
         let first = first.max(self.first);
-        let skipped_chunks = self.position(first).0.min(self.chunks.len());
+        let (chunk, _) = self.position(first);
+        let skipped_chunks = chunk.min(self.chunks.len());
         let first_chunk = self.first_chunk + skipped_chunks as u64;
         Links { chunks: self.chunks[skipped_chunks..].to_vec(), first_chunk, first, ..*self }
     }
@@ -170,9 +176,9 @@ impl Links {
         let within_limit = |target: Option<u64>| target.filter(|target| *target >= limit);
         loop {
             let link = self.get(number);
-            match within_limit(link.jump_target(number))
-                .or_else(|| within_limit(link.prev_number(number)))
-            {
+            let target = within_limit(link.jump_target(number))
+                .or_else(|| within_limit(link.prev_number(number)));
+            match target {
                 Some(target) => number = target,
                 None => return number,
             }

@@ -40,7 +40,8 @@ pub struct SavedBlocks {
 #[derive(Clone)]
 pub(super) struct Summary {
     /// The first eight bytes of the first and of the last entry's body.
-    prefixes: [Vec<u8>; 2],
+    first_prefix: Vec<u8>,
+    last_prefix: Vec<u8>,
     /// The distance from each entry to its predecessor, or 0.
     distances: Vec<u32>,
     /// Set until a checkpoint has the block.
@@ -49,12 +50,21 @@ pub(super) struct Summary {
     is_lost: bool,
 }
 
+/// The part of an entry's body that a `Summary` keeps.
+fn prefix_of(body: &[u8]) -> Vec<u8> {
+    body[..body.len().min(8)].to_vec()
+}
+
 /// The entries of a spilled block. The history and all its views share this value.
 pub struct SpilledBytes {
-    /// The file and the offset.
-    place: Mutex<(Arc<dyn TempFile>, u64)>,
+    place: Mutex<Place>,
     len: usize,
     checksum: u64,
+}
+
+struct Place {
+    file: Arc<dyn TempFile>,
+    offset: u64,
 }
 
 impl SpilledBytes {
@@ -67,8 +77,8 @@ impl SpilledBytes {
     pub fn relocate(&self, file: Arc<dyn TempFile>, offset: u64) {
         if self.read_from(&*file, offset).is_some() {
             let mut place = self.place.lock().expect("no holder of this lock can panic");
-            place.0.discard(place.1, self.len);
-            *place = (file, offset);
+            place.file.discard(place.offset, self.len);
+            *place = Place { file, offset };
         }
     }
 }
@@ -109,6 +119,7 @@ impl Block {
     pub(super) fn substitute(&self, error: Unreadable) -> Block {
         const ENTRY_BYTES: usize = 48;
         loss::raise(error);
+
         let ends = Vec::from_iter(
             (1..=self.ends.len()).map(|count| ((count * ENTRY_BYTES) as u32).to_le_bytes()),
         );
@@ -127,21 +138,33 @@ impl Block {
     /// Returns the entries of a spilled block, and `None` for any other block.
     pub(super) fn read_spilled(&self) -> Option<Vec<u8>> {
         let spilled = self.spilled()?;
-        let bytes =
-            spilled.place.lock().ok().and_then(|place| spilled.read_from(&*place.0, place.1));
+        let place = spilled.place.lock().ok();
+        let bytes = place.and_then(|place| spilled.read_from(&*place.file, place.offset));
         Some(bytes.expect(
             "a temporary file is damaged; check the disk, and start the node again \
             to replay its log",
         ))
     }
 
-    /// The bodies of the first and the last entry. An evicted block knows only their first eight
-    /// bytes.
-    pub(super) fn first_and_last(&self) -> [&[u8]; 2] {
+    /// The body of the first entry. An evicted block knows only its first eight bytes.
+    pub(super) fn first_body(&self) -> &[u8] {
         match &self.summary {
-            Some(summary) => summary.prefixes.each_ref().map(Vec::as_slice),
-            None => [0, self.ends.len() - 1].map(|index| self.entry(index).body),
+            Some(summary) => &summary.first_prefix,
+            None => self.entry(0).body,
         }
+    }
+
+    /// Like `first_body`, for the last entry.
+    pub(super) fn last_body(&self) -> &[u8] {
+        match &self.summary {
+            Some(summary) => &summary.last_prefix,
+            None => self.entry(self.ends.len() - 1).body,
+        }
+    }
+
+    /// The summary of an evicted block. Copies the block first if a view shares it.
+    fn summary_mut(block: &mut triomphe::Arc<Block>) -> &mut Summary {
+        triomphe::Arc::make_mut(block).summary.as_mut().expect("the block is evicted")
     }
 
     fn distance_to_predecessor(&self, index: usize) -> u32 {
@@ -169,8 +192,8 @@ impl Paging {
     /// Returns `None` unless the checkpoint has all entries of the block.
     fn locate(&self, block: &Block) -> Option<(&dyn LeafReader, LeafRequest)> {
         let SavedBlocks { reader, blocks, .. } = self.saved.as_ref()?;
-        let (_, request) =
-            blocks[blocks.binary_search_by_key(&block.first, |(first, _)| *first).ok()?];
+        let position = blocks.binary_search_by_key(&block.first, |(first, _)| *first).ok()?;
+        let (_, request) = blocks[position];
         (request.leaf_ref.records as usize == block.ends.len()).then_some((&**reader, request))
     }
 
@@ -178,22 +201,25 @@ impl Paging {
     pub fn read(&self, block: &Block, on_damage: OnDamage) -> Result<Block, Unreadable> {
         let bytes = match block.read_spilled() {
             Some(bytes) => bytes,
-            None => {
-                let (reader, request) =
-                    self.locate(block).expect("an evicted block is in the checkpoint");
-                if block.is_lost() {
-                    if on_damage == OnDamage::Wait && loss::scope().is_none() {
-                        reader.on_fatal_damage(&CorruptionError::Checksum {
-                            offset: request.offset(),
-                        });
-                        panic!("a command needs the lost history block at {}", block.first);
-                    }
-                    return Err(Unreadable::Lost(None));
-                }
-                request.read(reader, on_damage)?.split_off(block.ends.as_flattened().len())
-            }
+            None => self.read_saved(block, on_damage)?,
         };
         Ok(Block { first: block.first, ends: block.ends.clone(), bytes, ..Block::default() })
+    }
+
+    /// Reads the entries of an evicted block from the checkpoint.
+    fn read_saved(&self, block: &Block, on_damage: OnDamage) -> Result<Vec<u8>, Unreadable> {
+        let (reader, request) = self.locate(block).expect("an evicted block is in the checkpoint");
+
+        if block.is_lost() {
+            if on_damage == OnDamage::Wait && loss::scope().is_none() {
+                reader.on_fatal_damage(&CorruptionError::Checksum { offset: request.offset() });
+                panic!("a command needs the lost history block at {}", block.first);
+            }
+            return Err(Unreadable::Lost(None));
+        }
+
+        let mut stored = request.read(reader, on_damage)?;
+        Ok(stored.split_off(block.ends.as_flattened().len()))
     }
 
     /// Returns the block with its entries.
@@ -219,10 +245,12 @@ impl Paging {
             return Ok(block);
         }
         self.read_cache_bytes.fetch_add(block.stored_len(), Ordering::Relaxed);
+
         let recent_blocks = self.recent_blocks.as_ref().expect("a block is evicted");
         let lock = || recent_blocks.lock().expect("no holder of this lock can panic");
         let recent_block = lock().extract_if(.., |other| other.first == block.first).next();
         let block = recent_block.map_or_else(|| self.read(block, on_damage).map(Arc::new), Ok)?;
+
         let mut recent_blocks = lock();
         recent_blocks.insert(0, block.clone());
         recent_blocks.truncate(RECENT_BLOCKS_MAX);
@@ -248,16 +276,11 @@ impl History {
     pub fn attach(&mut self, saved: SavedBlocks) {
         self.paging.saved = Some(saved);
         self.paging.spill_file = None;
-        for block in self
-            .blocks
-            .iter_mut()
-            .filter(|block| block.spilled().is_some() && self.paging.locate(block).is_some())
-        {
-            triomphe::Arc::make_mut(block)
-                .summary
-                .as_mut()
-                .expect("the block is evicted")
-                .spilled = None;
+
+        for block in &mut self.blocks {
+            if block.spilled().is_some() && self.paging.locate(block).is_some() {
+                Block::summary_mut(block).spilled = None;
+            }
         }
     }
 
@@ -272,10 +295,9 @@ impl History {
     /// Evicts the oldest resident block. Returns false if it is the last block, or if the
     /// checkpoint does not have it.
     pub fn evict(&mut self) -> bool {
-        self.blocks
-            .get(self.paging.evicted_count)
-            .is_some_and(|block| self.paging.locate(block).is_some())
-            && self.evict_oldest()
+        let block = self.blocks.get(self.paging.evicted_count);
+        let is_saved = block.is_some_and(|block| self.paging.locate(block).is_some());
+        is_saved && self.evict_oldest()
     }
 
     /// Like `evict`, but first writes the block to a temporary file if no checkpoint has it.
@@ -287,23 +309,18 @@ impl History {
         if position + 1 >= self.blocks.len() || self.evict() {
             return Ok(self.paging.evicted_count > position);
         }
-        let Some(file) =
-            self.paging.spill_file.as_ref().and_then(Weak::upgrade).or_else(create_file)
-        else {
-            return Ok(false);
-        };
+
+        let open_file = self.paging.spill_file.as_ref().and_then(Weak::upgrade);
+        let Some(file) = open_file.or_else(create_file) else { return Ok(false) };
         self.paging.spill_file = Some(Arc::downgrade(&file));
+
         let bytes = &self.blocks[position].bytes;
         let offset = file.append(bytes).ok_or(SpillBlocked)?;
-        let len = bytes.len();
-        let checksum = hash64(bytes);
+        let place = Mutex::new(Place { file, offset });
+        let spilled = SpilledBytes { place, len: bytes.len(), checksum: hash64(bytes) };
+
         self.evict_oldest();
-        let summary = triomphe::Arc::make_mut(&mut self.blocks[position])
-            .summary
-            .as_mut()
-            .expect("the block is evicted");
-        summary.spilled =
-            Some(Arc::new(SpilledBytes { place: Mutex::new((file, offset)), len, checksum }));
+        Block::summary_mut(&mut self.blocks[position]).spilled = Some(Arc::new(spilled));
         Ok(true)
     }
 
@@ -320,6 +337,7 @@ impl History {
         if self.paging.evicted_count + 1 >= self.blocks.len() {
             return false;
         }
+
         let block = &mut self.blocks[self.paging.evicted_count];
         self.paging.recent_blocks.get_or_insert_default();
         self.paging.evicted_count += 1;
@@ -327,11 +345,16 @@ impl History {
         if !block.is_unique() {
             self.superseded_bytes += block.bytes.capacity() as u64;
         }
-        let prefixes = block.first_and_last().map(|body| body[..body.len().min(8)].to_vec());
-        let distances =
-            (0..block.ends.len()).map(|index| block.distance_to_predecessor(index)).collect();
-        let summary =
-            Some(Box::new(Summary { prefixes, distances, spilled: None, is_lost: false }));
+
+        let distances = (0..block.ends.len()).map(|index| block.distance_to_predecessor(index));
+        let summary = Some(Box::new(Summary {
+            first_prefix: prefix_of(block.first_body()),
+            last_prefix: prefix_of(block.last_body()),
+            distances: distances.collect(),
+            spilled: None,
+            is_lost: false,
+        }));
+
         let ends = block.ends.clone();
         *block =
             Block { ends, bytes: Vec::new(), lifecycle_entries: None, summary, ..**block }.into();
@@ -344,19 +367,25 @@ impl History {
         if self.is_empty() {
             self.start_at(first);
         }
+
         // All bytes count for the last entry, so `bytes_from` returns an upper bound.
         let mut ends = vec![[0; 4]; entry_count];
         ends[entry_count - 1] = entry_bytes.to_le_bytes();
-        let lower_bound = self.blocks.back().map_or(&[][..], |block| block.first_and_last()[1]);
-        let prefixes = [(); 2].map(|()| lower_bound[..lower_bound.len().min(8)].to_vec());
-        let summary =
-            Summary { prefixes, distances: vec![0; entry_count], spilled: None, is_lost: true };
-        self.blocks.push_back(
-            Block { first, ends, summary: Some(Box::new(summary)), ..Block::default() }.into(),
-        );
+
+        let lower_bound = self.blocks.back().map_or(&[][..], |block| block.last_body());
+        let summary = Some(Box::new(Summary {
+            first_prefix: prefix_of(lower_bound),
+            last_prefix: prefix_of(lower_bound),
+            distances: vec![0; entry_count],
+            spilled: None,
+            is_lost: true,
+        }));
+        self.blocks.push_back(Block { first, ends, summary, ..Block::default() }.into());
+
         self.end += entry_count as u64;
         self.bytes += u64::from(entry_bytes);
         (first..self.end).for_each(|number| self.links.push(number, 0));
+
         while self.evict_oldest() {}
         self.paging.recent_blocks.get_or_insert_default();
         self.paging.evicted_count += 1;
@@ -368,11 +397,7 @@ impl History {
     /// before `partition_point`.
     pub fn bound_lost_blocks(&mut self, prefix: [u8; 8]) {
         for block in self.blocks.iter_mut().filter(|block| block.is_lost()) {
-            triomphe::Arc::make_mut(block)
-                .summary
-                .as_mut()
-                .expect("the block is evicted")
-                .prefixes[1] = prefix.into();
+            Block::summary_mut(block).last_prefix = prefix.into();
         }
     }
 
@@ -392,7 +417,9 @@ impl History {
 
     /// The place on disk of the evicted block that holds entry `number`.
     pub(crate) fn locate_evicted(&self, number: u64) -> Option<LeafRequest> {
-        Some(self.paging.locate(self.block_of(number).filter(|block| block.is_evicted())?)?.1)
+        let block = self.block_of(number).filter(|block| block.is_evicted())?;
+        let (_, request) = self.paging.locate(block)?;
+        Some(request)
     }
 
     fn block_of(&self, number: u64) -> Option<&Block> {
@@ -411,7 +438,7 @@ impl History {
 
     /// The first eight bytes of the newest evicted entry's body.
     pub fn last_evicted_prefix(&self) -> Option<&[u8]> {
-        Some(self.blocks[self.paging.evicted_count.checked_sub(1)?].first_and_last()[1])
+        Some(self.blocks[self.paging.evicted_count.checked_sub(1)?].last_body())
     }
 
     /// If entry `number` is evicted, returns the number of entries from there to the end of its

@@ -37,38 +37,37 @@ impl SizeCalculator {
     pub fn advance(&mut self, max_records: usize) -> Option<u64> {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
-            match self.parts.last_mut() {
-                Some((_, _, Part::Table(table)))
-                    if exceeds_read_budget(table, &mut blocking_reads) =>
-                {
-                    break;
-                }
-                Some((_, _, Part::Table(table))) => match table.next() {
-                    Some((key, value)) => {
-                        self.body_bytes += RECORD_HEADER_BYTES + key.len() + value.len();
-                        self.record_count += 1;
-                        if self.record_count == CHUNK_RECORDS || self.body_bytes >= CHUNK_BYTES {
-                            self.finish_chunk();
-                        }
+            let Some((_, _, part)) = self.parts.last_mut() else {
+                self.finish_chunk();
+                return Some(self.snapshot_bytes);
+            };
+
+            match part {
+                Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
+                Part::Table(table) => {
+                    match table.next().map(|(key, value)| key.len() + value.len()) {
+                        Some(bytes) => self.add_record(bytes),
+                        None => drop(self.parts.pop()),
                     }
-                    None => drop(self.parts.pop()),
-                },
-                Some((_, _, Part::History(history))) => {
-                    let block_lengths = history
-                        .blocks
-                        .iter()
-                        .map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
-                    self.snapshot_bytes += block_lengths.sum::<u64>();
+                }
+                Part::History(history) => {
+                    for block in &history.blocks {
+                        self.snapshot_bytes += padded_len(BLOCK_HEADER_BYTES + block.stored_len());
+                    }
                     self.parts.pop();
                     self.finish_chunk();
-                }
-                None => {
-                    self.finish_chunk();
-                    return Some(self.snapshot_bytes);
                 }
             }
         }
         None
+    }
+
+    fn add_record(&mut self, bytes: usize) {
+        self.body_bytes += RECORD_HEADER_BYTES + bytes;
+        self.record_count += 1;
+        if self.record_count == CHUNK_RECORDS || self.body_bytes >= CHUNK_BYTES {
+            self.finish_chunk();
+        }
     }
 
     fn finish_chunk(&mut self) {

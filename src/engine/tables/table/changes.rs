@@ -24,9 +24,16 @@ pub(super) struct ChangeTracker {
     collector: Option<Collector>,
     /// Old pages that writes have preserved for the checkpoint in progress.
     preserved_pages: Vec<LeafImage>,
-    /// Set only in a view: the lengths that `stale_keys` and `preserved_pages` had in the original
-    /// table when the view was taken. `Table::roll_back` truncates both lists to these lengths.
-    savepoint: (usize, usize),
+    /// Set only in a view.
+    savepoint: Savepoint,
+}
+
+/// The lengths that a table's lists had when a view was taken. `Table::roll_back` truncates the
+/// lists to these lengths.
+#[derive(Clone, Copy, Default)]
+struct Savepoint {
+    stale_keys: usize,
+    preserved_pages: usize,
 }
 
 /// The number and total size of dirty leaves.
@@ -54,7 +61,8 @@ pub(crate) struct KeyList {
 impl KeyList {
     pub fn get(&self, index: usize) -> Option<&[u8]> {
         let end = *self.ends.get(index)?;
-        Some(&self.bytes[index.checked_sub(1).map_or(0, |previous| self.ends[previous])..end])
+        let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+        Some(&self.bytes[start..end])
     }
 
     pub fn len(&self) -> usize {
@@ -85,14 +93,17 @@ impl Default for ChangeTracker {
             dirty_stats: DirtyStats::default(),
             collector: None,
             preserved_pages: Vec::new(),
-            savepoint: (0, 0),
+            savepoint: Savepoint::default(),
         }
     }
 }
 
 impl ChangeTracker {
     pub fn for_view(&self) -> ChangeTracker {
-        let savepoint = (self.stale_keys.ends.len(), self.preserved_pages.len());
+        let savepoint = Savepoint {
+            stale_keys: self.stale_keys.len(),
+            preserved_pages: self.preserved_pages.len(),
+        };
         ChangeTracker { savepoint, ..ChangeTracker::default() }
     }
 
@@ -174,9 +185,10 @@ impl Table {
         self.bytes = view.bytes;
         self.digest = view.digest;
         self.pool.paging.evicted_count = view.evicted_count();
-        let (stale_len, preserved_len) = view.pool.changes.savepoint;
-        self.pool.changes.stale_keys.truncate(stale_len);
-        self.pool.changes.preserved_pages.truncate(preserved_len);
+
+        let savepoint = view.pool.changes.savepoint;
+        self.pool.changes.stale_keys.truncate(savepoint.stale_keys);
+        self.pool.changes.preserved_pages.truncate(savepoint.preserved_pages);
     }
 
     pub(crate) fn generation(&self) -> u32 {
@@ -200,6 +212,7 @@ impl Table {
         let Some(collector) = &changes.collector else { return true };
         let (leaves, upper_bound) =
             self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
+
         let dirty_leaves = || {
             leaves
                 .iter()
@@ -210,6 +223,7 @@ impl Table {
         dirty_leaves()
             .filter(|leaf| changes.is_uncollected(leaf))
             .for_each(|leaf| visit(LeafImage(leaf.page.clone())));
+
         let collector = upper_bound.map(|next_key| Collector {
             saved_generation: collector.saved_generation,
             next_key: next_key.to_vec(),
@@ -217,6 +231,13 @@ impl Table {
         self.pool.changes.preserved_pages.drain(..).for_each(visit);
         self.pool.changes.collector = collector;
         self.pool.changes.collector.is_none()
+    }
+
+    /// The leaf whose key range covers `key`.
+    #[inline]
+    pub(super) fn find_leaf(&self, key: &[u8]) -> &Leaf {
+        let (leaves, _) = self.leaves_from(key);
+        &leaves[0]
     }
 
     /// Returns the leaf for `key` with its right siblings, and the upper bound of their parent's
@@ -234,11 +255,13 @@ impl Table {
             Node::Leaf(leaf) => return (std::slice::from_ref(leaf), None),
             Node::Inner(inner) => inner,
         };
+
         let mut upper_bound = None;
         loop {
             if node.max_generation <= saved_generation {
                 return (&[], upper_bound);
             }
+
             let index = node.find(key);
             match &node.children {
                 Children::Leaves(leaves) => return (&leaves[index..], upper_bound),

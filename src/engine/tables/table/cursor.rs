@@ -49,6 +49,7 @@ impl<'a> Cursor<'a> {
             paging: &table.pool.paging,
             limit: None,
         };
+
         match &table.root {
             Node::Leaf(leaf) => cursor.page = PageView(cursor.paging.page(leaf)),
             Node::Inner(inner) => cursor.descend(inner, seek),
@@ -93,12 +94,14 @@ impl<'a> Cursor<'a> {
             if index == if is_forward { last_index } else { 0 } {
                 continue;
             }
+
             if let Some((limit, separator)) =
                 self.limit.zip(node.upper_bound(index - usize::from(!is_forward)))
                 && if is_forward { separator >= limit } else { separator <= limit }
             {
                 return false;
             }
+
             let index = if is_forward { index + 1 } else { index - 1 };
             if let Some(child) = self.enter_child(node, index) {
                 self.descend(child, if is_forward { Seek::First } else { Seek::Last });
@@ -116,6 +119,7 @@ impl<'a> Ascend<'a> {
             Bound::Unbounded => Seek::First,
         };
         let cursor = Cursor::new(table, seek);
+
         let index = match from {
             Bound::Included(key) => cursor.page.find(key).unwrap_or_else(|index| index),
             Bound::Excluded(key) => {
@@ -144,6 +148,7 @@ impl<'a> Iterator for Ascend<'a> {
             }
             self.index = 0;
         }
+
         self.index += 1;
         Some((self.cursor.page.key(self.index - 1), self.cursor.page.value(self.index - 1)))
     }
@@ -157,6 +162,7 @@ impl<'a> Descend<'a> {
             Bound::Unbounded => Seek::Last,
         };
         let cursor = Cursor::new(table, seek);
+
         let index = match from {
             Bound::Included(key) => {
                 cursor.page.find(key).map_or_else(|index| index, |index| index + 1)
@@ -185,6 +191,7 @@ impl<'a> Iterator for Descend<'a> {
             }
             self.index = self.cursor.page.count();
         }
+
         self.index -= 1;
         Some((self.cursor.page.key(self.index), self.cursor.page.value(self.index)))
     }

@@ -5,8 +5,8 @@ use std::vec;
 use triomphe::Arc;
 
 use super::Table;
-use super::inner::{Children, Node};
-use super::leaf::Leaf;
+use super::inner::{Children, Inner, Node};
+use super::leaf::{Leaf, LeafRef};
 use super::page::{Key, Page, PageView};
 use super::paging::Paging;
 
@@ -70,6 +70,7 @@ impl FrozenTable {
             self.page = Some(self.next_page()?);
             self.record_index = 0;
         }
+
         let view = PageView(self.page.as_ref()?);
         self.record_index += 1;
         Some((view.key(self.record_index - 1), view.value(self.record_index - 1)))
@@ -81,37 +82,48 @@ impl FrozenTable {
                 self.levels.pop();
                 continue;
             };
+
             match node {
                 Node::Leaf(Leaf::Resident(resident)) => return Some(resident.page),
                 Node::Leaf(Leaf::Evicted(first)) => {
                     if self.read_ahead.is_empty() {
-                        let mut run = vec![first];
-                        for node in self.levels.last()?.as_slice() {
-                            let Node::Leaf(Leaf::Evicted(next)) = node else { continue };
-                            if !run[run.len() - 1].location.can_coalesce(next.location)
-                                || next.location.offset > first.location.offset + READ_AHEAD_BYTES
-                            {
-                                break;
-                            }
-                            run.push(*next);
-                        }
+                        let run = adjacent_leaves(first, self.levels.last()?.as_slice());
                         let pages = self.paging.read_pages(&run);
                         self.read_ahead.extend(pages.into_iter().rev());
                     }
                     return self.read_ahead.pop();
                 }
-                Node::Inner(inner) => {
-                    // If the live table has replaced this node, take its children. Otherwise clone
-                    // the references to them.
-                    let children = Arc::try_unwrap(inner)
-                        .map_or_else(|shared| shared.children.clone(), |inner| inner.children);
-                    let children: Vec<Node> = match children {
-                        Children::Leaves(leaves) => leaves.into_iter().map(Node::Leaf).collect(),
-                        Children::Inners(inners) => inners.into_iter().map(Node::Inner).collect(),
-                    };
-                    self.levels.push(children.into_iter());
-                }
+                Node::Inner(inner) => self.levels.push(into_children(inner).into_iter()),
             }
         }
+    }
+}
+
+/// Returns `first`, and the next evicted leaves among its `siblings` that one read can cover.
+fn adjacent_leaves(first: LeafRef, siblings: &[Node]) -> Vec<LeafRef> {
+    let mut run = vec![first];
+    for node in siblings {
+        let Node::Leaf(Leaf::Evicted(next)) = node else { continue };
+        if !run[run.len() - 1].location.can_coalesce(next.location)
+            || next.location.offset > first.location.offset + READ_AHEAD_BYTES
+        {
+            break;
+        }
+        run.push(*next);
+    }
+    run
+}
+
+/// Takes the children of a node that the live table has replaced. Otherwise clones the references
+/// to them.
+fn into_children(node: Arc<Inner>) -> Vec<Node> {
+    let children = match Arc::try_unwrap(node) {
+        Ok(inner) => inner.children,
+        Err(shared) => shared.children.clone(),
+    };
+
+    match children {
+        Children::Leaves(leaves) => leaves.into_iter().map(Node::Leaf).collect(),
+        Children::Inners(inners) => inners.into_iter().map(Node::Inner).collect(),
     }
 }

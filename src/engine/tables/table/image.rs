@@ -2,7 +2,8 @@
 //! on the page's history.
 //!
 //! ```text
-//! records | prefix length | prefix that all keys share | per record: tail length | value length | tail of the key | value
+//! records | prefix length | prefix that all keys share
+//! per record: tail length | value length | tail of the key | value
 //! ```
 //! All numbers are `varint`s.
 //!
@@ -23,6 +24,10 @@ use crate::varint;
 pub(crate) struct LeafImage(pub(super) Page);
 
 impl LeafImage {
+    pub(super) fn into_page(self) -> Page {
+        self.0
+    }
+
     /// An upper bound on the size of the canonical form.
     pub fn size(&self) -> usize {
         self.0.len()
@@ -50,16 +55,20 @@ impl LeafImage {
         let first = self.first_key();
         let last = PageView(&self.0).key(self.count() - 1);
         let prefix_len = first.common_prefix_len(&last);
+
         varint::encode(self.count() as u64, out);
         varint::encode(prefix_len as u64, out);
         first.append_to(out);
         out.truncate(out.len() - (first.len() - prefix_len));
+
         let mut checksum = 0u64;
         for (key, value) in self.records() {
+            // The end of `out` serves as a buffer for the whole key.
             let end = out.len();
             key.append_to(out);
             checksum = checksum.wrapping_add(record_hash(hash64(&out[end..]), value) as u64);
             out.truncate(end);
+
             varint::encode((key.len() - prefix_len) as u64, out);
             varint::encode(value.len() as u64, out);
             key.append_suffix(prefix_len, out);
@@ -99,11 +108,10 @@ impl LeafDecoder {
             records.len() == leaf_ref.records as usize
                 && *checksum == { leaf_ref.location.checksum }
         };
-        Ok(self
-            .parse(bytes)
-            .filter(is_valid)
-            .ok_or(CorruptionError::Checksum { offset: leaf_ref.location.offset })?
-            .0)
+        match self.parse(bytes).filter(is_valid) {
+            Some((records, _)) => Ok(records),
+            None => Err(CorruptionError::Checksum { offset: leaf_ref.location.offset }),
+        }
     }
 
     /// Packs sorted records into a page. Returns `None` if `records` is empty or does not fit.
@@ -117,6 +125,7 @@ impl LeafDecoder {
         let count = varint::decode(input)?;
         let prefix_len = varint::decode(input)?;
         let prefix = varint::take_bytes(input, prefix_len)?;
+
         let mut records = Vec::with_capacity((count as usize).min(PAGE_MAX));
         let mut checksum = 0u64;
         let mut previous = None;
@@ -125,16 +134,19 @@ impl LeafDecoder {
             let value_len = varint::decode(input)?;
             let tail = varint::take_bytes(input, tail_len)?;
             let value = varint::take_bytes(input, value_len)?;
+
             let key = Key::new(prefix, tail);
             if key.len() > KEY_MAX
                 || previous.replace(tail).is_some_and(|previous| previous >= tail)
             {
                 return None;
             }
+
             key.copy_to(&mut self.key);
             checksum = checksum.wrapping_add(record_hash(hash64(&self.key), value) as u64);
             records.push((key, value));
         }
+
         (fits(&records) && input.is_empty()).then_some((records, checksum))
     }
 }

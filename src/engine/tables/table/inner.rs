@@ -41,11 +41,33 @@ impl Node {
             Node::Leaf(leaf) => return pool.mark_dirty(leaf, false),
             Node::Inner(inner) => inner,
         };
+
         loop {
             let index = path.next_child();
             match &mut Inner::make_mut(node, pool).children {
                 Children::Leaves(leaves) => return pool.mark_dirty(&mut leaves[index], false),
                 Children::Inners(inners) => node = &mut inners[index],
+            }
+        }
+    }
+
+    /// Writes a record below this root. If the root splits, returns its new siblings, each with
+    /// its separator.
+    #[inline(always)]
+    pub fn put(&mut self, path: TreePath, put: &mut Put<'_>) -> Vec<(Vec<u8>, Node)> {
+        match self {
+            Node::Leaf(leaf) => {
+                let page = put.pool.mark_dirty(leaf, path.slot == Err(0));
+                let new_siblings = page::put(page, path.slot, put).into_iter();
+
+                let changes = &mut put.pool.changes;
+                new_siblings
+                    .map(|(separator, page)| (separator, Node::Leaf(changes.new_leaf(page))))
+                    .collect()
+            }
+            Node::Inner(inner) => {
+                let new_siblings = Inner::put(inner, path, put).into_iter();
+                new_siblings.map(|(separator, inner)| (separator, Node::Inner(inner))).collect()
             }
         }
     }
@@ -142,6 +164,7 @@ impl Separators {
         let Some(tail) = key.strip_prefix(prefix) else {
             return PartialSearch::Child(if key < prefix { 0 } else { self.len() });
         };
+
         let head = key_head(tail);
         // Unlike a binary search, a linear scan fetches all cache lines in parallel.
         let line = self.sample.iter().map(|&other| usize::from(other < head)).sum::<usize>();
@@ -155,11 +178,13 @@ impl Separators {
             PartialSearch::Child(index) => return index,
             PartialSearch::Line { head, start } => (head, start),
         };
+
         let rest = &self.heads[start..self.heads.len().min(start + HEADS_PER_LINE)];
         let mut index = start + rest.iter().map(|&other| usize::from(other < head)).sum::<usize>();
         if self.heads.get(index) != Some(&head) {
             return index;
         }
+
         let mut equal_head_count = self.heads[index..].partition_point(|&other| other == head);
         while equal_head_count > 0 {
             let half = equal_head_count / 2;
@@ -178,6 +203,7 @@ impl Separators {
         self.bytes.splice(start..start, separator.iter().copied());
         self.ends.insert(index, start as u32);
         self.ends[index..].iter_mut().for_each(|end| *end += separator.len() as u32);
+
         if self.len() > 1
             && separator.starts_with(&self.get(usize::from(index == 0))[..self.prefix_len])
         {
@@ -194,6 +220,7 @@ impl Separators {
         self.bytes.drain(start..end);
         self.ends.remove(index);
         self.ends[index..].iter_mut().for_each(|later_end| *later_end -= (end - start) as u32);
+
         self.heads.remove(index);
         if self.ends.is_empty() {
             self.prefix_len = 0;
@@ -211,6 +238,7 @@ impl Separators {
         let mut right = Separators::default();
         (index..self.len()).for_each(|moved| right.push(self.get(moved)));
         right.rebuild_heads();
+
         self.bytes.truncate(self.start(index));
         self.ends.truncate(index);
         self.rebuild_heads();
@@ -234,6 +262,7 @@ impl Separators {
         self.heads.clear();
         self.prefix_len = 0;
         self.sample.clear();
+
         let Some(last) = self.len().checked_sub(1) else { return };
         self.prefix_len =
             self.get(0).iter().zip(self.get(last)).take_while(|(a, b)| a == b).count();
@@ -293,10 +322,12 @@ impl Inner {
         }
         separators.rebuild_heads();
         assert!(leaves.is_empty() || inners.is_empty(), "all leaves have the same depth");
+
         let generations = leaves.iter().filter_map(Leaf::resident).map(|leaf| leaf.generation);
         let max_generation = generations
             .chain(inners.iter().map(|inner| inner.max_generation))
             .fold(FIRST_GENERATION, u32::max);
+
         let children =
             if inners.is_empty() { Children::Leaves(leaves) } else { Children::Inners(inners) };
         let record_count = children.record_count(children.len());
@@ -365,6 +396,7 @@ impl Inner {
         let Children::Leaves(leaves) = &mut self.children else {
             unreachable!("the node is made for leaves")
         };
+
         if !leaves.is_empty() {
             self.separators.push(separator);
         }
@@ -391,6 +423,7 @@ impl Inner {
             // separator.
             pool.superseded_bytes += (node.children.len() * 2 * size_of::<Leaf>()) as u64;
         }
+
         let inner = Arc::make_mut(node);
         inner.max_generation = pool.changes.generation;
         inner
@@ -405,6 +438,7 @@ impl Inner {
     ) -> Vec<(Vec<u8>, Arc<Inner>)> {
         let inner = Inner::make_mut(node, put.pool);
         let index = path.next_child();
+
         match &mut inner.children {
             Children::Leaves(leaves) => {
                 let page = put.pool.mark_dirty(&mut leaves[index], path.slot == Err(0));
@@ -413,6 +447,7 @@ impl Inner {
                 if new_siblings.is_empty() {
                     return Vec::new();
                 }
+
                 for (i, (separator, page)) in new_siblings.into_iter().enumerate() {
                     if leaves.len() == leaves.capacity() {
                         leaves.reserve_exact(GROWTH_STEP);
@@ -427,12 +462,14 @@ impl Inner {
                 if new_siblings.is_empty() {
                     return Vec::new();
                 }
+
                 for (i, (separator, sibling)) in new_siblings.into_iter().enumerate() {
                     inners.insert(index + 1 + i, sibling);
                     inner.separators.insert(index + i, &separator);
                 }
             }
         }
+
         inner.split_if_full(index)
     }
 
@@ -443,17 +480,20 @@ impl Inner {
         if len <= FANOUT {
             return Vec::new();
         }
+
         // If keys are inserted in ascending order, leave the left node full.
         let split_index = if split_child + 4 >= len { len - 4 } else { len / 2 };
         let children = self.children.split_off(split_index);
         let record_count = children.record_count(children.len());
         self.record_count -= record_count;
+
         let right = Inner {
             separators: self.separators.split_off(split_index),
             children,
             record_count,
             max_generation: self.max_generation,
         };
+
         let separator = self.separators.get(split_index - 1).to_vec();
         self.separators.remove(split_index - 1);
         vec![(separator, Arc::new(right))]
@@ -463,6 +503,7 @@ impl Inner {
     pub fn remove(node: &mut Arc<Inner>, key: &[u8], pool: &mut PagePool) {
         let inner = Inner::make_mut(node, pool);
         inner.record_count -= 1;
+
         let index = inner.find(key);
         match &mut inner.children {
             Children::Leaves(leaves) => {
@@ -470,6 +511,7 @@ impl Inner {
                     PageView(pool.paging.page(&leaves[index])).find(key).expect("looked up before");
                 let page = pool.mark_dirty(&mut leaves[index], slot == 0);
                 page::remove(page, slot, pool);
+
                 if PageView(page).count() == 0 {
                     inner.drop_child(index);
                 } else if PageView(page).live_bytes() < PAGE_MERGE_THRESHOLD {
@@ -478,6 +520,7 @@ impl Inner {
             }
             Children::Inners(inners) => {
                 Inner::remove(&mut inners[index], key, pool);
+
                 let child_count = inners[index].children.len();
                 if child_count == 0 {
                     inner.drop_child(index);
@@ -504,6 +547,7 @@ impl Inner {
             if right == 0 || right == self.children.len() {
                 continue;
             }
+
             let left = right - 1;
             match &mut self.children {
                 Children::Leaves(leaves) => {
@@ -515,6 +559,7 @@ impl Inner {
                     {
                         continue;
                     }
+
                     let Some(page) = page::merge(left_page, right_page, pool) else { continue };
                     *pool.mark_dirty(&mut leaves[left], false) = page;
                     pool.mark_dirty(&mut leaves[right], true);
@@ -524,12 +569,14 @@ impl Inner {
                     if inners[left].children.len() + inners[right].children.len() > MERGED_MAX {
                         continue;
                     }
+
                     let right_node = inners.remove(right);
                     let separator = self.separators.get(left).to_vec();
                     Arc::make_mut(&mut inners[left])
                         .append(&separator, Arc::unwrap_or_clone(right_node));
                 }
             }
+
             self.separators.remove(left);
             return;
         }
@@ -543,8 +590,10 @@ impl Inner {
             self.separators.push(right.separators.get(index));
         }
         self.separators.rebuild_heads();
+
         self.record_count += right.record_count;
         self.max_generation = self.max_generation.max(right.max_generation);
+
         match (&mut self.children, right.children) {
             (Children::Leaves(leaves), Children::Leaves(right_children)) => {
                 leaves.extend(right_children)

@@ -80,11 +80,14 @@ impl LeafRequest {
     /// Whether `bytes` are the stored form of this leaf or history block.
     pub fn is_intact(&self, bytes: &[u8]) -> bool {
         let location = self.leaf_ref.location;
-        bytes.len() == location.len as usize
-            && match self.id[1] {
-                HISTORY_TABLE => location.verify_checksum(hash64(bytes)).is_ok(),
-                _ => LeafDecoder::default().verify(self.leaf_ref, bytes).is_ok(),
-            }
+        if bytes.len() != location.len as usize {
+            return false;
+        }
+
+        match self.id[1] {
+            HISTORY_TABLE => location.verify_checksum(hash64(bytes)).is_ok(),
+            _ => LeafDecoder::default().verify(self.leaf_ref, bytes).is_ok(),
+        }
     }
 
     /// Reads and verifies the stored form, and has it repaired if necessary. Fails only for
@@ -99,15 +102,17 @@ impl LeafRequest {
         if self.is_intact(&bytes) {
             return Ok(bytes);
         }
+
         let scope = if on_damage == OnDamage::Retry { Some(on_damage) } else { loss::scope() };
-        reader
-            .repair(self, scope.unwrap_or(on_damage))
-            .filter(|result| result.is_ok() || scope.is_some())
-            .unwrap_or_else(|| {
-                let error = CorruptionError::Checksum { offset: self.offset() };
-                reader.on_fatal_damage(&error);
-                panic!("the checkpoint is damaged: {error}");
-            })
+        if let Some(result) = reader.repair(self, scope.unwrap_or(on_damage))
+            && (result.is_ok() || scope.is_some())
+        {
+            return result;
+        }
+
+        let error = CorruptionError::Checksum { offset: self.offset() };
+        reader.on_fatal_damage(&error);
+        panic!("the checkpoint is damaged: {error}");
     }
 
     /// The leaf's offset in the byte stream that checkpoints append to. This offset identifies the

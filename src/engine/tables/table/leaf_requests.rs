@@ -44,9 +44,8 @@ impl LeafPrefetcher<'_> {
     /// delays its eviction.
     pub fn add_key(&mut self, key: &[u8]) {
         let table = self.table;
-        self.request_leaf(
-            table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1),
-        );
+        let leaf = table.cached_path(key).map_or_else(|| table.find_leaf(key), |(_, leaf)| leaf);
+        self.request_leaf(leaf);
     }
 
     /// Like `add_key`, for each leaf that a scan of `range` visits to find `max_records` records.
@@ -65,12 +64,13 @@ impl LeafPrefetcher<'_> {
         if self.is_full() {
             return;
         }
+
         self.requested_bytes += leaf.size_bytes();
         match leaf {
             Leaf::Resident(resident) => resident.is_used.store(true, Ordering::Relaxed),
-            Leaf::Evicted(leaf_ref) => self
-                .requests
-                .push(LeafRequest { id: self.table.pool.paging.id, leaf_ref: *leaf_ref }),
+            &Leaf::Evicted(leaf_ref) => {
+                self.requests.push(LeafRequest { id: self.table.pool.paging.id, leaf_ref });
+            }
         }
     }
 }
@@ -82,7 +82,7 @@ impl Table {
 
     #[cfg(test)]
     pub fn is_evicted(&self, key: &[u8]) -> bool {
-        self.leaves_from(key).0[0].resident_page().is_none()
+        self.find_leaf(key).resident_page().is_none()
     }
 
     /// Loads the evicted leaves of a scan into the read cache, with coalesced blocking reads. Use
@@ -95,6 +95,7 @@ impl Table {
                 leaves.push(*leaf_ref);
             }
         });
+
         leaves.sort_unstable_by_key(|leaf_ref| leaf_ref.location.offset);
         self.pool.paging.cache_leaves(&leaves)
     }
@@ -102,7 +103,7 @@ impl Table {
     /// Like `cache_range`, for one key.
     #[must_use]
     pub fn cache_key(&self, key: &[u8]) -> bool {
-        let Leaf::Evicted(leaf_ref) = self.leaves_from(key).0[0] else { return true };
+        let Leaf::Evicted(leaf_ref) = *self.find_leaf(key) else { return true };
         self.pool.paging.cache_leaf(leaf_ref)
     }
 
@@ -123,6 +124,7 @@ impl Table {
             ScanRange { end: Some(end), .. } => ScanRange { from: end, end: None, ..range },
             _ => return record_count,
         };
+
         let mut is_first = true;
         self.for_each_leaf(rest, 1, |leaf| {
             if !std::mem::take(&mut is_first) {
@@ -149,13 +151,10 @@ impl Table {
     /// Returns all leaves that are in memory.
     pub(crate) fn images(&self) -> Vec<LeafImage> {
         let mut images = Vec::new();
-        self.for_each_leaf(
-            ScanRange { from: &[], end: None, reverse: false },
-            usize::MAX,
-            |leaf| {
-                images.extend(leaf.resident_page().cloned().map(LeafImage));
-            },
-        );
+        let range = ScanRange { from: &[], end: None, reverse: false };
+        self.for_each_leaf(range, usize::MAX, |leaf| {
+            images.extend(leaf.resident_page().cloned().map(LeafImage));
+        });
         images
     }
 
@@ -168,11 +167,13 @@ impl Table {
         let mut record_count = None;
         let mut visitor = |leaf: &Leaf| {
             visitor(leaf);
+
             // Do not count the first leaf, because the scan may start after all of its records.
-            *record_count
-                .insert(record_count.map_or(0, |record_count| record_count + leaf.record_count()))
-                < max_records
+            let count = record_count.map_or(0, |count| count + leaf.record_count());
+            record_count = Some(count);
+            count < max_records
         };
+
         match &self.root {
             Node::Leaf(leaf) => visitor(leaf),
             Node::Inner(inner) => visit_leaves(inner, range, &mut visitor),
@@ -213,10 +214,11 @@ fn visit_leaves(
 ) -> bool {
     let first = node.find(range.from);
     let last = range.end.map_or(node.children.len() - 1, |end| node.find(end)).max(first);
-    (0..=last - first).map(|step| if range.reverse { last - step } else { first + step }).all(
-        |index| match &node.children {
-            Children::Leaves(leaves) => visitor(&leaves[index]),
-            Children::Inners(inners) => visit_leaves(&inners[index], range, visitor),
-        },
-    )
+    let mut indexes =
+        (0..=last - first).map(|step| if range.reverse { last - step } else { first + step });
+
+    indexes.all(|index| match &node.children {
+        Children::Leaves(leaves) => visitor(&leaves[index]),
+        Children::Inners(inners) => visit_leaves(&inners[index], range, visitor),
+    })
 }

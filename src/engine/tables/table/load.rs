@@ -44,6 +44,7 @@ impl Builder {
         if key.len() > STORED_KEY_MAX || (self.record_count > 0 && key <= self.last_key()) {
             return Err(OutOfOrder { index: self.record_count });
         }
+
         // The bytes that a record needs in a page besides its key and value, rounded up. The
         // estimate below ignores the savings from a shared key prefix.
         const RECORD_OVERHEAD: usize = 16;
@@ -53,10 +54,12 @@ impl Builder {
         {
             self.seal();
         }
+
         self.bytes.extend_from_slice(key);
         let key_end = self.bytes.len();
         self.bytes.extend_from_slice(value);
         self.ends.push((key_end, self.bytes.len()));
+
         self.record_count += 1;
         self.total_bytes += (key.len() + value.len()) as u64;
         self.digest = self.digest.wrapping_add(record_hash(hash64(key), value));
@@ -76,16 +79,19 @@ impl Builder {
         if self.ends.is_empty() {
             return;
         }
+
         let mut start = 0;
         let mut entries = Vec::with_capacity(self.ends.len());
         for &(key_end, end) in &self.ends {
             entries.push((Key::from_slice(&self.bytes[start..key_end]), &self.bytes[key_end..end]));
             start = end;
         }
-        let separator =
-            page::shortest_separator(&Key::from_slice(&self.previous_key), &entries[0].0);
+
+        let (first_key, _) = &entries[0];
+        let separator = page::shortest_separator(&Key::from_slice(&self.previous_key), first_key);
         let page = page::pack(&entries, &mut self.pool);
         self.leaves.push((separator, Leaf::new(page, FIRST_GENERATION)));
+
         self.previous_key = self.last_key().to_vec();
         self.bytes.clear();
         self.ends.clear();
@@ -125,6 +131,7 @@ fn build_root(mut nodes: Vec<(Vec<u8>, Node)>) -> Node {
         // Distribute the children evenly, so that no node is underfull.
         let group_count = nodes.len().div_ceil(BULK_FANOUT);
         let group_len = nodes.len().div_ceil(group_count);
+
         let mut rest = nodes.into_iter();
         nodes = Vec::new();
         loop {
@@ -154,6 +161,7 @@ impl InnerNodeBuilder {
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaf_count += 1;
         self.record_count += leaf.record_count() as u64;
+
         let (_, inner) = self
             .current_node
             .get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
@@ -164,8 +172,9 @@ impl InnerNodeBuilder {
     }
 
     fn seal(&mut self) {
-        self.nodes
-            .extend(self.current_node.take().map(|(separator, inner)| (separator, inner.seal())));
+        if let Some((separator, inner)) = self.current_node.take() {
+            self.nodes.push((separator, inner.seal()));
+        }
     }
 
     /// Returns the finished table. The builder has read no records, so the caller supplies their
@@ -182,6 +191,7 @@ impl InnerNodeBuilder {
         let summaries = summaries.map(Box::new);
         let mut table =
             Table { root, count: self.record_count, bytes, digest, summaries, ..Table::default() };
+
         table.pool.paging = Paging::new(id, None, self.leaf_count);
         table.collapse_root();
         table

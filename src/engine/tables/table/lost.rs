@@ -43,24 +43,24 @@ impl Table {
         let mut start = &[][..];
         let mut end = &[][..];
         let mut next_node = if let Node::Inner(inner) = &self.root { Some(inner) } else { None };
+
         while let Some(node) = next_node {
             let index = choose_child(node);
-            start = index
-                .checked_sub(1)
-                .and_then(|previous| node.upper_bound(previous))
-                .unwrap_or(start);
+            let lower_bound = index.checked_sub(1).and_then(|previous| node.upper_bound(previous));
+            start = lower_bound.unwrap_or(start);
             end = node.upper_bound(index).unwrap_or(end);
-            next_node = if let Children::Inners(inners) = &node.children {
-                Some(&inners[index])
-            } else {
-                None
+
+            next_node = match &node.children {
+                Children::Inners(inners) => Some(&inners[index]),
+                Children::Leaves(_) => None,
             };
         }
+
         KeyRange { start: start.into(), end: end.into() }
     }
 
     fn evicted_record_count(&self, first_key: &[u8], checksum: u64) -> Option<u64> {
-        let Leaf::Evicted(leaf_ref) = self.leaves_from(first_key).0[0] else { return None };
+        let Leaf::Evicted(leaf_ref) = *self.find_leaf(first_key) else { return None };
         (checksum == { leaf_ref.location.checksum }).then_some(leaf_ref.records.into())
     }
 
@@ -68,13 +68,16 @@ impl Table {
     /// leaves, because that is the only way to learn the table's new size and digest.
     pub fn drop_ranges(&mut self, ranges: &[LostRange]) {
         ranges.iter().for_each(|range| self.remove_lost_leaf(range));
+
         for LostRange { keys, .. } in ranges {
             let records = self.ascend(Bound::Included(&keys.start)).map(|(key, _)| key.to_vec());
-            Vec::from_iter(records.take_while(|key| keys.contains(key)))
-                .iter()
-                .for_each(|key| _ = self.remove(key));
+            let keys_in_range = Vec::from_iter(records.take_while(|key| keys.contains(key)));
+            for key in &keys_in_range {
+                self.remove(key);
+            }
             self.clear_read_cache();
         }
+
         let mut bytes = 0;
         let mut digest = 0u128;
         self.for_each_record(|key, value| {
@@ -101,17 +104,18 @@ impl Table {
         let Some(record_count) = self.evicted_record_count(first_key, *checksum) else { return };
         let page = page::pack(&[(Key::from_slice(first_key), &[])], &mut self.pool);
         self.leaves_from_mut(first_key, FIRST_GENERATION)[0] = Leaf::new(page, FIRST_GENERATION);
+
         let mut next_node =
             if let Node::Inner(inner) = &mut self.root { Some(inner) } else { None };
         while let Some(node) = next_node.map(Arc::make_mut) {
             let index = node.find(first_key);
             node.record_count -= record_count - 1;
-            next_node = if let Children::Inners(inners) = &mut node.children {
-                Some(&mut inners[index])
-            } else {
-                None
+            next_node = match &mut node.children {
+                Children::Inners(inners) => Some(&mut inners[index]),
+                Children::Leaves(_) => None,
             };
         }
+
         self.count -= record_count - 1;
         self.pool.paging.evicted_count -= 1;
         self.remove(first_key);

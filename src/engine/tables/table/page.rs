@@ -177,7 +177,19 @@ fn slot_hint(slot: &[u8; SLOT_BYTES]) -> u32 {
     u32::from_le_bytes([slot[0], slot[1], slot[2], slot[3]])
 }
 
+/// Where a record is in its page.
+struct RecordHead<'a> {
+    /// The offset of the record's value length.
+    start: usize,
+    tail: &'a [u8],
+}
+
 impl<'a> PageView<'a> {
+    #[inline]
+    pub fn size_bytes(&self) -> usize {
+        self.0.len()
+    }
+
     #[inline]
     pub fn count(&self) -> usize {
         usize::from(u16_at(self.0, 0))
@@ -221,23 +233,23 @@ impl<'a> PageView<'a> {
     }
 
     #[inline]
-    fn key_tail(&self, slot: &[u8; SLOT_BYTES]) -> (usize, &'a [u8]) {
+    fn record(&self, slot: &[u8; SLOT_BYTES]) -> RecordHead<'a> {
         let offset = usize::from(u16::from_le_bytes([slot[4], slot[5]]));
         let len = usize::from(u16::from_le_bytes([slot[6], slot[7]]));
         let start =
             if offset == 0 { self.slots_offset() + SLOT_BYTES } else { self.0.len() - offset };
-        (start, &self.0[start + LEN_BYTES..start + LEN_BYTES + len])
+        RecordHead { start, tail: &self.0[start + LEN_BYTES..start + LEN_BYTES + len] }
     }
 
     #[inline]
     pub fn key(&self, index: usize) -> Key<'a> {
-        Key { prefix: self.prefix(), tail: self.key_tail(&self.slots()[index]).1 }
+        Key { prefix: self.prefix(), tail: self.record(&self.slots()[index]).tail }
     }
 
     /// The start and end of the value in the page.
     #[inline]
     pub fn value_range(&self, index: usize) -> (usize, usize) {
-        let (start, tail) = self.key_tail(&self.slots()[index]);
+        let RecordHead { start, tail } = self.record(&self.slots()[index]);
         let from = start + LEN_BYTES + tail.len();
         match u16_at(self.0, start) {
             LEN_TO_END => (from, self.0.len()),
@@ -265,7 +277,7 @@ impl<'a> PageView<'a> {
         let hint = key_hint(key.strip_prefix(self.prefix())?);
         let slots = self.slots();
         let low = slots.iter().map(|slot| usize::from(slot_hint(slot) < hint)).sum::<usize>();
-        slots.get(low).map(|slot| (low, self.key_tail(slot).0))
+        slots.get(low).map(|slot| (low, self.record(slot).start))
     }
 
     /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
@@ -276,22 +288,25 @@ impl<'a> PageView<'a> {
         let Some(tail) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.count() });
         };
+
         let slots = self.slots();
         let hint = key_hint(tail);
         // Unlike a binary search, a linear scan fetches all slots in parallel and has no branches
         // to mispredict.
         let low = slots.iter().map(|slot| usize::from(slot_hint(slot) < hint)).sum::<usize>();
+
         match &slots[low..] {
             [first, rest @ ..] if slot_hint(first) == hint => {
-                match tail.cmp(self.key_tail(first).1) {
+                match tail.cmp(self.record(first).tail) {
                     Ordering::Equal => return Ok(low),
                     Ordering::Less => return Err(low),
                     Ordering::Greater => {}
                 }
+
                 // Binary-search the remaining keys with the same hint.
                 let equal_hint_count = rest.partition_point(|slot| slot_hint(slot) == hint);
                 let found = rest[..equal_hint_count]
-                    .binary_search_by(|slot| self.key_tail(slot).1.cmp(tail));
+                    .binary_search_by(|slot| self.record(slot).tail.cmp(tail));
                 found.map(|i| low + 1 + i).map_err(|i| low + 1 + i)
             }
             _ => Err(low),
@@ -318,60 +333,72 @@ pub(super) fn empty() -> Page {
 
 /// Writes a record at the `position` that `find` returned.
 pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put<'_>) -> Split {
-    let view = PageView(page);
     match position {
-        // The key exists. Overwrite its value in place if the new value is not longer. Otherwise
-        // move the record into the page's free space, or repack the page if that space is too
-        // small.
-        Ok(index) => {
-            let (from, to) = view.value_range(index);
-            let old_len = to - from;
-            put.replaced = Some((record_hash(put.key_hash, &page[from..to]), old_len));
-            let fills_page = view.count() == 1 && old_len >= usize::from(LEN_TO_END);
-            if old_len == put.value.len() {
-                make_mut(page)[from..to].copy_from_slice(put.value);
+        Ok(index) => put_existing(page, index, put),
+        Err(index) => put_new(page, index, put),
+    }
+}
+
+/// Overwrites the value at `index` in place if the new value is not longer. Otherwise moves the
+/// record into the page's free space, or repacks the page if that space is too small.
+#[inline(always)]
+fn put_existing(page: &mut Page, index: usize, put: &mut Put<'_>) -> Split {
+    let view = PageView(page);
+    let (from, to) = view.value_range(index);
+    let old_len = to - from;
+    put.replaced = Some((record_hash(put.key_hash, &page[from..to]), old_len));
+    let fills_page = view.count() == 1 && old_len >= usize::from(LEN_TO_END);
+
+    if old_len == put.value.len() {
+        make_mut(page)[from..to].copy_from_slice(put.value);
+        return Split::new();
+    }
+
+    let tail_len = view.key(index).tail.len();
+    if !fills_page && put.value.len() < old_len {
+        let bytes = make_mut(page);
+        bytes[from..from + put.value.len()].copy_from_slice(put.value);
+        set_u16(bytes, from - tail_len - LEN_BYTES, put.value.len());
+        add_dead_bytes(bytes, old_len - put.value.len());
+        trim(page, put.pool);
+        return Split::new();
+    }
+
+    if !fills_page
+        && LEN_BYTES + tail_len + put.value.len() <= view.free_bytes()
+        && view.live_bytes() + put.value.len() <= PAGE_MAX
+    {
+        let bytes = make_mut(page);
+        let offset = append(bytes, from - tail_len..from, put.value);
+        set_u16(bytes, slot_offset(bytes, index) + 4, offset);
+        add_dead_bytes(bytes, LEN_BYTES + tail_len + old_len);
+        return Split::new();
+    }
+
+    rebuild(page, index, true, put)
+}
+
+/// Inserts a record into the page's free space if its key has the page's prefix, and otherwise
+/// repacks the page.
+#[inline(always)]
+fn put_new(page: &mut Page, index: usize, put: &mut Put<'_>) -> Split {
+    let view = PageView(page);
+    if put.key.starts_with(view.prefix()) && view.count() > 0 {
+        let tail = &put.key[view.prefix().len()..];
+        let needed_bytes = SLOT_BYTES + LEN_BYTES + tail.len() + put.value.len();
+
+        if fits(view.live_bytes() + needed_bytes, view.count() + 1) {
+            if needed_bytes > view.free_bytes() && view.dead_bytes() == 0 {
+                grow(page, needed_bytes, put.pool);
+            }
+            if needed_bytes <= PageView(page).free_bytes() {
+                insert(make_mut(page), index, tail, put.value);
                 return Split::new();
             }
-            let tail_len = view.key(index).tail.len();
-            if !fills_page && put.value.len() < old_len {
-                let bytes = make_mut(page);
-                bytes[from..from + put.value.len()].copy_from_slice(put.value);
-                set_u16(bytes, from - tail_len - LEN_BYTES, put.value.len());
-                add_dead_bytes(bytes, old_len - put.value.len());
-                trim(page, put.pool);
-                return Split::new();
-            }
-            if !fills_page
-                && LEN_BYTES + tail_len + put.value.len() <= view.free_bytes()
-                && view.live_bytes() + put.value.len() <= PAGE_MAX
-            {
-                let bytes = make_mut(page);
-                let offset = append(bytes, from - tail_len..from, put.value);
-                set_u16(bytes, slot_offset(bytes, index) + 4, offset);
-                add_dead_bytes(bytes, LEN_BYTES + tail_len + old_len);
-                return Split::new();
-            }
-            rebuild(page, index, true, put)
-        }
-        // The key is new. Insert the record into the page's free space if the key has the page's
-        // prefix, and otherwise repack the page.
-        Err(index) => {
-            if put.key.starts_with(view.prefix()) && view.count() > 0 {
-                let tail = &put.key[view.prefix().len()..];
-                let needed_bytes = SLOT_BYTES + LEN_BYTES + tail.len() + put.value.len();
-                if fits(view.live_bytes() + needed_bytes, view.count() + 1) {
-                    if needed_bytes > view.free_bytes() && view.dead_bytes() == 0 {
-                        grow(page, needed_bytes, put.pool);
-                    }
-                    if needed_bytes <= PageView(page).free_bytes() {
-                        insert(make_mut(page), index, tail, put.value);
-                        return Split::new();
-                    }
-                }
-            }
-            rebuild(page, index, false, put)
         }
     }
+
+    rebuild(page, index, false, put)
 }
 
 /// Removes the record at `index`. The page may become empty.
@@ -382,13 +409,16 @@ pub(super) fn remove(page: &mut Page, index: usize, pool: &mut PagePool) {
         *page = empty();
         return;
     }
+
     let (from, to) = view.value_range(index);
     let size = LEN_BYTES + view.key(index).tail.len() + (to - from);
+
     let bytes = make_mut(page);
     let slot = slot_offset(bytes, index);
     let end = slot_offset(bytes, count);
     bytes.copy_within(slot + SLOT_BYTES..end, slot);
     set_u16(bytes, 0, count - 1);
+
     add_dead_bytes(bytes, size);
     trim(page, pool);
 }
@@ -416,6 +446,7 @@ fn append(bytes: &mut [u8], tail: std::ops::Range<usize>, value: &[u8]) -> usize
     let len = tail.len();
     let offset = u32_at(bytes, 4) + LEN_BYTES + len + value.len();
     let start = bytes.len() - offset;
+
     set_u16(bytes, start, value.len());
     bytes.copy_within(tail, start + LEN_BYTES);
     bytes[start + LEN_BYTES + len..start + LEN_BYTES + len + value.len()].copy_from_slice(value);
@@ -428,11 +459,13 @@ fn insert(bytes: &mut [u8], index: usize, tail: &[u8], value: &[u8]) {
     let count = usize::from(u16_at(bytes, 0));
     let offset = u32_at(bytes, 4) + LEN_BYTES + tail.len() + value.len();
     let start = bytes.len() - offset;
+
     set_u16(bytes, start, value.len());
     let (key, rest) = bytes[start + LEN_BYTES..].split_at_mut(tail.len());
     key.copy_from_slice(tail);
     rest[..value.len()].copy_from_slice(value);
     set_u32(bytes, 4, offset);
+
     let slot = slot_offset(bytes, index);
     let end = slot_offset(bytes, count);
     bytes.copy_within(slot..end, slot + SLOT_BYTES);
@@ -466,15 +499,17 @@ fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
     let view = PageView(page);
     let front_len = slot_offset(page, view.count());
     let heap_bytes = view.heap_bytes();
-    if view.count() == 1 && view.key_tail(&view.slots()[0]).0 == front_len {
+    if view.count() == 1 && view.record(&view.slots()[0]).start == front_len {
         return; // A page with a single record has a different layout.
     }
+
     let mut larger_page = pool.allocate(size_class(view.live_bytes() + needed_bytes).min(PAGE_MAX));
     let bytes = Arc::get_mut(&mut larger_page).expect("the page is not shared");
     let from = page.len() - heap_bytes;
     let to = bytes.len() - heap_bytes;
     bytes[..front_len].copy_from_slice(&page[..front_len]);
     bytes[to..].copy_from_slice(&page[from..]);
+
     pool.recycle(std::mem::replace(page, larger_page));
 }
 
@@ -497,30 +532,39 @@ fn rebuild(page: &mut Page, index: usize, is_replace: bool, put: &mut Put<'_>) -
     } else {
         entries.insert(index, new_entry);
     }
+
     if fits(packed_size(&entries), entries.len()) {
         let new_page = pack(&entries, put.pool);
         put.pool.recycle(std::mem::replace(page, new_page));
         return Split::new();
     }
+
     // If keys are inserted in ascending order, leave the left page full.
     if is_append {
         let right = pack(&entries[index..], put.pool);
-        return vec![(shortest_separator(&entries[index - 1].0, &entries[index].0), right)];
+        return vec![(separator_before(&entries, index), right)];
     }
+
     let mut start = fitting_count(&entries);
     let left = pack(&entries[..start], put.pool);
     let mut pages = Split::new();
     while start < entries.len() {
         let rest = &entries[start..];
         let count = fitting_count(rest);
-        pages.push((
-            shortest_separator(&entries[start - 1].0, &rest[0].0),
-            pack(&rest[..count], put.pool),
-        ));
+        pages.push((separator_before(&entries, start), pack(&rest[..count], put.pool)));
         start += count;
     }
+
     put.pool.recycle(std::mem::replace(page, left));
     pages
+}
+
+/// The shortest separator between the record at `index` and the record before it.
+#[inline]
+fn separator_before(entries: &[(Key<'_>, &[u8])], index: usize) -> Vec<u8> {
+    let (left, _) = &entries[index - 1];
+    let (right, _) = &entries[index];
+    shortest_separator(left, right)
 }
 
 /// The number of leading records that go into the next page of a split.
@@ -529,6 +573,7 @@ fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
     if !fits(packed_size(entries), count) {
         count = split_point(entries);
     }
+
     // The first half may still be too large: one dissimilar key shortens the common prefix, so
     // every stored tail gets longer.
     while !fits(packed_size(&entries[..count]), count) {
@@ -543,6 +588,7 @@ fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
     let record_size =
         |(key, value): &(Key<'_>, &[u8])| SLOT_BYTES + LEN_BYTES + key.len() + value.len();
     let total_bytes: usize = entries.iter().map(record_size).sum();
+
     let mut running_bytes = 0;
     for (index, entry) in entries.iter().enumerate() {
         let next = running_bytes + record_size(entry);
@@ -560,9 +606,11 @@ fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
 
 /// The bytes that a page needs for these records.
 pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
-    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return HEADER_BYTES };
-    let prefix_len =
-        if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
+    let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
+        return HEADER_BYTES;
+    };
+
+    let prefix_len = if entries.len() == 1 { first.len() } else { first.common_prefix_len(last) };
     let bytes: usize =
         entries.iter().map(|(key, value)| key.len() - prefix_len + value.len()).sum();
     HEADER_BYTES + prefix_len + entries.len() * (SLOT_BYTES + LEN_BYTES) + bytes
@@ -570,7 +618,10 @@ pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
 
 /// Packs these records into a page. Two or more records must fit into `PAGE_MAX` bytes.
 pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
-    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return empty() };
+    let (Some((first, first_value)), Some((last, _))) = (entries.first(), entries.last()) else {
+        return empty();
+    };
+
     let needed_bytes = packed_size(entries);
     let is_oversized = entries.len() == 1 && needed_bytes > PAGE_MAX;
     let size = match entries.len() {
@@ -579,44 +630,59 @@ pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
         1 if needed_bytes > LARGE_RECORD_BYTES => needed_bytes.next_multiple_of(16),
         _ => size_class(needed_bytes).min(PAGE_MAX),
     };
-    let prefix_len =
-        if entries.len() == 1 { first.0.len() } else { first.0.common_prefix_len(&last.0) };
+
+    let prefix_len = if entries.len() == 1 { first.len() } else { first.common_prefix_len(last) };
     let scratch = &mut pool.scratch;
     scratch.clear();
     scratch.resize(HEADER_BYTES, 0);
     set_u16(scratch, 0, entries.len());
     set_u16(scratch, 2, prefix_len);
-    let (head, tail) = first.0.parts();
+
+    let (head, tail) = first.parts();
     scratch.extend(head.iter().chain(tail).take(prefix_len));
     let front_len = scratch.len();
     scratch.resize(front_len + SLOT_BYTES * entries.len(), 0);
+
     if is_oversized {
-        let value = first.1;
-        scratch.extend_from_slice(&u16::try_from(value.len()).unwrap_or(LEN_TO_END).to_le_bytes());
-        scratch.extend_from_slice(value);
-        set_u32(scratch, 4, LEN_BYTES + value.len());
-        debug_assert_eq!(scratch.len(), size);
-        return pool.finish(); // The zeroed slot already encodes offset 0 and an empty tail.
+        // The zeroed slot already encodes offset 0 and an empty tail.
+        let value_len = u16::try_from(first_value.len()).unwrap_or(LEN_TO_END);
+        scratch.extend_from_slice(&value_len.to_le_bytes());
+        scratch.extend_from_slice(first_value);
+        set_u32(scratch, 4, LEN_BYTES + first_value.len());
+    } else {
+        let heap_bytes = needed_bytes - front_len - SLOT_BYTES * entries.len();
+        scratch.resize(size - heap_bytes, 0);
+        set_u32(scratch, 4, heap_bytes);
+        pack_heap(entries, prefix_len, front_len, size, scratch);
     }
-    // The heap is written in ascending order of addresses, last record first, and ends at the end
-    // of the page.
-    let heap_bytes = needed_bytes - front_len - SLOT_BYTES * entries.len();
-    scratch.resize(size - heap_bytes, 0);
-    set_u32(scratch, 4, heap_bytes);
-    for (index, (key, value)) in entries.iter().enumerate().rev() {
-        let start = scratch.len();
-        scratch.extend_from_slice(&(value.len() as u16).to_le_bytes());
-        key.append_suffix(prefix_len, scratch);
-        let tail_end = scratch.len();
-        scratch.extend_from_slice(value);
-        let slot = front_len + SLOT_BYTES * index;
-        let hint = key_hint(&scratch[start + LEN_BYTES..tail_end]);
-        scratch[slot..slot + 4].copy_from_slice(&hint.to_le_bytes());
-        set_u16(scratch, slot + 4, size - start);
-        set_u16(scratch, slot + 6, tail_end - start - LEN_BYTES);
-    }
+
     debug_assert_eq!(scratch.len(), size);
     pool.finish()
+}
+
+/// Appends the heap of a page of `size` bytes, last record first, and fills the slots that begin at
+/// `slots_offset`.
+#[inline(always)]
+fn pack_heap(
+    entries: &[(Key<'_>, &[u8])],
+    prefix_len: usize,
+    slots_offset: usize,
+    size: usize,
+    page: &mut Vec<u8>,
+) {
+    for (index, (key, value)) in entries.iter().enumerate().rev() {
+        let start = page.len();
+        page.extend_from_slice(&(value.len() as u16).to_le_bytes());
+        key.append_suffix(prefix_len, page);
+        let tail_end = page.len();
+        page.extend_from_slice(value);
+
+        let slot = slots_offset + SLOT_BYTES * index;
+        let hint = key_hint(&page[start + LEN_BYTES..tail_end]);
+        page[slot..slot + 4].copy_from_slice(&hint.to_le_bytes());
+        set_u16(page, slot + 4, size - start);
+        set_u16(page, slot + 6, tail_end - start - LEN_BYTES);
+    }
 }
 
 /// The shortest separator that is greater than `left` and not greater than `right`.

@@ -61,11 +61,8 @@ impl Paging {
 
     pub fn for_view(&self) -> Paging {
         // A view that needs no checkpoint must not keep one on the disk.
-        Paging::new(
-            self.id,
-            self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned(),
-            self.evicted_count,
-        )
+        let reader = self.reader.as_ref().filter(|_| self.evicted_count > 0).cloned();
+        Paging::new(self.id, reader, self.evicted_count)
     }
 
     /// Returns the leaf's page, with a blocking read if the leaf is evicted.
@@ -83,6 +80,7 @@ impl Paging {
         let offset = leaf_ref.location.offset;
         read_cache.get(&offset).unwrap_or_else(|| {
             let page = self.read_pages(&[leaf_ref]).remove(0);
+
             // The substitute for an unreadable page makes the reader pause, and no later reader
             // finds it.
             let (key, bytes) = match PageView(&page).count() {
@@ -96,28 +94,28 @@ impl Paging {
 
     /// Like `cache_leaves`, but counts towards the limit of a turn.
     pub fn cache_leaf(&self, leaf_ref: LeafRef) -> bool {
-        if self
-            .read_cache
-            .get()
-            .is_some_and(|read_cache| read_cache.get(&{ leaf_ref.location.offset }).is_some())
-        {
+        let offset = leaf_ref.location.offset;
+        if self.read_cache.get().is_some_and(|read_cache| read_cache.get(&offset).is_some()) {
             return true;
         }
-        self.read_cache_bytes.fetch_add(
-            CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize),
-            Ordering::Relaxed,
-        );
+
+        let bytes = CACHED_LEAF_BYTES_MIN.max(leaf_ref.location.len as usize);
+        self.read_cache_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.cache_leaves(&[leaf_ref])
     }
 
     /// Loads `leaves` into the read cache, coalescing adjacent reads. Returns false while one of
     /// them is being repaired. Skips lost leaves, because the reader may not need them.
     pub fn cache_leaves(&self, leaves: &[LeafRef]) -> bool {
-        leaves.iter().zip(self.read(leaves, OnDamage::Retry)).all(|(leaf_ref, page)| {
+        for (leaf_ref, page) in leaves.iter().zip(self.read(leaves, OnDamage::Retry)) {
             let read_cache = self.read_cache.get_or_init(Box::default);
-            page.map(|page| _ = read_cache.insert(leaf_ref.location.offset, page))
-                != Err(Unreadable::Repairing)
-        })
+            match page {
+                Ok(page) => _ = read_cache.insert(leaf_ref.location.offset, page),
+                Err(Unreadable::Repairing) => return false,
+                Err(_) => {}
+            }
+        }
+        true
     }
 
     /// Brings the leaf into memory, with a blocking read if it is evicted.
@@ -144,13 +142,15 @@ impl Paging {
         let read_single = |&leaf_ref: &LeafRef| {
             let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
             let bytes = LeafRequest { id: self.id, leaf_ref }.read(reader, on_damage)?;
-            Ok(LeafDecoder::default().decode(leaf_ref, &bytes).expect("the leaf was verified").0)
+            let image = LeafDecoder::default().decode(leaf_ref, &bytes);
+            Ok(image.expect("the leaf was verified").into_page())
         };
+
         // Try all leaves, so that their repairs run in parallel.
-        self.try_read(leaves).map_or_else(
-            |_| leaves.iter().map(read_single).collect(),
-            |pages| pages.into_iter().map(Ok).collect(),
-        )
+        match self.try_read(leaves) {
+            Ok(pages) => pages.into_iter().map(Ok).collect(),
+            Err(_) => leaves.iter().map(read_single).collect(),
+        }
     }
 
     fn try_read(&self, leaves: &[LeafRef]) -> Result<Vec<Page>, CorruptionError> {
@@ -159,12 +159,14 @@ impl Paging {
         for run in leaves.chunk_by(|previous, next| previous.location.can_coalesce(next.location)) {
             let offset = run[0].location.offset;
             let end = run[run.len() - 1].location.end();
-            let bytes = self
-                .reader
-                .as_ref()
-                .map_or(Vec::new(), |reader| reader.read(offset, (end - offset) as usize));
+            let bytes = match &self.reader {
+                Some(reader) => reader.read(offset, (end - offset) as usize),
+                None => Vec::new(),
+            };
+
             for leaf_ref in run {
-                pages.push(decoder.decode(*leaf_ref, leaf_ref.location.slice(offset, &bytes))?.0);
+                let image = decoder.decode(*leaf_ref, leaf_ref.location.slice(offset, &bytes))?;
+                pages.push(image.into_page());
             }
         }
         Ok(pages)
@@ -188,6 +190,7 @@ impl Table {
                 Children::Inners(inners) => inners.iter().map(|inner| inner_bytes(inner)).sum(),
             }
         }
+
         match &self.root {
             Node::Leaf(leaf) => leaf_bytes(leaf),
             Node::Inner(inner) => inner_bytes(inner),
@@ -243,8 +246,9 @@ impl Table {
         image.first_key().copy_to(key);
         let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
         let is_evicted = matches!(leaf, Leaf::Evicted(current) if *current == leaf_ref);
+
         if is_evicted {
-            *leaf = Leaf::new(image.0, FIRST_GENERATION);
+            *leaf = Leaf::new(image.into_page(), FIRST_GENERATION);
             self.pool.paging.evicted_count -= 1;
         }
         is_evicted
@@ -258,7 +262,7 @@ impl Table {
         location: Location,
         saved_generation: u32,
     ) -> SavedLeaf {
-        match &self.leaves_from(key).0[0] {
+        match self.find_leaf(key) {
             Leaf::Evicted(leaf_ref) if leaf_ref.location == location => {
                 SavedLeaf::Evicted(LeafRequest { id: self.pool.paging.id, leaf_ref: *leaf_ref })
             }
@@ -299,8 +303,9 @@ impl Table {
         mut visit: impl FnMut(Key<'_>, usize),
     ) -> Option<Vec<u8>> {
         let (leaves, next_key) = self.leaves_from(key);
-        let mut pages = Vec::new();
         let leaves = if skips_shared && self.is_path_shared(key) { &[] } else { leaves };
+
+        let mut pages = Vec::new();
         for leaf in leaves.iter().filter_map(Leaf::resident) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
@@ -311,10 +316,10 @@ impl Table {
                 pages.push(PageView(&leaf.page));
             }
         }
-        pages
-            .into_iter()
-            .filter(|page| page.count() > 0)
-            .for_each(|page| visit(page.key(0), page.0.len()));
+
+        for page in pages.into_iter().filter(|page| page.count() > 0) {
+            visit(page.key(0), page.size_bytes());
+        }
         next_key.map(<[u8]>::to_vec)
     }
 
@@ -333,12 +338,11 @@ impl Table {
     pub(crate) fn evict(&mut self, key: &[u8], leaf_ref: LeafRef, saved_generation: u32) {
         let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
         let Some(resident) = leaf.resident() else { return };
+
         if resident.is_saved(key, saved_generation) && !resident.is_used.load(Ordering::Relaxed) {
-            let shared_bytes = if triomphe::Arc::strong_count(&resident.page) > 1 {
-                resident.page.len()
-            } else {
-                0
-            };
+            let is_shared = triomphe::Arc::strong_count(&resident.page) > 1;
+            let shared_bytes = if is_shared { resident.page.len() } else { 0 };
+
             *leaf = Leaf::Evicted(leaf_ref);
             self.pool.paging.evicted_count += 1;
             self.pool.superseded_bytes += shared_bytes as u64;
@@ -352,6 +356,7 @@ impl Table {
             Node::Leaf(leaf) => return std::slice::from_mut(leaf),
             Node::Inner(inner) => triomphe::Arc::make_mut(inner),
         };
+
         loop {
             let index = node.find(key);
             node.max_generation = node.max_generation.max(generation);

@@ -20,9 +20,16 @@ const PREFETCH_MIN_BYTES: u64 = 256 << 10;
 /// writes need not invalidate the cache.
 #[derive(Default)]
 pub(super) struct PathCache {
-    paths: [(u64, TreePath); PREFETCH_KEYS_MAX],
+    paths: [CachedPath; PREFETCH_KEYS_MAX],
     next_position: usize,
     path_count: usize,
+}
+
+#[derive(Clone, Copy, Default)]
+struct CachedPath {
+    /// See `key_tag`.
+    tag: u64,
+    path: TreePath,
 }
 
 /// A cheap hash of the key, made of its length and its last eight bytes.
@@ -38,8 +45,9 @@ impl Table {
     pub(super) fn cached_path(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
         let cache = self.path_cache.as_ref()?;
         let index = (cache.next_position..cache.path_count)
-            .find(|index| cache.paths[*index].0 == key_tag(key))?;
-        let path = cache.paths[index].1;
+            .find(|index| cache.paths[*index].tag == key_tag(key))?;
+
+        let path = cache.paths[index].path;
         let slot = path.slot.ok()?;
         let leaf = self.leaf(path)?;
         let page = PageView(leaf.resident_page()?);
@@ -50,10 +58,9 @@ impl Table {
     #[inline]
     pub(super) fn cached_value(&self, key: &[u8]) -> Option<&[u8]> {
         let (index, leaf) = self.cached_path(key)?;
-        Some(
-            PageView(leaf.resident_page()?)
-                .value(self.path_cache.as_ref()?.paths[index].1.slot.ok()?),
-        )
+        let page = PageView(leaf.resident_page()?);
+        let slot = self.path_cache.as_ref()?.paths[index].path.slot.ok()?;
+        Some(page.value(slot))
     }
 
     /// Looks up a key without reading from the disk, and marks its leaf as used. Returns the value
@@ -62,25 +69,28 @@ impl Table {
     pub fn get_resident(&self, key: &[u8]) -> Option<(Option<&[u8]>, &Page)> {
         let (slot, leaf) = match (self.cached_path(key), &self.path_cache) {
             (Some((index, leaf)), Some(cache)) => {
-                (cache.paths[index].1.slot.ok(), leaf.resident()?)
+                (cache.paths[index].path.slot.ok(), leaf.resident()?)
             }
-            _ => (None, self.leaves_from(key).0[0].resident()?),
+            _ => (None, self.find_leaf(key).resident()?),
         };
+
         // An unconditional store would take the cache line away from the other cores.
         if !leaf.is_used.load(Ordering::Relaxed) {
             leaf.is_used.store(true, Ordering::Relaxed);
         }
+
         let page = PageView(&leaf.page);
-        Some((slot.or_else(|| page.find(key).ok()).map(|slot| page.value(slot)), &leaf.page))
+        let slot = slot.or_else(|| page.find(key).ok());
+        Some((slot.map(|slot| page.value(slot)), &leaf.page))
     }
 
     /// Returns the cached path to `key` if it is still valid, and otherwise searches the tree.
     #[inline]
     pub(super) fn path_to(&mut self, key: &[u8]) -> TreePath {
-        match (self.cached_path(key).map(|found| found.0), &mut self.path_cache) {
+        match (self.cached_path(key).map(|(index, _)| index), &mut self.path_cache) {
             (Some(index), Some(cache)) => {
                 cache.next_position = index + 1;
-                cache.paths[index].1
+                cache.paths[index].path
             }
             _ => self.locate(key),
         }
@@ -98,38 +108,32 @@ impl Table {
         **cache =
             PathCache { path_count: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
         let keys = &keys[..cache.path_count];
+
         let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
         let nodes = &mut nodes[..keys.len()];
         let mut leaves: [Option<&Page>; PREFETCH_KEYS_MAX] = [None; PREFETCH_KEYS_MAX];
+
         // Descend one level per iteration. All leaves have the same depth, so the first node shows
         // whether this level is the lowest.
         while let Some(first) = nodes.first() {
             let is_lowest_level = matches!(first.children, Children::Leaves(_));
-            let paths = cache.paths.iter_mut().map(|(_, path)| path);
+            let paths = cache.paths.iter_mut().map(|cached| &mut cached.path);
             let children = find_children(nodes, keys);
             for (((node, position), leaf), path) in
                 nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths)
             {
                 path.push(position);
-                match &node.children {
-                    Children::Leaves(pages) => {
-                        // Prefetch the page's header and slots.
-                        *leaf = pages[position]
-                            .resident_page()
-                            .inspect(|page| prefetch_lines(page[..].as_ptr(), 4));
-                    }
-                    Children::Inners(inners) => {
-                        *node = &inners[position];
-                        prefetch_lines(std::ptr::from_ref(*node).cast(), 3);
-                    }
-                }
+                enter_child(node, position, leaf);
             }
+
             if is_lowest_level {
                 break;
             }
             nodes.iter().for_each(|node| node.prefetch_sample());
         }
-        for ((leaf, (tag, path)), key) in leaves.iter().zip(&mut cache.paths).zip(keys) {
+
+        for ((leaf, CachedPath { tag, path }), key) in leaves.iter().zip(&mut cache.paths).zip(keys)
+        {
             let Some(page) = leaf else { continue };
             if let Some((slot, position)) = PageView(page).candidate_slot(key.as_ref()) {
                 prefetch_lines(page[..].as_ptr().wrapping_add(position), 3);
@@ -137,6 +141,24 @@ impl Table {
                 path.level = 0;
                 path.slot = Ok(slot);
             }
+        }
+    }
+}
+
+/// Moves `node` to its child at `position`, and prefetches that child. If the child is a leaf, sets
+/// `leaf` instead.
+#[inline(always)]
+fn enter_child<'a>(node: &mut &'a Inner, position: usize, leaf: &mut Option<&'a Page>) {
+    let parent: &'a Inner = node;
+    match &parent.children {
+        Children::Leaves(leaves) => {
+            // Prefetch the page's header and slots.
+            let page = leaves[position].resident_page();
+            *leaf = page.inspect(|page| prefetch_lines(page[..].as_ptr(), 4));
+        }
+        Children::Inners(inners) => {
+            *node = &inners[position];
+            prefetch_lines(std::ptr::from_ref(*node).cast(), 3);
         }
     }
 }
@@ -149,6 +171,7 @@ fn find_children(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; PREFETC
     for ((partial, node), key) in partial_searches.iter_mut().zip(nodes).zip(keys) {
         *partial = node.begin_find(key.as_ref());
     }
+
     for (((child, partial), node), key) in
         children.iter_mut().zip(partial_searches).zip(nodes).zip(keys)
     {

@@ -283,16 +283,20 @@ fn sorted_records_load_into_the_same_table() {
 
 proptest! {
     #[test]
-    fn keys_compare_like_bytes(records in prop::collection::btree_map("[ab\0]{0,6}", any::<u8>(), 1..60), probe in "[ab\0]{0,6}") {
+    fn keys_compare_like_bytes(
+        records in prop::collection::btree_map("[ab\0]{0,6}", any::<u8>(), 1..60),
+        probe in "[ab\0]{0,6}",
+    ) {
         let mut table = Table::new();
         for (key, value) in &records {
             table.put(TableKey::new(key.as_bytes()).unwrap(), &[*value]);
         }
         for (key, _) in table.ascend(Bound::Unbounded) {
             let key_bytes = key.to_vec();
-            prop_assert_eq!(key.compare(probe.as_bytes()), key_bytes.as_slice().cmp(probe.as_bytes()));
-            prop_assert_eq!(key.starts_with(probe.as_bytes()), key_bytes.starts_with(probe.as_bytes()));
-            prop_assert_eq!(key == *probe.as_bytes(), key_bytes == probe.as_bytes());
+            let probe = probe.as_bytes();
+            prop_assert_eq!(key.compare(probe), key_bytes.as_slice().cmp(probe));
+            prop_assert_eq!(key.starts_with(probe), key_bytes.starts_with(probe));
+            prop_assert_eq!(key == *probe, key_bytes == probe);
         }
         prop_assert_eq!(table.get(probe.as_bytes()).is_some(), records.contains_key(&probe));
     }

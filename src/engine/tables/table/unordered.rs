@@ -31,52 +31,79 @@ impl UnorderedScan {
         mut visitor: impl FnMut(&[u8], &[u8]),
     ) -> bool {
         let mut key = Vec::new();
-        let mut bytes = 0;
-        let mut visit = |leaf: &Leaf| {
+        let visit = |leaf: &Leaf| {
             let page = PageView(table.page(leaf));
             for index in 0..page.count() {
                 page.key(index).copy_to(&mut key);
                 visitor(&key, page.value(index));
             }
         };
-        if let Some(read_count) = &mut self.read_count {
-            let unread_leaves = &self.evicted_leaves[*read_count..];
-            let fits = |leaf: &&LeafRef| {
-                bytes += leaf.location.len as usize;
-                bytes - (leaf.location.len as usize) < max_bytes
-            };
-            let leaves = &unread_leaves[..unread_leaves.iter().take_while(fits).count()];
-            if leaves.is_empty() {
-                self.evicted_leaves = Vec::new();
-                self.read_count = None;
-                return self.has_seen_all_leaves;
+
+        match self.read_count {
+            Some(read_count) => self.read_evicted(table, read_count, max_bytes, visit),
+            None => {
+                self.walk_tree(table, max_bytes, visit);
+                false
             }
-            if table.pool.paging.cache_leaves(leaves) {
-                leaves.iter().for_each(|leaf| visit(&Leaf::Evicted(*leaf)));
-                *read_count += leaves.len();
-            }
-            return false;
         }
+    }
+
+    /// Visits the next resident leaves, and collects the evicted ones. Sorts those when there are
+    /// enough of them, or at the end of the table.
+    fn walk_tree(&mut self, table: &Table, max_bytes: usize, mut visit: impl FnMut(&Leaf)) {
+        let mut bytes = 0;
         while !self.has_seen_all_leaves {
             let (leaves, next_key) = table.leaves_from(&self.node_key);
             if self.evicted_leaves.len() + leaves.len() > SORTED_LEAVES_MAX {
                 break;
             }
+
             for leaf in &leaves[self.leaf_index..] {
                 match leaf {
-                    _ if bytes >= max_bytes => return false,
+                    _ if bytes >= max_bytes => return,
                     Leaf::Evicted(leaf_ref) => self.evicted_leaves.push(*leaf_ref),
                     Leaf::Resident(_) => visit(leaf),
                 }
                 bytes += leaf.resident_page().map_or(size_of::<LeafRef>(), |page| page.len());
                 self.leaf_index += 1;
             }
+
             self.has_seen_all_leaves = next_key.is_none();
             self.node_key = next_key.unwrap_or_default().to_vec();
             self.leaf_index = 0;
         }
+
         self.evicted_leaves.sort_unstable_by_key(|leaf| leaf.location.offset);
         self.read_count = Some(0);
+    }
+
+    /// Visits the sorted leaves after the first `read_count`. Returns true if the scan is complete.
+    fn read_evicted(
+        &mut self,
+        table: &Table,
+        read_count: usize,
+        max_bytes: usize,
+        mut visit: impl FnMut(&Leaf),
+    ) -> bool {
+        let mut bytes = 0;
+        let fits = |leaf: &&LeafRef| {
+            let has_room = bytes < max_bytes;
+            bytes += leaf.location.len as usize;
+            has_room
+        };
+        let unread_leaves = &self.evicted_leaves[read_count..];
+        let leaves = &unread_leaves[..unread_leaves.iter().take_while(fits).count()];
+
+        if leaves.is_empty() {
+            self.evicted_leaves = Vec::new();
+            self.read_count = None;
+            return self.has_seen_all_leaves;
+        }
+
+        if table.pool.paging.cache_leaves(leaves) {
+            leaves.iter().for_each(|leaf| visit(&Leaf::Evicted(*leaf)));
+            self.read_count = Some(read_count + leaves.len());
+        }
         false
     }
 }

@@ -8,7 +8,9 @@ use quorate_base::checksum::hash64;
 use super::Item;
 use crate::checkpoint::index::{Entry, RecordEncoder};
 use crate::checkpoint::manifest::{HistoryBlock, Manifest, Part};
-use crate::checkpoint::{COPIED_TABLE_BYTES_MAX, Location, PartId, SummaryFn, WHOLE_RECORD};
+use crate::checkpoint::{
+    COPIED_TABLE_BYTES_MAX, Location, PartId, SummaryFn, WHOLE_RECORD, summary_fn_of,
+};
 use crate::snapshot::{LoadedPart, Loader};
 use crate::table::{LeafImage, LeafRef, Table};
 
@@ -28,24 +30,25 @@ impl SnapshotConverter {
     }
 
     fn summary_fn(&self, id: PartId) -> Option<SummaryFn> {
-        self.tables.iter().find(|table| table.0 == id)?.1
+        summary_fn_of(&self.tables, id)
     }
 
     /// Returns a delta part with the leaves that the loader has built since the last call.
     pub fn take_leaves(&mut self, loader: &mut Loader) -> Vec<u8> {
         let mut part = Vec::new();
         for (realm, table_number, loaded_part) in loader.parts() {
-            if let (LoadedPart::Table(table), id) = (loaded_part, [*realm, *table_number])
+            let id = [*realm, *table_number];
+            if let LoadedPart::Table(table) = loaded_part
                 && self.last_finished_table < Some(id)
             {
                 self.last_finished_table = Some(id);
                 self.encode_leaves(id, table.images(), &mut part);
             }
         }
-        loader
-            .take_leaves()
-            .into_iter()
-            .for_each(|(id, images)| self.encode_leaves(id, images, &mut part));
+
+        if let Some((id, images)) = loader.take_leaves() {
+            self.encode_leaves(id, images, &mut part);
+        }
         part
     }
 
@@ -53,18 +56,20 @@ impl SnapshotConverter {
         let mut bytes = Vec::new();
         let mut summaries = RecordEncoder::default();
         let mut key = Vec::new();
+
         for image in images.into_iter().filter(|image| image.count() > 0) {
             bytes.clear();
             let checksum = image.encode(&mut bytes);
             let location = Location { offset: 0, len: bytes.len() as u32, checksum };
             let leaf_ref = LeafRef { location, records: image.count() as u32 };
+
             let table_bytes = self.table_bytes.entry(id).or_default();
             *table_bytes += bytes.len() as u64;
             let copy_fn = (*table_bytes <= COPIED_TABLE_BYTES_MAX).then_some(WHOLE_RECORD);
             summaries.summarize_leaf(id, &image, self.summary_fn(id).or(copy_fn), &mut key);
-            let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes }
-                .to_vec();
-            Item::Leaf { key: &key, entry: &entry, bytes: &bytes }.encode(out);
+
+            let entry = Entry { leaf_ref, modified_index: self.index, summaries: &summaries.bytes };
+            Item::Leaf { key: &key, entry: &entry.to_vec(), bytes: &bytes }.encode(out);
         }
     }
 
@@ -75,44 +80,49 @@ impl SnapshotConverter {
         mut loaded_parts: Vec<(u8, u8, LoadedPart)>,
         mut on_part: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<(), E> {
-        // A checkpoint lists every table, but a snapshot taken near the start of the log lacks some
-        // realms.
-        for &([realm, table_number], _) in &self.tables {
-            if let Err(position) =
-                loaded_parts.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1))
-            {
-                loaded_parts
-                    .insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
-            }
-        }
+        self.add_missing_tables(&mut loaded_parts);
+
         let mut manifest = Manifest::default();
         for (realm, table_number, contents) in &loaded_parts {
             let id = [*realm, *table_number];
-            let (count, digest) = contents.count_and_digest();
             if let LoadedPart::History(history) = contents {
                 for block in history.freeze() {
-                    let bytes = [block.ends.as_flattened(), &block.bytes].concat();
-                    let mut part = Vec::new();
-                    let location =
-                        Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
-                    Item::Block(HistoryBlock::new(id, &block, self.index, location), &bytes)
-                        .encode(&mut part);
-                    on_part(part)?;
+                    on_part(self.encode_block(id, &block))?;
                 }
             }
+
             let has_summaries = self.summary_fn(id).is_some();
-            manifest.parts.push(Part {
-                id,
-                has_summaries,
-                count,
-                bytes: contents.size_bytes(),
-                digest,
-            });
+            let (count, digest) = contents.count_and_digest();
+            let bytes = contents.size_bytes();
+            manifest.parts.push(Part { id, has_summaries, count, bytes, digest });
         }
+
         let mut last_part = Vec::new();
-        [Item::Header(&manifest.encode()), Item::End]
-            .iter()
-            .for_each(|item| item.encode(&mut last_part));
+        Item::Header(&manifest.encode()).encode(&mut last_part);
+        Item::End.encode(&mut last_part);
         on_part(last_part)
+    }
+
+    /// A checkpoint lists every table, but a snapshot taken near the start of the log lacks some
+    /// realms.
+    fn add_missing_tables(&self, loaded_parts: &mut Vec<(u8, u8, LoadedPart)>) {
+        for &(id, _) in &self.tables {
+            let search =
+                loaded_parts.binary_search_by_key(&id, |(realm, number, _)| [*realm, *number]);
+            if let Err(position) = search {
+                let [realm, number] = id;
+                loaded_parts.insert(position, (realm, number, LoadedPart::Table(Table::new())));
+            }
+        }
+    }
+
+    /// Returns a delta part that holds one history block.
+    fn encode_block(&self, id: PartId, block: &crate::history::Block) -> Vec<u8> {
+        let bytes = [block.ends.as_flattened(), &block.bytes].concat();
+        let location = Location { offset: 0, len: bytes.len() as u32, checksum: hash64(&bytes) };
+
+        let mut part = Vec::new();
+        Item::Block(HistoryBlock::new(id, block, self.index, location), &bytes).encode(&mut part);
+        part
     }
 }

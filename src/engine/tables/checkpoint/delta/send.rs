@@ -1,15 +1,15 @@
 //! Builds the parts of a delta from a checkpoint on disk, without using the in-memory state.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod parts;
 
-use quorate_base::checksum::hash64;
+use parts::{PartPlan, RequestedParts};
 
 use super::Item;
 use crate::checkpoint::index::{Entry, MALFORMED};
 use crate::checkpoint::manifest::Manifest;
 use crate::checkpoint::runs::{MergeStep, READ_AHEAD, RunMerger};
 use crate::checkpoint::{CorruptionError, PartId, ReadRequest, ReadTag, ReadTask};
-use crate::table::{LeafDecoder, LeafRef};
+use crate::table::LeafRef;
 
 /// The maximum number of index entries that one step visits.
 const VISITS_PER_STEP: usize = 4096;
@@ -32,25 +32,12 @@ pub struct DeltaSender {
     /// The number of history blocks planned so far. `None` until all leaves are planned.
     planned_block_count: Option<usize>,
     is_finished: bool,
-    /// The part that is being planned. `part_number` and `visited_entry_count` refer to this part.
+    /// The part that is being planned, and the index entries that were visited for it.
     current_part: PartPlan,
-    part_number: u64,
     visited_entry_count: usize,
-    requested_parts: BTreeSet<u64>,
-    /// Parts that wait for their reads.
-    planned_parts: BTreeMap<u64, PartPlan>,
-    reads: VecDeque<ReadRequest>,
+    parts: RequestedParts,
+    /// The placeholder for the bytes of a leaf or block.
     zeros: Vec<u8>,
-    decoder: LeafDecoder,
-}
-
-#[derive(Default)]
-struct PartPlan {
-    bytes: Vec<u8>,
-    /// The gaps in `bytes` that reads must fill, as (leaf to read, offset of the gap). A `LeafRef`
-    /// with zero records stands for a history block.
-    gaps: Vec<(LeafRef, usize)>,
-    pending_read_count: usize,
 }
 
 impl DeltaSender {
@@ -60,9 +47,10 @@ impl DeltaSender {
         base_index: u64,
     ) -> Result<DeltaSender, CorruptionError> {
         let manifest = Manifest::decode(manifest)?;
+        let header = Manifest { parts: manifest.parts.clone(), ..Manifest::default() };
         let mut current_part = PartPlan::default();
-        Item::Header(&Manifest { parts: manifest.parts.clone(), ..Manifest::default() }.encode())
-            .encode(&mut current_part.bytes);
+        current_part.push(&Item::Header(&header.encode()));
+
         Ok(DeltaSender {
             runs: RunMerger::new(&manifest.runs),
             manifest,
@@ -76,20 +64,17 @@ impl DeltaSender {
     /// Requests a part. Returns false if it is too late, because the sender has already returned or
     /// skipped that part.
     pub fn request_part(&mut self, part_number: u64) -> bool {
-        if part_number >= self.part_number {
-            self.requested_parts.insert(part_number);
-        }
-        part_number >= self.part_number || self.planned_parts.contains_key(&part_number)
+        self.parts.request(part_number)
     }
 
     /// The number of parts that were requested but not yet returned.
     pub fn pending_parts(&self) -> usize {
-        self.requested_parts.len() + self.planned_parts.len()
+        self.parts.pending_count()
     }
 
     /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        !self.requested_parts.is_empty() && !self.is_waiting_for_read && !self.is_finished
+        self.parts.has_unplanned() && !self.is_waiting_for_read && !self.is_finished
     }
 
     /// Adds a bounded number of items to the current part. The bytes of their leaves and history
@@ -103,10 +88,12 @@ impl DeltaSender {
             if self.is_waiting_for_read {
                 break;
             }
-            let is_full =
-                self.current_part.bytes.len().max(4 * self.visited_entry_count) >= self.part_bytes;
+
+            let planned_bytes = self.current_part.size_bytes().max(4 * self.visited_entry_count);
+            let is_full = planned_bytes >= self.part_bytes;
             if is_full || self.is_finished {
-                self.finish_part();
+                self.parts.add(std::mem::take(&mut self.current_part));
+                self.visited_entry_count = 0;
                 break;
             }
         }
@@ -123,13 +110,15 @@ impl DeltaSender {
                     Entry::decode(entry).ok_or(MALFORMED)?;
                 let id = key.first_chunk().copied();
                 self.visited_entry_count += 1;
+
                 if modified_index > self.base_index {
                     self.keep_table = None;
                     self.zeros.resize(leaf_ref.location.len as usize, 0);
-                    self.current_part
-                        .push(&Item::Leaf { key, entry, bytes: &self.zeros }, leaf_ref);
-                } else if std::mem::replace(&mut self.keep_table, id) != id {
-                    Item::Keep(key).encode(&mut self.current_part.bytes);
+                    let item = Item::Leaf { key, entry, bytes: &self.zeros };
+                    self.current_part.push_with_gap(&item, leaf_ref);
+                } else if self.keep_table != id {
+                    self.keep_table = id;
+                    self.current_part.push(&Item::Keep(key));
                 }
             }
         }
@@ -138,102 +127,41 @@ impl DeltaSender {
 
     fn plan_block(&mut self, index: usize) {
         self.planned_block_count = Some(index + 1);
+
         match self.manifest.blocks.get(index) {
             Some(&block) if block.modified_index > self.base_index => {
                 self.zeros.resize(block.location.len as usize, 0);
-                self.current_part.push(
-                    &Item::Block(block, &self.zeros),
-                    LeafRef { location: block.location, records: 0 },
-                );
+                let source = LeafRef { location: block.location, records: 0 };
+                self.current_part.push_with_gap(&Item::Block(block, &self.zeros), source);
             }
-            Some(&block) => Item::Block(block, &[]).encode(&mut self.current_part.bytes),
+            Some(&block) => self.current_part.push(&Item::Block(block, &[])),
             None => {
-                Item::End.encode(&mut self.current_part.bytes);
+                self.current_part.push(&Item::End);
                 self.is_finished = true;
             }
         }
     }
 
-    /// Ends the current part. Queues its reads if the part was requested, and otherwise discards
-    /// it.
-    fn finish_part(&mut self) {
-        let mut plan = std::mem::take(&mut self.current_part);
-        let part_number = self.part_number;
-        self.part_number += 1;
-        self.visited_entry_count = 0;
-        if !self.requested_parts.remove(&part_number) {
-            return;
-        }
-        plan.gaps.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
-        let mut first_gap = 0;
-        for run in
-            plan.gaps.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location))
-        {
-            let offset = run[0].0.location.offset;
-            let end = run[run.len() - 1].0.location.end();
-            let tag = ReadTag::Leaves(part_number, first_gap);
-            self.reads.push_back(ReadRequest {
-                offset,
-                len: (end - offset) as usize,
-                copy_offset: None,
-                tag,
-            });
-            first_gap += run.len();
-            plan.pending_read_count += 1;
-        }
-        self.planned_parts.insert(part_number, plan);
-    }
-
     /// The next part that is complete, with its number.
     pub fn next_part(&mut self) -> Option<(u64, Vec<u8>)> {
-        let (part_number, plan) = self
-            .planned_parts
-            .first_entry()
-            .filter(|first| first.get().pending_read_count == 0)?
-            .remove_entry();
-        Some((part_number, plan.bytes))
-    }
-}
-
-impl PartPlan {
-    fn push(&mut self, item: &Item<'_>, leaf_ref: LeafRef) {
-        item.encode(&mut self.bytes);
-        self.gaps.push((leaf_ref, self.bytes.len() - leaf_ref.location.len as usize));
+        self.parts.pop_complete()
     }
 }
 
 impl ReadTask for DeltaSender {
     fn next_read(&mut self) -> Option<ReadRequest> {
-        self.runs.next_read(READ_AHEAD).or_else(|| self.reads.pop_front())
+        self.runs.next_read(READ_AHEAD).or_else(|| self.parts.next_read())
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let (part_number, first_gap) = match read.tag {
+        match read.tag {
             ReadTag::IndexChunk(run, index) => {
-                return self
-                    .runs
-                    .on_read(run, index, bytes)
-                    .map(|()| self.is_waiting_for_read = false);
+                self.runs.on_read(run, index, bytes)?;
+                self.is_waiting_for_read = false;
+                Ok(())
             }
-            ReadTag::Leaves(part_number, first_gap) => (part_number, first_gap),
+            ReadTag::Leaves(number, first_gap) => self.parts.fill(number, first_gap, read, bytes),
             ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
-        };
-        let plan = self
-            .planned_parts
-            .get_mut(&part_number)
-            .expect("a part stays until its reads have completed");
-        let end = read.offset + read.len as u64;
-        for &(leaf_ref, gap_offset) in
-            plan.gaps[first_gap..].iter().take_while(|gap| gap.0.location.offset < end)
-        {
-            let bytes = leaf_ref.location.slice(read.offset, bytes);
-            match leaf_ref.records {
-                0 => leaf_ref.location.verify_checksum(hash64(bytes))?,
-                _ => drop(self.decoder.verify(leaf_ref, bytes)?),
-            }
-            plan.bytes[gap_offset..][..bytes.len()].copy_from_slice(bytes);
         }
-        plan.pending_read_count -= 1;
-        Ok(())
     }
 }
