@@ -86,9 +86,7 @@ impl LeafReader for BlockingLeafReader {
             index: Index(self.volume.command_index.read()),
             offset: self.volume.command_offset.read(),
         };
-        self.reader.restart(
-            &format!("the checkpoint at {} is damaged: {error}", self.root.index),
-            (command.index.0 > 0).then_some(command),
-        );
+        let reason = format!("the checkpoint at {} is damaged: {error}", self.root.index);
+        self.reader.restart(&reason, (command.index > Index(0)).then_some(command));
     }
 }

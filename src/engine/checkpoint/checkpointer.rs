@@ -63,6 +63,23 @@ enum Phase {
     Sealing,
 }
 
+impl ActiveCheckpoint {
+    fn plan(&self, cx: &Context, is_sole_voter: bool) -> Plan {
+        // While the checkpoint is written, allow the log to grow by at least a quarter of the
+        // checkpoint's size. The first checkpoint after a long interval is large, and a fixed
+        // allowance would slow down writes abruptly.
+        let allowance_bytes = cx.config.limits.log_allowance_bytes.max(self.total_bytes / 4);
+
+        Plan {
+            total_bytes: self.total_bytes,
+            log_allowance_bytes: self.is_frequent.then_some(allowance_bytes),
+            // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage,
+            // the scrubber verifies their extents later.
+            verifies_writes: !self.is_frequent || is_sole_voter,
+        }
+    }
+}
+
 impl Checkpointer {
     pub fn new(config: &CheckpointConfig) -> Checkpointer {
         let index = CheckpointIndex::new(config.extent_bytes);
@@ -84,8 +101,11 @@ impl Checkpointer {
         self.abandon(cx);
         let (index, root) = checkpoint.unzip();
         self.index = index.unwrap_or_else(|| CheckpointIndex::new(cx.config.extent_bytes));
-        root.iter().for_each(|root| self.schedule.on_disk(root.index));
+        if let Some(root) = &root {
+            self.schedule.on_disk(root.index);
+        }
         self.root = root;
+
         self.is_beginning = false;
         self.schedule.started_at = cx.now;
         self.schedule.on_progress(cx.now, StateProgress::default());
@@ -111,7 +131,9 @@ impl Checkpointer {
 
     /// Resumes the writer after a leaf has been loaded or found damaged.
     pub fn wake(&mut self) {
-        self.active.iter_mut().for_each(|active| active.writer.wake());
+        if let Some(active) = &mut self.active {
+            active.writer.wake();
+        }
     }
 
     /// Starts writing the state at `base`. `is_allowed` is false if a transfer or a load has begun
@@ -124,31 +146,28 @@ impl Checkpointer {
         is_allowed: bool,
     ) {
         self.is_beginning = false;
-        let writer = CheckpointWriter::begin(
-            &mut self.index,
-            start,
-            base.index.0,
-            cx.config.volume.checkpoint_max(),
-        );
+        let disk_limit = cx.config.volume.checkpoint_max();
+        let writer = CheckpointWriter::begin(&mut self.index, start, base.index.0, disk_limit);
         if !is_allowed || base.index <= self.schedule.newest_index {
             self.schedule.is_requested = true;
             return writer.abandon(&mut self.index);
         }
+
         let span = tracing::error_span!("checkpoint", index = %base.index);
         tracing::debug!(parent: &span, log_bytes = self.schedule.progress.log_bytes, "started");
+
         let is_frequent = self.schedule.on_begun(cx.now, base.index);
-        let phase = Phase::Planning;
-        let reads = self.root.clone().map(ReadScheduler::new);
         self.active = Some(ActiveCheckpoint {
             base,
             writer,
-            reads,
+            reads: self.root.clone().map(ReadScheduler::new),
             is_frequent,
-            phase,
+            phase: Phase::Planning,
             total_bytes: 0,
             written_bytes: 0,
             span,
         });
+
         self.unconfirmed_starts += 1;
         cx.send_to_order(CheckpointOut::CheckpointStarted { index: base.index });
     }
@@ -191,36 +210,51 @@ impl Checkpointer {
         needs_index: bool,
     ) -> Nanos {
         self.follow_writes(cx, scrubber);
+
         // The replay at startup has priority unless memory is low, because clients wait for it.
         let is_deferred =
             !self.schedule.progress.has_replayed && !self.schedule.has_memory_pressure();
-        let has_work = |checkpointer: &Checkpointer, cx: &Context| match &checkpointer.active {
-            Some(active) => {
-                let is_ready =
-                    checkpointer.unconfirmed_starts == 0 && active.phase != Phase::Sealing;
-                is_ready && active.writer.has_work() && cx.pages.can_accept()
-            }
-            None => checkpointer.index.is_merging() && (needs_index || !is_deferred),
-        };
+        let may_merge = needs_index || !is_deferred;
+
         for _ in 0..self.steps_per_turn(cx) {
-            if has_work(self, cx) && self.next_step_at(cx) <= cx.now {
+            if self.can_step(cx, may_merge) && self.next_step_at(cx) <= cx.now {
                 self.last_step_at = cx.now;
                 self.step(cx);
             }
         }
+
         if let Some(ActiveCheckpoint { writer, reads: Some(reads), .. }) = &mut self.active {
             reads.start_reads(writer, &mut cx.reads);
         }
         self.update_dirty_limit(cx, can_begin);
-        if has_work(self, cx) {
-            return self.next_step_at(cx).max(cx.now);
+
+        if self.can_step(cx, may_merge) {
+            self.next_step_at(cx).max(cx.now)
+        } else if can_begin && !is_deferred {
+            self.begin_if_due(cx)
+        } else {
+            Nanos::MAX
         }
-        let is_busy = self.is_beginning || self.active.is_some() || self.index.is_merging();
-        let due_at =
-            if can_begin && !is_busy && !is_deferred { self.schedule.due_at() } else { Nanos::MAX };
+    }
+
+    fn can_step(&self, cx: &Context, may_merge: bool) -> bool {
+        let Some(active) = &self.active else { return self.index.is_merging() && may_merge };
+
+        let is_ready = self.unconfirmed_starts == 0 && active.phase != Phase::Sealing;
+        is_ready && active.writer.has_work() && cx.pages.can_accept()
+    }
+
+    /// Asks the apply stage to begin a checkpoint if one is due. Returns the time of the next poll.
+    fn begin_if_due(&mut self, cx: &mut Context) -> Nanos {
+        if self.is_beginning || self.active.is_some() || self.index.is_merging() {
+            return Nanos::MAX;
+        }
+
+        let due_at = self.schedule.due_at();
         if due_at > cx.now {
             return due_at;
         }
+
         self.is_beginning = true;
         cx.send_to_apply(StateRequest::BeginCheckpoint { newer_than: self.schedule.newest_index });
         Nanos::MAX
@@ -229,18 +263,17 @@ impl Checkpointer {
     /// The writer pauses between its steps unless the log or the memory will soon need the
     /// checkpoint.
     fn next_step_at(&self, cx: &Context) -> Nanos {
+        let is_urgent = cx.config.limits.nears_dirty_limit(&self.schedule.progress)
+            || self.schedule.is_load_heavy(cx.now);
         let has_time = match &self.active {
-            _ if cx.config.limits.nears_dirty_limit(&self.schedule.progress)
-                || self.schedule.is_load_heavy(cx.now) =>
-            {
-                false
-            }
+            _ if is_urgent => false,
             Some(active) if active.phase == Phase::Planning => {
                 cx.config.limits.can_plan_slowly(self.schedule.progress.log_bytes)
             }
             Some(_) => !cx.pages.is_behind(),
             None => false,
         };
+
         if has_time { cx.config.volume.next_step_at(cx.now, self.last_step_at) } else { cx.now }
     }
 
@@ -261,6 +294,7 @@ impl Checkpointer {
 
     fn step(&mut self, cx: &mut Context) {
         let Some(active) = &mut self.active else { return self.index.merge() };
+
         match active.writer.step(&mut self.index) {
             WriteStep::More => {}
             WriteStep::Pin(leaves) => cx.send_to_apply(StateRequest::Pin(leaves)),
@@ -268,21 +302,9 @@ impl Checkpointer {
                 active.phase = Phase::Writing;
                 active.total_bytes = total_bytes;
                 cx.config.volume.checkpoints.running_bytes.set(total_bytes);
-                // While the checkpoint is written, allow the log to grow by at least a quarter of
-                // the checkpoint's size. The first checkpoint after a long interval is large, and a
-                // fixed allowance would slow down writes abruptly.
-                let log_allowance_bytes = active
-                    .is_frequent
-                    .then_some(cx.config.limits.log_allowance_bytes.max(total_bytes / 4));
-                // Frequent checkpoints use much of the disk's bandwidth. If peers can repair
-                // damage, the scrubber verifies their extents later.
-                let verifies_writes = !active.is_frequent || self.is_sole_voter;
-                cx.pages.begin(
-                    cx.now,
-                    active.base,
-                    self.root.clone(),
-                    Some(Plan { total_bytes, log_allowance_bytes, verifies_writes }),
-                );
+
+                let plan = active.plan(cx, self.is_sole_voter);
+                cx.pages.begin(cx.now, active.base, self.root.clone(), Some(plan));
             }
             WriteStep::Extent(number, block) => cx.pages.push(number, block),
             WriteStep::Done { manifest, extents } => {
@@ -300,12 +322,13 @@ impl Checkpointer {
             return;
         };
         crate::spill::free_copied_block(&mut active.writer, cx);
+
         let counters = &cx.config.volume.checkpoints;
         let written_bytes = cx.pages.written_bytes();
-        counters
-            .written_bytes
-            .add(written_bytes - std::mem::replace(&mut active.written_bytes, written_bytes));
+        counters.written_bytes.add(written_bytes - active.written_bytes);
+        active.written_bytes = written_bytes;
         counters.running_done_bytes.set(written_bytes);
+
         match cx.pages.take_outcome() {
             Some(Outcome::Sealed { root, unverified_extents }) => {
                 scrubber.on_checkpoint(&root, unverified_extents);
@@ -334,6 +357,7 @@ impl Checkpointer {
             }
             _ => 2 * base_limit,
         };
+
         if std::mem::replace(&mut self.dirty_limit, limit) != limit {
             cx.send_to_apply(StateRequest::DirtyLimit(limit));
         }
@@ -351,23 +375,25 @@ impl Checkpointer {
             return;
         };
         assert_eq!(root.index, base.index, "the root of another checkpoint was sealed");
+
         writer.commit(&mut self.index);
         self.root = Some(root.clone());
         self.schedule.on_disk(base.index);
         self.schedule.has_failed = false;
+
         if self.index.damaged_count() > 0 && !self.has_lost_leaves && !self.schedule.is_requested {
             self.schedule.retry_later(cx.now, written_bytes);
         }
+
         let elapsed = cx.now.since(self.schedule.started_at);
         tracing::debug!(parent: &span, elapsed_ms = elapsed.as_millis(), "completed");
         cx.config.volume.checkpoints.completed.add(1);
         cx.config.volume.checkpoint_times.record(elapsed);
+
         cx.pages.root_files.keep(base.index);
         let reader = cx.config.leaf_reader(&root);
-        cx.send_to_apply(StateRequest::Commit(
-            reader.clone(),
-            reader.map(|reader| self.index.saved_blocks(reader)),
-        ));
+        let saved_blocks = reader.clone().map(|reader| self.index.saved_blocks(reader));
+        cx.send_to_apply(StateRequest::Commit(reader, saved_blocks));
         cx.send_to_order(CheckpointOut::CheckpointSaved { base, root });
     }
 
@@ -377,9 +403,11 @@ impl Checkpointer {
         else {
             return;
         };
+
         writer.abandon(&mut self.index);
         tracing::debug!(parent: &span, "abandoned");
         cx.config.volume.checkpoints.abandoned.add(1);
+
         self.schedule.retry_later(cx.now, written_bytes);
         self.schedule.has_failed = true;
         cx.pages.cancel();

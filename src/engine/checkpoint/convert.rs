@@ -64,10 +64,11 @@ impl Conversion {
         for (file, len) in disk.files()? {
             if let File::Pages(number) = file {
                 page_files.insert(file);
-                next_slot = next_slot
-                    .max(number * slots_per_file(extent_bytes) + len.div_ceil(extent_bytes) as u32);
+                let slot_count = len.div_ceil(extent_bytes) as u32;
+                next_slot = next_slot.max(number * slots_per_file(extent_bytes) + slot_count);
             }
         }
+
         let receiver = DeltaReceiver::new(&CheckpointIndex::new(extent_bytes));
         let root = Root { index, extent_bytes, extents: Vec::new(), manifest: Vec::new() };
         Ok(Conversion {
@@ -108,6 +109,7 @@ impl Conversion {
         base: Base,
     ) -> Result<(), ConvertError> {
         let Conversion { loader, converter, mut writer } = self;
+
         converter.finish(loader.finish()?, |part| writer.write(disk, part))?;
         let root = writer.root.encode_twice(cluster, &base);
         snapshot::write(disk, cluster, file, std::iter::once(root), base)?;
@@ -123,9 +125,8 @@ impl ExtentWriter {
                 ReceiveStep::More | ReceiveStep::PartConsumed => {}
                 ReceiveStep::Extent(number, block) => self.write_extent(disk, number, &block)?,
                 ReceiveStep::Done { manifest, extents } => {
-                    self.root
-                        .extents
-                        .retain(|extent| extents.binary_search(&extent.number).is_ok());
+                    let is_used = |extent: &Extent| extents.binary_search(&extent.number).is_ok();
+                    self.root.extents.retain(is_used);
                     self.root.manifest = manifest;
                     break;
                 }
@@ -146,13 +147,16 @@ impl ExtentWriter {
         if self.page_files.insert(file) {
             disk.create(file, 0)?;
         }
+
         disk.write(file, offset, block)?;
+
         let mut read_back = BlockMut::zeroed(block.len());
         disk.read(file, offset, read_back.bytes_mut())?;
         if read_back.bytes() != &block[..] {
             let reason = "the data differs from what was written".into();
             return Err(DiskFault { operation: "read", file, offset, reason });
         }
+
         self.root.extents.push(Extent {
             number,
             checksum: checksum::hash64(block),
@@ -176,6 +180,7 @@ pub fn replace_snapshot_file(
     let trailer = snapshot::inspect(disk, cluster, file)?.trailer;
     let mut conversion = Conversion::new(disk, base.index, extent_bytes, OLDEST_LEVEL)?;
     conversion.feed_file(disk, &trailer, |disk, offset, buf| disk.read(file, offset, buf))?;
+
     let root_file = if let File::Snapshot(index) = file {
         File::AltSnapshot(index)
     } else {
@@ -184,6 +189,7 @@ pub fn replace_snapshot_file(
     if disk.files()?.iter().any(|(name, _)| *name == root_file) {
         disk.remove(root_file)?;
     }
+
     conversion.finish(disk, cluster, root_file, base)?;
     Ok(disk.remove(file)?)
 }

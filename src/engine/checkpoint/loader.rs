@@ -75,32 +75,37 @@ impl Load {
 
     /// Runs one step of building the tables. Returns the checkpoint once it is complete.
     pub fn step(&mut self, cx: &mut Context) -> Result<Option<LoadedCheckpoint>, LoadError> {
-        self.read_error.take().map_or(Ok(()), Err)?;
-        let root = self.reads.root.clone();
+        if let Some(error) = self.read_error.take() {
+            return Err(error.into());
+        }
+
         let mut opener = match self.opener.take() {
             Some(opener) => opener,
-            None => {
-                let leaf_mode = self.leaf_mode(&cx.config);
-                // A full check follows a failed repair. It first looks for a checkpoint that needs
-                // none.
-                self.reads.repairs =
-                    leaf_mode != LeafMode::Verify || self.kind == LoadKind::LastResort;
-                let mut opener = Box::new(open(&root, leaf_mode)?);
-                opener.history_bytes_max =
-                    cx.config.reader.as_ref().map(|_| cx.config.limits.memory_budget / 4);
-                opener
-            }
+            None => self.begin(&cx.config)?,
         };
         if opener.has_work() {
             opener.step()?;
         }
+
         self.reads.start_reads(&mut *opener, &mut cx.reads);
         if !opener.is_ready() {
             self.opener = Some(opener);
             return Ok(None);
         }
+
+        let root = self.reads.root.clone();
         let (state, index) = build_state(self.base, *opener, cx.config.leaf_reader(&root))?;
         Ok(Some(LoadedCheckpoint { state, index, root }))
+    }
+
+    fn begin(&mut self, config: &CheckpointConfig) -> Result<Box<CheckpointOpener>, LoadError> {
+        let leaf_mode = self.leaf_mode(config);
+        // A full check follows a failed repair. It first looks for a checkpoint that needs none.
+        self.reads.repairs = leaf_mode != LeafMode::Verify || self.kind == LoadKind::LastResort;
+
+        let mut opener = Box::new(open(&self.reads.root, leaf_mode)?);
+        opener.history_bytes_max = config.reader.as_ref().map(|_| config.limits.memory_budget / 4);
+        Ok(opener)
     }
 
     fn leaf_mode(&self, config: &CheckpointConfig) -> LeafMode {
@@ -132,10 +137,12 @@ pub(crate) fn build_state(
     leaf_reader: Option<Arc<dyn LeafReader>>,
 ) -> Result<(LoadedState, CheckpointIndex), LoadError> {
     let OpenedCheckpoint { mut parts, checkpoint, saved_tables } = opener.finish()?;
+
     // Attach the leaf reader before `install`, because a realm may read records while it rebuilds
     // its indexes.
     for (realm, table_number, part) in &mut parts {
-        let (id, Some(leaf_reader)) = ([*realm, *table_number], leaf_reader.clone()) else { break };
+        let Some(leaf_reader) = leaf_reader.clone() else { break };
+        let id = [*realm, *table_number];
         match part {
             LoadedPart::Table(table) if checkpoint.paged_tables().any(|other| other == id) => {
                 table.attach(id, leaf_reader)
@@ -159,15 +166,17 @@ pub fn load(
     loop {
         while let Some(request) = opener.next_read() {
             let mut try_read = |request: ReadRequest| {
-                opener
-                    .on_read(&request, &read_blocking(root, request.offset, request.len, &mut read))
+                let bytes = read_blocking(root, request.offset, request.len, &mut read);
+                opener.on_read(&request, &bytes)
             };
             try_read(request)
                 .or_else(|_| try_read(request))
                 .or_else(|error| try_read(request.second_copy().ok_or(error)?))?;
         }
+
         if !opener.has_work() {
-            return Ok(build_state(base, opener, None)?.0.machine);
+            let (state, _) = build_state(base, opener, None)?;
+            return Ok(state.machine);
         }
         opener.step()?;
     }

@@ -82,6 +82,7 @@ impl Pager {
                 LeafState::Queued
             });
         }
+
         for leaf in urgent.iter().rev() {
             if let Some(state) = self.leaf_states.get(&leaf.offset())
                 && self.urgent_offsets.insert(leaf.offset())
@@ -117,17 +118,18 @@ impl Pager {
             if leaves.is_empty() {
                 return;
             }
+
             // Skip leaves that are no longer in the checkpoint. If a leaf has changed since it was
             // requested, its extent may have been freed.
             leaves
                 .extract_if(.., |leaf| !is_in_checkpoint(root, leaf))
                 .for_each(|leaf| self.complete(leaf.offset()));
-            match leaves
-                .windows(2)
-                .all(|pair| pair[0].leaf_ref.location.can_coalesce(pair[1].leaf_ref.location))
-            {
-                true if !leaves.is_empty() => self.start_read(kind, leaves, root, reads),
-                _ => self.retries.append(&mut leaves),
+
+            let are_adjacent = leaves.windows(2).all(|pair| can_coalesce(&pair[0], &pair[1]));
+            if are_adjacent && !leaves.is_empty() {
+                self.start_read(kind, leaves, root, reads);
+            } else {
+                self.retries.append(&mut leaves);
             }
         }
     }
@@ -138,17 +140,13 @@ impl Pager {
         let mut run = PrefetchSet::new();
         let can_merge = |run: &PrefetchSet, next: &LeafRequest| {
             run.last().is_none_or(|last| {
-                last.leaf_ref.location.can_coalesce(next.leaf_ref.location)
-                    && next.offset() < run[0].offset() + MERGED_READ_BYTES_MAX
+                can_coalesce(last, next) && next.offset() < run[0].offset() + MERGED_READ_BYTES_MAX
             })
         };
+
         while let Some(leaf) = self.queue.front().copied().filter(|next| can_merge(&run, next)) {
             self.queue.pop_front();
-            if let Some(state) = self
-                .leaf_states
-                .get_mut(&leaf.offset())
-                .filter(|state| **state == LeafState::Queued)
-            {
+            if let Some(state @ LeafState::Queued) = self.leaf_states.get_mut(&leaf.offset()) {
                 *state = LeafState::Reading;
                 run.push(leaf);
             }
@@ -164,7 +162,8 @@ impl Pager {
         reads: &mut PageReads,
     ) {
         let (offset, len) = covering_range(&leaves);
-        self.in_flight.insert(reads.start(root, offset, len), (kind, leaves));
+        let read_id = reads.start(root, offset, len);
+        self.in_flight.insert(read_id, (kind, leaves));
         self.bytes_in_flight += len;
     }
 
@@ -176,6 +175,7 @@ impl Pager {
     ) -> Nanos {
         let progress = checkpointer.schedule.progress;
         self.preloader.take_if(|(_, preloader)| progress.is_memory_low || preloader.is_done());
+
         // The replay gets all disk bandwidth, because clients are waiting for it.
         let may_preload = progress.has_replayed && checkpointer.index.has_index();
         let Some((start_time, preloader)) = self.preloader.as_mut().filter(|_| may_preload) else {
@@ -184,6 +184,7 @@ impl Pager {
         if *start_time > cx.now || preloader.scan_index(&checkpointer.index) {
             return *start_time;
         }
+
         let groups = std::iter::from_fn(|| preloader.next_group()).filter_map(|mut leaves| {
             leaves.retain(|leaf| is_in_checkpoint(root, leaf));
             (!leaves.is_empty()).then_some(leaves)
@@ -199,10 +200,12 @@ impl Pager {
     /// component has started the read.
     pub fn on_read(&mut self, cx: &Context, read_id: u64, bytes: &[u8]) -> bool {
         let Some((kind, leaves)) = self.in_flight.remove(&read_id) else { return false };
+
         cx.config.volume.checkpoints.leaf_reads.add(leaves.len() as u64);
         self.extent_reads_in_flight -= usize::from(kind == ReadKind::Background);
         let (offset, len) = covering_range(&leaves);
         self.bytes_in_flight -= len;
+
         for &leaf in &leaves {
             match (self.loader.load(leaf, offset, bytes), kind) {
                 (Ok(()), _) => self.complete(leaf.offset()),
@@ -216,6 +219,10 @@ impl Pager {
         }
         true
     }
+}
+
+fn can_coalesce(leaf: &LeafRequest, next: &LeafRequest) -> bool {
+    leaf.leaf_ref.location.can_coalesce(next.leaf_ref.location)
 }
 
 fn is_in_checkpoint(root: &Root, leaf: &LeafRequest) -> bool {

@@ -7,6 +7,7 @@ mod slots;
 mod tests;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use quorate_base::ports::File;
@@ -112,8 +113,11 @@ struct SpaceWait {
 
 enum Phase {
     Extents,
-    /// All extents are queued. The fields are the numbers of the root's extents, and its manifest.
-    Flushing(Vec<u64>, Vec<u8>),
+    /// All extents are queued. `extents` holds the numbers of those that the root will list.
+    Flushing {
+        extents: Vec<u64>,
+        manifest: Vec<u8>,
+    },
     Sealing(Arc<Root>),
     Sealed(Arc<Root>),
     Failed,
@@ -137,10 +141,20 @@ impl Attempt {
 
     fn idle_interval(&self, extent_bytes: u64) -> Nanos {
         let is_frequent = self.plan.is_some_and(|plan| plan.log_allowance_bytes.is_some());
-        Nanos::for_bytes(
-            extent_bytes,
-            if is_frequent { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC },
-        )
+        let rate = if is_frequent { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC };
+        Nanos::for_bytes(extent_bytes, rate)
+    }
+
+    /// The inherited and new extents with these ascending `numbers`.
+    fn find_extents(&self, numbers: &[u64]) -> Vec<Extent> {
+        let inherited = self.parent.iter().flat_map(|root| &root.extents);
+        let mut candidates = inherited.chain(&self.extents);
+
+        let find = |number: &u64| {
+            let extent = candidates.find(|extent| extent.number == *number);
+            *extent.expect("an extent is inherited or new")
+        };
+        numbers.iter().map(find).collect()
     }
 }
 
@@ -148,7 +162,7 @@ impl PageWriter {
     pub fn new(cluster: ClusterId, extent_bytes: u64, files: PageFiles) -> PageWriter {
         PageWriter {
             extent_bytes,
-            page_files: files.files.iter().map(|file| File::Pages(file.0)).collect(),
+            page_files: files.files.iter().map(|(number, _)| File::Pages(*number)).collect(),
             is_changing_file: false,
             spare_slot_count: None,
             root_files: RootFiles::new(cluster, &files.root_files),
@@ -186,8 +200,10 @@ impl PageWriter {
             space_wait: None,
         };
         assert!(self.attempt.replace(attempt).is_none(), "two checkpoints are written at once");
+
         self.attempt_id += 1;
         self.slots.refresh(&[]);
+
         if let Some(Plan { total_bytes, log_allowance_bytes, .. }) = plan {
             self.report(CheckpointPacing::Begin {
                 attempt_id: self.attempt_id,
@@ -226,7 +242,7 @@ impl PageWriter {
     /// Writes the root once all extents are durable. `extents` are the numbers of its old and new
     /// extents.
     pub fn finish(&mut self, extents: Vec<u64>, manifest: Vec<u8>) {
-        self.open_attempt().phase = Phase::Flushing(extents, manifest);
+        self.open_attempt().phase = Phase::Flushing { extents, manifest };
     }
 
     fn open_attempt(&mut self) -> &mut Attempt {
@@ -251,23 +267,19 @@ impl PageWriter {
 
     /// Keeps the attempt's extents at these positions of the stream while the result lives. Returns
     /// `None` until they are written.
-    pub fn pin_written(&mut self, positions: &std::ops::Range<u64>) -> Option<Arc<Root>> {
+    pub fn pin_written(&mut self, positions: &Range<u64>) -> Option<Arc<Root>> {
         let attempt = self.attempt.as_ref()?;
         let extent_bytes = self.extent_bytes;
         let find = |number| {
-            let extent = attempt.extents
-                [attempt.extents.binary_search_by_key(&number, |extent| extent.number).ok()?];
+            let position = attempt.extents.binary_search_by_key(&number, |extent| extent.number);
+            let extent = attempt.extents[position.ok()?];
             (!self.slots.busy.contains(&extent.slot)).then_some(extent)
         };
-        let extents = (positions.start / extent_bytes..positions.end.div_ceil(extent_bytes))
-            .map(find)
-            .collect::<Option<_>>()?;
-        let root = Arc::new(Root {
-            index: attempt.base.index,
-            extent_bytes,
-            extents,
-            manifest: Vec::new(),
-        });
+        let numbers = positions.start / extent_bytes..positions.end.div_ceil(extent_bytes);
+        let extents = numbers.map(find).collect::<Option<_>>()?;
+
+        let index = attempt.base.index;
+        let root = Arc::new(Root { index, extent_bytes, extents, manifest: Vec::new() });
         self.slots.pinned.push(Arc::downgrade(&root));
         Some(root)
     }
@@ -295,10 +307,9 @@ impl PageWriter {
     /// Ends the attempt, if there is one, and removes its root file.
     pub fn cancel(&mut self) {
         self.report(CheckpointPacing::End);
-        self.attempt
-            .take()
-            .into_iter()
-            .for_each(|attempt| self.root_files.discard(attempt.base.index));
+        if let Some(attempt) = self.attempt.take() {
+            self.root_files.discard(attempt.base.index);
+        }
     }
 
     /// Removes all root files of this index.
@@ -335,6 +346,7 @@ impl PageWriter {
             self.spare_slot_count = None;
             return;
         };
+
         let (file, offset) = locate(slots.start, self.extent_bytes);
         let len = slots.len() as u64 * self.extent_bytes;
         self.is_changing_file = true;
@@ -346,50 +358,61 @@ impl PageWriter {
         self.write_root();
         self.root_files.submit(disk);
         self.volume.page_bytes.set(self.slots.allocated_count() * self.extent_bytes);
-        let Some(attempt) = &mut self.attempt else {
+
+        if self.attempt.is_none() {
             self.discard_next(disk);
             return Nanos::MAX;
-        };
-        while self.slots.busy.len() < EXTENTS_IN_FLIGHT_MAX
-            && !attempt.queue.is_empty()
-            && !self.is_changing_file
-        {
-            let due_count =
-                if self.is_stopping { u64::MAX } else { attempt.due_count(self.extent_bytes) };
-            let pause = self
-                .volume
-                .pacer
-                .pause_after(now, Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC));
-            if due_count == 0 && attempt.next_write_at > now {
-                return attempt.next_write_at;
-            }
-            if pause > Nanos(0) && self.slots.busy.len() as u64 > due_count / BACKLOG_PER_WRITE {
-                break;
-            }
-            if self.slots.must_grow()
-                && !self.volume.fits_pages((self.slots.allocated_count() + 1) * self.extent_bytes)
-            {
-                return self.wait_for_space(now);
-            }
-            attempt.space_wait = None;
-            attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
-            let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
-            if !self.page_files.contains(&file) {
-                self.is_changing_file = true;
-                disk.push(Op::Write(Step::Create(file)), file, Request::Create);
-                break;
-            }
-            let (number, block) = attempt.queue.pop_front().expect("checked above");
-            let extent =
-                Extent { number, checksum: checksum::hash64(&block), slot: self.slots.allocate() };
-            attempt.extents.push(extent);
-            disk.push(
-                Op::Write(Step::Extent(self.attempt_id, extent)),
-                file,
-                Request::Write { offset, block },
-            );
         }
-        Nanos::MAX
+
+        loop {
+            if let ControlFlow::Break(deadline) = self.write_next_extent(now, disk) {
+                return deadline;
+            }
+        }
+    }
+
+    /// Starts the write of one extent, or breaks with the time at which to try again.
+    fn write_next_extent(&mut self, now: Nanos, disk: &mut DiskQueue) -> ControlFlow<Nanos> {
+        let attempt = self.attempt.as_mut().expect("a checkpoint is being written");
+        let busy_count = self.slots.busy.len();
+        if busy_count >= EXTENTS_IN_FLIGHT_MAX || attempt.queue.is_empty() || self.is_changing_file
+        {
+            return ControlFlow::Break(Nanos::MAX);
+        }
+
+        let due_count =
+            if self.is_stopping { u64::MAX } else { attempt.due_count(self.extent_bytes) };
+        let write_time = Nanos::for_bytes(self.extent_bytes, DISK_BYTES_PER_SEC);
+        let pause = self.volume.pacer.pause_after(now, write_time);
+        if due_count == 0 && attempt.next_write_at > now {
+            return ControlFlow::Break(attempt.next_write_at);
+        }
+        if pause > Nanos(0) && busy_count as u64 > due_count / BACKLOG_PER_WRITE {
+            return ControlFlow::Break(Nanos::MAX);
+        }
+
+        let grown_bytes = (self.slots.allocated_count() + 1) * self.extent_bytes;
+        if self.slots.must_grow() && !self.volume.fits_pages(grown_bytes) {
+            return ControlFlow::Break(self.wait_for_space(now));
+        }
+        attempt.space_wait = None;
+        attempt.next_write_at = now.plus(attempt.idle_interval(self.extent_bytes).plus(pause));
+
+        let (file, offset) = locate(self.slots.next_free(), self.extent_bytes);
+        if !self.page_files.contains(&file) {
+            self.is_changing_file = true;
+            disk.push(Op::Write(Step::Create(file)), file, Request::Create);
+            return ControlFlow::Break(Nanos::MAX);
+        }
+
+        let (number, block) = attempt.queue.pop_front().expect("checked above");
+        let checksum = checksum::hash64(&block);
+        let extent = Extent { number, checksum, slot: self.slots.allocate() };
+        attempt.extents.push(extent);
+
+        let op = Op::Write(Step::Extent(self.attempt_id, extent));
+        disk.push(op, file, Request::Write { offset, block });
+        ControlFlow::Continue(())
     }
 
     /// Looks for freed slots. If there are none, asks the node to give up its older checkpoints.
@@ -401,6 +424,7 @@ impl PageWriter {
         if now < wait.poll_at {
             return wait.poll_at;
         }
+
         wait.poll_at = now.plus(SPACE_POLL_INTERVAL);
         self.slots.refresh(&attempt.extents);
         if self.slots.must_grow() {
@@ -424,31 +448,23 @@ impl PageWriter {
         else {
             return;
         };
-        let (index, Phase::Flushing(numbers, manifest)) = (attempt.base.index, &mut attempt.phase)
-        else {
-            return;
-        };
+        let Phase::Flushing { extents: numbers, manifest } = &mut attempt.phase else { return };
+        let index = attempt.base.index;
         if !self.root_files.prepare_write(index) {
             return;
         }
-        let mut candidates =
-            attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
-        let mut find_extent = |number: u64| candidates.find(|extent| extent.number == number);
-        let extents = numbers
-            .iter()
-            .map(|number| *find_extent(*number).expect("an extent is inherited or new"))
-            .collect();
-        let root = Arc::new(Root {
-            index,
-            extent_bytes: self.extent_bytes,
-            extents,
-            manifest: std::mem::take(manifest),
-        });
+
+        let numbers = std::mem::take(numbers);
+        let manifest = std::mem::take(manifest);
+        let extents = attempt.find_extents(&numbers);
         assert!(
-            root.extents.is_sorted_by(|a, b| a.number < b.number),
+            extents.is_sorted_by(|a, b| a.number < b.number),
             "checkpoint {index} has unsorted extents"
         );
-        self.slots.add_root(self.root_files.write(attempt.base, &root), &root, &attempt.extents);
+        let root = Arc::new(Root { index, extent_bytes: self.extent_bytes, extents, manifest });
+
+        let file = self.root_files.write(attempt.base, &root);
+        self.slots.add_root(file, &root, &attempt.extents);
         attempt.phase = Phase::Sealing(root);
         self.report(CheckpointPacing::End);
     }
@@ -461,6 +477,7 @@ impl PageWriter {
         {
             self.set_disk_full(true);
         }
+
         match step {
             Step::Create(file) => {
                 self.is_changing_file = false;
@@ -493,19 +510,18 @@ impl PageWriter {
             "slot {} was released during its write",
             extent.slot
         );
+
         let Some(attempt) = self.attempt.as_mut().filter(|_| attempt_id == self.attempt_id) else {
             return;
         };
+
         let (file, offset) = locate(extent.slot, self.extent_bytes);
         match result {
             Err(fault) => self.fail(&fault),
             Ok(None) if attempt.verifies_writes() => {
                 self.slots.busy.insert(extent.slot);
-                disk.push(
-                    Op::Write(Step::Extent(attempt_id, extent)),
-                    file,
-                    Request::Read { offset, len: self.extent_bytes as usize },
-                );
+                let request = Request::Read { offset, len: self.extent_bytes as usize };
+                disk.push(Op::Write(Step::Extent(attempt_id, extent)), file, request);
             }
             Ok(Some(block)) if checksum::hash64(&block) != extent.checksum => {
                 self.fail(&format_args!(
@@ -529,10 +545,14 @@ impl PageWriter {
             (roots::Step::Create, Err(_)) => Some(self.root_files.unused_name(index)),
             _ => None,
         };
+
         if let Some(file) = removed_file {
             self.slots.on_removed(file);
-            self.attempt.iter().for_each(|attempt| self.slots.refresh(&attempt.extents));
+            if let Some(attempt) = &self.attempt {
+                self.slots.refresh(&attempt.extents);
+            }
         }
+
         if let Some(is_intact) = self.root_files.on_disk(index, step, result)
             && let Some(attempt) = &mut self.attempt
             && let Phase::Sealing(root) = &attempt.phase
@@ -555,6 +575,7 @@ impl PageWriter {
         else {
             return;
         };
+
         tracing::error!(
             "{error}; the checkpoint at {} is abandoned, the log is kept",
             attempt.base.index

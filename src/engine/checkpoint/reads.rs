@@ -46,8 +46,20 @@ pub struct DamagedRange {
 struct RangeRead {
     /// Holding the root keeps its slots in the page files from being reused during the read.
     _root: Arc<Root>,
-    parts: Vec<(AlignedRead, Option<Block>)>,
+    parts: Vec<PartRead>,
     pending_part_count: usize,
+}
+
+struct PartRead {
+    range: AlignedRead,
+    /// Set once the read has succeeded.
+    block: Option<Block>,
+}
+
+impl PartRead {
+    fn bytes(&self) -> Option<&[u8]> {
+        self.block.as_ref()?.get(self.range.skip..self.range.skip + self.range.len)
+    }
 }
 
 impl PageReads {
@@ -56,16 +68,14 @@ impl PageReads {
     pub fn start(&mut self, root: &Arc<Root>, offset: u64, len: usize) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let parts = Vec::from_iter(
-            root.plan_reads(offset, len).into_iter().flatten().map(|range| (range, None)),
-        );
-        match parts.len() {
-            0 => self.completed.push_back((id, Vec::new())),
-            pending_part_count => {
-                _ = self
-                    .in_flight
-                    .insert(id, RangeRead { _root: root.clone(), parts, pending_part_count })
-            }
+
+        let ranges = root.plan_reads(offset, len).into_iter().flatten();
+        let parts = Vec::from_iter(ranges.map(|range| PartRead { range, block: None }));
+        if parts.is_empty() {
+            self.completed.push_back((id, Vec::new()));
+        } else {
+            let read = RangeRead { _root: root.clone(), pending_part_count: parts.len(), parts };
+            self.in_flight.insert(id, read);
         }
         id
     }
@@ -73,9 +83,10 @@ impl PageReads {
     /// Starts a repair, which completes like a read. Damage for which no intact copy is found
     /// remains in the result.
     pub fn repair(&mut self, range: DamagedRange) -> u64 {
-        self.repairs.push((self.next_id, range));
+        let id = self.next_id;
         self.next_id += 1;
-        self.next_id - 1
+        self.repairs.push((id, range));
+        id
     }
 
     pub fn complete(&mut self, id: u64, bytes: Vec<u8>) {
@@ -88,30 +99,23 @@ impl PageReads {
     }
 
     pub fn submit(&mut self, disk: &mut DiskQueue) {
-        for (id, read) in
-            self.in_flight.range(std::mem::replace(&mut self.first_unsubmitted_id, self.next_id)..)
-        {
-            for (part, (range, _)) in read.parts.iter().enumerate() {
-                disk.push(
-                    Op::Read(*id, part),
-                    range.file,
-                    Request::Read { offset: range.offset, len: range.aligned_len },
-                );
+        for (id, read) in self.in_flight.range(self.first_unsubmitted_id..) {
+            for (part, PartRead { range, .. }) in read.parts.iter().enumerate() {
+                let request = Request::Read { offset: range.offset, len: range.aligned_len };
+                disk.push(Op::Read(*id, part), range.file, request);
             }
         }
+        self.first_unsubmitted_id = self.next_id;
     }
 
     pub fn on_part_read(&mut self, id: u64, part: usize, result: OpResult) {
         let read = self.in_flight.get_mut(&id).expect("a read stays until all its parts complete");
         read.pending_part_count -= 1;
-        read.parts[part].1 = result.ok().flatten();
+        read.parts[part].block = result.ok().flatten();
+
         if read.pending_part_count == 0 {
-            let parts = read
-                .parts
-                .iter()
-                .map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
-            self.completed
-                .push_back((id, parts.collect::<Option<Vec<_>>>().unwrap_or_default().concat()));
+            let parts: Option<Vec<_>> = read.parts.iter().map(PartRead::bytes).collect();
+            self.completed.push_back((id, parts.unwrap_or_default().concat()));
             self.in_flight.remove(&id);
         }
     }
@@ -181,20 +185,18 @@ impl ReadScheduler {
     ) -> Result<(), CorruptionError> {
         let Some((read, attempt)) = self.in_flight.remove(&read_id) else { return Ok(()) };
         self.in_flight_bytes -= read.len;
+
         let error = match task.on_read(&read, bytes) {
             Err(error @ CorruptionError::Checksum { .. }) => error,
             result => return result,
         };
+
         match attempt {
             Attempt::First => self.start(read, Attempt::Retry, reads),
             Attempt::Retry if read.is_replicated() && self.repairs => {
                 let bytes = if bytes.is_empty() { vec![0; read.len] } else { bytes.to_vec() };
-                let range = DamagedRange {
-                    root: self.root.clone(),
-                    offset: read.offset,
-                    bytes,
-                    leaf: None,
-                };
+                let root = self.root.clone();
+                let range = DamagedRange { root, offset: read.offset, bytes, leaf: None };
                 self.track(reads.repair(range), read, Attempt::Repair);
             }
             Attempt::Retry | Attempt::Repair => {

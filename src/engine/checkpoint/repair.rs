@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 pub use fetcher::Fetcher;
 use quorate_base::Nanos;
-use quorate_tables::checkpoint::IndexedLeaf;
+use quorate_tables::checkpoint::{CheckpointIndex, IndexedLeaf};
 use quorate_wal::pages::Root;
 pub use server::RepairServer;
 
@@ -94,55 +94,84 @@ impl LeafRepairer {
         checkpointer: &mut Checkpointer,
         pager: &mut Pager,
     ) -> Nanos {
-        for leaf in pager.new_corrupt_leaves.drain(..) {
-            if !self.suspects.contains_key(&leaf.offset()) {
-                checkpointer.index.on_damaged_leaf(leaf.leaf_ref.location);
-            }
-            self.corrupt_leaves.entry(leaf.offset()).or_insert(CorruptLeaf {
-                since: cx.now,
-                is_urgent: false,
-                retry_at: cx.now,
-            });
-            checkpointer.wake();
-        }
+        self.take_corrupt_leaves(cx.now, checkpointer, pager);
         self.report_losses(cx, checkpointer);
+
         let index = &mut checkpointer.index;
         if self.suspects.is_empty() && self.corrupt_leaves.is_empty() && !index.is_searching() {
             return Nanos::MAX;
         }
-        if index.is_searching() && index.has_index() && self.suspects.len() < SUSPECTS_MAX {
-            let mut found = Vec::new();
-            index.search(&mut found);
-            if !found.is_empty() {
-                self.next_check_at = cx.now;
-            }
-            self.suspects.extend(found.into_iter().map(|leaf| (leaf.offset(), leaf)));
-        }
+
+        self.find_suspects(cx.now, index);
         let is_searching = index.is_searching();
-        if !self.is_marking && !self.suspects.is_empty() && self.next_check_at <= cx.now {
-            self.next_check_at = cx.now.plus(RETRY_INTERVAL);
-            self.is_marking = true;
-            self.loaded_offsets.clear();
-            cx.send_to_apply(StateRequest::MarkForRewrite(
-                self.suspects.values().cloned().collect(),
-            ));
+        self.mark_suspects(cx);
+        self.drop_resolved(pager, is_searching);
+
+        if let Some(root) = &checkpointer.root {
+            self.start_repairs(cx, root, pager);
+            self.report_overdue(cx, pager);
         }
-        // Stop repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since
-        // been replaced, or is in memory after all.
-        let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
-            !pager.is_corrupt(*offset) || !is_searching && !self.suspects.contains_key(offset)
-        };
-        Vec::from_iter(self.corrupt_leaves.extract_if(.., is_resolved))
-            .into_iter()
-            .for_each(|(offset, _)| pager.complete(offset));
-        checkpointer.root.iter().for_each(|root| self.start_repairs(cx, root, pager));
         if !is_searching {
             checkpointer.request_repair();
         }
-        if is_searching && self.suspects.len() < SUSPECTS_MAX {
-            cx.now
-        } else {
-            cx.now.plus(RETRY_INTERVAL)
+
+        let can_search = is_searching && self.suspects.len() < SUSPECTS_MAX;
+        if can_search { cx.now } else { cx.now.plus(RETRY_INTERVAL) }
+    }
+
+    fn take_corrupt_leaves(
+        &mut self,
+        now: Nanos,
+        checkpointer: &mut Checkpointer,
+        pager: &mut Pager,
+    ) {
+        for leaf in pager.new_corrupt_leaves.drain(..) {
+            if !self.suspects.contains_key(&leaf.offset()) {
+                checkpointer.index.on_damaged_leaf(leaf.leaf_ref.location);
+            }
+
+            let corrupt = CorruptLeaf { since: now, is_urgent: false, retry_at: now };
+            self.corrupt_leaves.entry(leaf.offset()).or_insert(corrupt);
+            checkpointer.wake();
+        }
+    }
+
+    /// Runs one step of the search for the leaves in damaged extents.
+    fn find_suspects(&mut self, now: Nanos, index: &mut CheckpointIndex) {
+        if !index.is_searching() || !index.has_index() || self.suspects.len() >= SUSPECTS_MAX {
+            return;
+        }
+
+        let mut found = Vec::new();
+        index.search(&mut found);
+        if !found.is_empty() {
+            self.next_check_at = now;
+        }
+        self.suspects.extend(found.into_iter().map(|leaf| (leaf.offset(), leaf)));
+    }
+
+    /// Asks the apply stage to mark the suspects for rewriting, if that is due.
+    fn mark_suspects(&mut self, cx: &mut Context) {
+        if self.is_marking || self.suspects.is_empty() || self.next_check_at > cx.now {
+            return;
+        }
+
+        self.next_check_at = cx.now.plus(RETRY_INTERVAL);
+        self.is_marking = true;
+        self.loaded_offsets.clear();
+        cx.send_to_apply(StateRequest::MarkForRewrite(self.suspects.values().cloned().collect()));
+    }
+
+    /// Stops repairing corrupt leaves that are no longer in `suspects`. Such a leaf has since been
+    /// replaced, or is in memory after all.
+    fn drop_resolved(&mut self, pager: &mut Pager, is_searching: bool) {
+        let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
+            !pager.is_corrupt(*offset) || !is_searching && !self.suspects.contains_key(offset)
+        };
+
+        let resolved = Vec::from_iter(self.corrupt_leaves.extract_if(.., is_resolved));
+        for (offset, _) in resolved {
+            pager.complete(offset);
         }
     }
 
@@ -151,12 +180,14 @@ impl LeafRepairer {
             cx.reads.lost_offsets.iter().filter(|offset| self.corrupt_leaves.contains_key(offset));
         let leaves = Vec::from_iter(offsets.filter_map(|offset| self.suspects.get(offset)));
         let offsets = Some(Vec::from_iter(leaves.iter().map(|leaf| leaf.offset())));
+
         let is_repairing = !self.suspects.is_empty() || checkpointer.index.is_searching();
         if offsets == self.reported_offsets
             || self.reported_offsets.is_none() && leaves.is_empty() && is_repairing
         {
             return;
         }
+
         let may_rebuild = |leaf: &&IndexedLeaf| {
             let lacks_leaf = |root: Arc<Root>| {
                 root.index < checkpointer.schedule.newest_index
@@ -164,12 +195,14 @@ impl LeafRepairer {
             };
             cx.config.volume.log_base.read() == 0 || cx.pages.roots().any(lacks_leaf)
         };
+
         checkpointer.has_lost_leaves = !leaves.is_empty();
         let request = match !self.is_last_resort && leaves.iter().any(may_rebuild) {
             true => StateRequest::Restart,
             false => StateRequest::Lost(leaves.into_iter().cloned().collect()),
         };
         cx.send_to_apply(request);
+
         checkpointer.request_repair();
         self.reported_offsets = offsets;
     }
@@ -179,6 +212,7 @@ impl LeafRepairer {
     pub fn on_marked(&mut self, offsets: &[u64], pager: &mut Pager) {
         self.is_marking = false;
         offsets.iter().for_each(|offset| _ = self.suspects.remove(offset));
+
         let unread_suspects = self
             .suspects
             .values()
@@ -188,58 +222,57 @@ impl LeafRepairer {
 
     fn start_repairs(&mut self, cx: &mut Context, root: &Arc<Root>, pager: &Pager) {
         let now = cx.now;
-        for (_, corrupt) in self
-            .corrupt_leaves
-            .iter_mut()
-            .filter(|(offset, leaf)| !leaf.is_urgent && pager.is_urgent(**offset))
-        {
-            *corrupt = CorruptLeaf { since: now, is_urgent: true, retry_at: now };
+        for (offset, corrupt) in &mut self.corrupt_leaves {
+            if !corrupt.is_urgent && pager.is_urgent(*offset) {
+                *corrupt = CorruptLeaf { since: now, is_urgent: true, retry_at: now };
+            }
         }
+
         // The leaves that have waited longest go first, so that leaves which no peer has cannot
         // block the others.
         let mut due_leaves = Vec::from_iter(
             self.corrupt_leaves.iter_mut().filter(|(_, corrupt)| corrupt.retry_at <= now),
         );
         due_leaves.sort_by_key(|(_, corrupt)| (!corrupt.is_urgent, corrupt.retry_at));
+
         for (&offset, corrupt) in due_leaves {
             if !corrupt.is_urgent && self.in_flight.len() >= PENDING_REQUESTS_MAX {
                 break;
             }
+
             let Some(leaf) = self.suspects.get(&offset).cloned() else { continue };
             let bytes = vec![0; leaf.leaf_request().leaf_ref.location.len as usize];
-            self.in_flight.insert(
-                cx.reads.repair(DamagedRange {
-                    root: root.clone(),
-                    offset,
-                    bytes,
-                    leaf: Some(leaf),
-                }),
-                offset,
-            );
+            let range = DamagedRange { root: root.clone(), offset, bytes, leaf: Some(leaf) };
+            self.in_flight.insert(cx.reads.repair(range), offset);
             corrupt.retry_at = Nanos::MAX;
         }
+    }
+
+    /// Tells the apply stage about the leaves for which clients have waited too long.
+    fn report_overdue(&mut self, cx: &mut Context, pager: &Pager) {
         let mut urgent_leaves =
             self.corrupt_leaves.iter().filter(|(offset, _)| pager.is_urgent(**offset)).peekable();
-        if urgent_leaves.peek().is_some() && self.next_timeout_check_at <= now {
-            self.next_timeout_check_at = now.plus(RETRY_INTERVAL);
-            let timeout = cx.config.limits.repair_timeout;
-            let overdue_leaves =
-                urgent_leaves.filter(|(_, corrupt)| now > corrupt.since.plus(timeout));
-            overdue_leaves
-                .for_each(|(offset, _)| cx.send_to_apply(StateRequest::RepairOverdue(*offset)));
+        if urgent_leaves.peek().is_none() || self.next_timeout_check_at > cx.now {
+            return;
+        }
+
+        self.next_timeout_check_at = cx.now.plus(RETRY_INTERVAL);
+        for (offset, corrupt) in urgent_leaves {
+            if cx.now > corrupt.since.plus(cx.config.limits.repair_timeout) {
+                cx.send_to_apply(StateRequest::RepairOverdue(*offset));
+            }
         }
     }
 
     pub fn on_read(&mut self, now: Nanos, pager: &mut Pager, read_id: u64, bytes: &[u8]) {
         let Some(offset) = self.in_flight.remove(&read_id) else { return };
         let Some(corrupt) = self.corrupt_leaves.get_mut(&offset) else { return };
-        corrupt.retry_at =
-            now.plus(Nanos(now.since(corrupt.since).0 / 2).clamp(RETRY_INTERVAL, BACKOFF_MAX));
-        if self
-            .suspects
-            .get(&offset)
-            .is_some_and(|leaf| pager.loader.repair(leaf.leaf_request(), bytes))
-        {
+
+        let backoff = Nanos(now.since(corrupt.since).0 / 2);
+        corrupt.retry_at = now.plus(backoff.clamp(RETRY_INTERVAL, BACKOFF_MAX));
+
+        let Some(leaf) = self.suspects.get(&offset) else { return };
+        if pager.loader.repair(leaf.leaf_request(), bytes) {
             self.corrupt_leaves.remove(&offset);
             pager.complete(offset);
         }

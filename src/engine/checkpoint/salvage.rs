@@ -8,7 +8,8 @@ use quorate_base::PAGE;
 use quorate_base::ports::PageReader;
 use quorate_realms::Machine;
 use quorate_tables::checkpoint::{
-    CorruptionError, IndexScan, IndexedLeaf, LeafMode, LeafReader, ReadRequest, ReadTask,
+    CheckpointOpener, CorruptionError, IndexScan, IndexedLeaf, LeafMode, LeafReader, ReadRequest,
+    ReadTask,
 };
 use quorate_tables::loss::LostRange;
 use quorate_wal::message::Base;
@@ -38,17 +39,17 @@ impl LeafReader for LenientReader {
     fn read(&self, offset: u64, len: usize) -> Vec<u8> {
         let mut bytes = read_blocking(&self.root, offset, len, |file, offset, buf| {
             if self.pages.read(file, offset, buf).is_err() {
-                buf.chunks_mut(PAGE)
-                    .zip((offset..).step_by(PAGE))
-                    .for_each(|(page, offset)| _ = self.pages.read(file, offset, page));
+                for (page, offset) in buf.chunks_mut(PAGE).zip((offset..).step_by(PAGE)) {
+                    _ = self.pages.read(file, offset, page);
+                }
             }
             Ok(())
         });
+
         for (start, copy) in self.copies.range(offset..offset + bytes.len() as u64) {
-            bytes[(start - offset) as usize..]
-                .iter_mut()
-                .zip(copy)
-                .for_each(|(byte, copy)| *byte = *copy);
+            let target = &mut bytes[(start - offset) as usize..];
+            let len = target.len().min(copy.len());
+            target[..len].copy_from_slice(&copy[..len]);
         }
         bytes
     }
@@ -76,6 +77,28 @@ impl LenientReader {
         }
         Ok(())
     }
+
+    /// Runs an opener to its end. It notes each damaged leaf and history block as lost.
+    fn open(&self) -> Result<CheckpointOpener, CorruptionError> {
+        let mut opener = open(&self.root, LeafMode::Verify)?;
+        opener.history_bytes_max = Some(RESIDENT_HISTORY_BYTES);
+
+        loop {
+            while let Some(request) = opener.next_read() {
+                while let Err(error) = self.complete(&mut opener, request) {
+                    let CorruptionError::Checksum { offset } = error else { return Err(error) };
+                    if !opener.lost_offsets.insert(offset) {
+                        return Err(error);
+                    }
+                }
+            }
+
+            if !opener.has_work() {
+                return Ok(opener);
+            }
+            opener.step()?;
+        }
+    }
 }
 
 /// Fails if both copies of the index are damaged, or a large table that cannot be evicted.
@@ -90,27 +113,15 @@ pub fn load(
         copies.extend(leaf.rebuild(summaries).map(|bytes| (leaf.offset(), bytes)))
     })?;
     let reader = Arc::new(LenientReader { copies, ..reader });
-    let mut opener = open(&reader.root, LeafMode::Verify)?;
-    opener.history_bytes_max = Some(RESIDENT_HISTORY_BYTES);
-    loop {
-        while let Some(request) = opener.next_read() {
-            while let Err(error) = reader.complete(&mut opener, request) {
-                if !matches!(error, CorruptionError::Checksum { offset } if opener.lost_offsets.insert(offset))
-                {
-                    return Err(error.into());
-                }
-            }
-        }
-        if !opener.has_work() {
-            break;
-        }
-        opener.step()?;
-    }
+
+    let opener = reader.open()?;
     let mut leaves = Vec::new();
     reader.scan(|leaf, _| {
         leaves.extend(opener.lost_offsets.contains(&leaf.offset()).then(|| leaf.clone()))
     })?;
-    let machine = build_state(base, opener, Some(reader))?.0.machine;
+    let (state, _) = build_state(base, opener, Some(reader))?;
+
+    let machine = state.machine;
     let lost_ranges = leaves
         .iter()
         .filter_map(|leaf| machine.lost_range(leaf))

@@ -47,6 +47,7 @@ impl Scrubber {
         let interval = Nanos(self.period.0.checked_div(count).ok_or(Nanos::MAX)?);
         let next_due_at =
             now.plus(interval.max(Nanos::for_bytes(root.extent_bytes, SCRUB_RATE_LOW)));
+
         let first_number =
             || extents[(checksum::hash64(&self.seed.to_le_bytes()) % count) as usize].number;
         let (next_number, due_at) =
@@ -55,6 +56,7 @@ impl Scrubber {
         if *due_at > now {
             return Err(*due_at);
         }
+
         let extent = *extents
             .get(extents.partition_point(|extent| extent.number < *next_number))
             .unwrap_or(&extents[0]);
@@ -77,6 +79,7 @@ impl Scrubber {
         if now < self.paused_until {
             return self.paused_until;
         }
+
         let mut next_extent = self.next_in_pass(now, root);
         while let Err(pass_due_at) = next_extent
             && !self.unverified_extents.is_empty()
@@ -93,16 +96,17 @@ impl Scrubber {
                 self.due_at = now.plus(Nanos::for_bytes(root.extent_bytes, rate));
             }
         }
-        next_extent.map_or_else(std::convert::identity, |extent| {
-            self.is_reading = true;
-            let (file, offset) = locate(extent.slot, root.extent_bytes);
-            disk.push(
-                Op::Scrub(extent),
-                file,
-                Request::Read { offset, len: root.extent_bytes as usize },
-            );
-            Nanos::MAX
-        })
+
+        let extent = match next_extent {
+            Ok(extent) => extent,
+            Err(due_at) => return due_at,
+        };
+
+        self.is_reading = true;
+        let (file, offset) = locate(extent.slot, root.extent_bytes);
+        let request = Request::Read { offset, len: root.extent_bytes as usize };
+        disk.push(Op::Scrub(extent), file, request);
+        Nanos::MAX
     }
 
     pub fn on_read(
@@ -118,6 +122,7 @@ impl Scrubber {
         pacer.mark(Task::Scrub, cx.now);
         self.paused_until = cx.now.plus(pacer.pause_after(cx.now, work));
         cx.config.volume.checkpoints.scrubbed_bytes.add(cx.config.extent_bytes);
+
         let is_intact =
             matches!(result, Ok(Some(block)) if checksum::hash64(&block) == extent.checksum);
         // An extent that the newest checkpoint no longer uses may have been overwritten during the

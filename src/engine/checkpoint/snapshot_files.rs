@@ -44,6 +44,25 @@ pub struct PageFiles {
     pub unread: Vec<File>,
 }
 
+impl SnapshotFiles {
+    /// Records the readable `file`, which holds `root`, or a snapshot if that is `None`.
+    fn add(&mut self, log: &Log, index: Index, file: File, base: Base, root: Option<Arc<Root>>) {
+        if let Some(root) = &root {
+            self.pages.roots.push((file, root.clone()));
+        }
+
+        let log_continues = log_continues_from(log, &base);
+        match root {
+            Some(root) if log_continues => self.usable.push((base, root)),
+            None if log_continues => {
+                self.snapshots.push((file, base));
+                self.unusable.push(index);
+            }
+            _ => self.unusable.push(index),
+        }
+    }
+}
+
 /// Inspects every root file. If the only candidates have a format that this build does not support,
 /// returns a version error that identifies the build that wrote them. If the directory has a
 /// snapshot but no checkpoint, converts that snapshot.
@@ -56,10 +75,11 @@ pub fn scan(
     if !snapshot_files.usable.is_empty() || snapshot_files.snapshots.is_empty() {
         return Ok(snapshot_files);
     }
+
     for &(file, base) in snapshot_files.snapshots.iter().rev() {
         tracing::info!("converting {file} into a checkpoint");
-        match convert::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes())
-        {
+        let extent_bytes = log.params().extent_bytes();
+        match convert::replace_snapshot_file(disk, cluster, file, base, extent_bytes) {
             Ok(()) => break,
             // An unreadable or damaged snapshot does not prevent the start, because a peer can
             // supply the state.
@@ -76,61 +96,63 @@ fn list_snapshot_files(
     cluster: ClusterId,
     log: &Log,
 ) -> Result<SnapshotFiles, OpenError> {
-    let all_files = disk.files()?;
-    let mut files: Vec<File> = all_files.iter().map(|(file, _)| *file).collect();
-    files.retain(|file| file.snapshot_index().is_some());
-    files.sort_by_key(|file| (file.snapshot_index(), matches!(file, File::AltSnapshot(_))));
-    let mut snapshot_files = SnapshotFiles::default();
-    for &(file, len) in &all_files {
-        if let File::Pages(file_number) = file {
-            snapshot_files.pages.files.push((file_number, len));
+    let mut found = SnapshotFiles::default();
+    let mut root_files = Vec::new();
+    for (file, len) in disk.files()? {
+        match file {
+            File::Pages(number) => found.pages.files.push((number, len)),
+            File::Snapshot(_) | File::AltSnapshot(_) => root_files.push(file),
+            File::Superblock | File::Segment(_) => {}
         }
     }
+    root_files.sort_by_key(|file| (file.snapshot_index(), matches!(file, File::AltSnapshot(_))));
+
     let log_base = log.superblock().hard_state.base.index;
     let mut version_error = None;
-    for same_index_files in
-        files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index())
+    for files in root_files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index())
     {
-        let index = same_index_files[0].snapshot_index().expect("only files with an index remain");
-        let mut candidates = same_index_files.to_vec();
-        if let [first, second] = candidates[..]
-            && should_prefer_first(disk, cluster, first, second)
-        {
-            candidates.reverse();
-        }
-        let best_file = *candidates.last().expect("there is at least one entry");
-        snapshot_files.pages.unread.extend(candidates.iter().filter(|file| **file != best_file));
-        snapshot_files.pages.root_files.extend(candidates);
-        match read_info(disk, cluster, best_file) {
-            Ok((base, Some(root))) => {
-                snapshot_files.pages.roots.push((best_file, root.clone()));
-                match log_continues_from(log, &base) {
-                    true => snapshot_files.usable.push((base, root)),
-                    false => snapshot_files.unusable.push(index),
-                }
-            }
-            Ok((base, None)) => {
-                snapshot_files
-                    .snapshots
-                    .extend(log_continues_from(log, &base).then_some((best_file, base)));
-                snapshot_files.unusable.push(index);
-            }
+        let file = choose_file(disk, cluster, files, &mut found.pages);
+        let index = file.snapshot_index().expect("only files with an index remain");
+
+        match read_info(disk, cluster, file) {
+            Ok((base, root)) => found.add(log, index, file, base, root),
             Err(error) => {
                 tracing::warn!("{error}");
-                snapshot_files.pages.unread.push(best_file);
-                if matches!(error, SnapshotFileError::UnsupportedVersion { .. })
-                    && index >= log_base
-                {
+                found.pages.unread.push(file);
+                found.unusable.push(index);
+
+                let is_unsupported = matches!(error, SnapshotFileError::UnsupportedVersion { .. });
+                if is_unsupported && index >= log_base {
                     version_error = Some(error);
                 }
-                snapshot_files.unusable.push(index);
             }
         }
     }
+
     match version_error {
-        Some(error) if snapshot_files.usable.is_empty() && log_base.0 > 0 => Err(error.into()),
-        _ => Ok(snapshot_files),
+        Some(error) if found.usable.is_empty() && log_base > Index(0) => Err(error.into()),
+        _ => Ok(found),
     }
+}
+
+/// Returns the one to read among `files`, which have the same index. Lists all of them in `pages`.
+fn choose_file(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    files: &[File],
+    pages: &mut PageFiles,
+) -> File {
+    let mut candidates = files.to_vec();
+    if let [first, second] = candidates[..]
+        && should_prefer_first(disk, cluster, first, second)
+    {
+        candidates.reverse();
+    }
+
+    let best_file = *candidates.last().expect("there is at least one entry");
+    pages.unread.extend(candidates.iter().filter(|file| **file != best_file));
+    pages.root_files.extend(candidates);
+    best_file
 }
 
 /// Whether `first` should be used instead of `second`, a file with the same log index. That is so
@@ -153,17 +175,16 @@ pub fn read_info(
     cluster: ClusterId,
     file: File,
 ) -> Result<(Base, Option<Arc<Root>>), SnapshotFileError> {
-    read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file)).or_else(
-        |error| {
-            let is_damaged = !matches!(error, SnapshotFileError::UnsupportedVersion { .. });
-            let (base, root) =
-                is_damaged.then(|| read_intact_half(disk, cluster, file)).flatten().ok_or(error)?;
-            tracing::warn!(
-                "{file} is damaged, but one of its two copies is intact; check the disk"
-            );
-            Ok((base, Some(Arc::new(root))))
-        },
-    )
+    let result =
+        read_info_once(disk, cluster, file).or_else(|_| read_info_once(disk, cluster, file));
+    let Err(error) = result else { return result };
+
+    let is_damaged = !matches!(error, SnapshotFileError::UnsupportedVersion { .. });
+    let intact_half = if is_damaged { read_intact_half(disk, cluster, file) } else { None };
+    let (base, root) = intact_half.ok_or(error)?;
+
+    tracing::warn!("{file} is damaged, but one of its two copies is intact; check the disk");
+    Ok((base, Some(Arc::new(root))))
 }
 
 fn read_intact_half(
@@ -172,9 +193,10 @@ fn read_intact_half(
     file: File,
 ) -> Option<(Base, Root)> {
     let files = disk.files().ok()?;
-    let half_len =
-        files.iter().find(|(name, len)| *name == file && len.is_multiple_of(2 * PAGE as u64))?.1
-            / 2;
+    let (_, len) =
+        files.iter().find(|(name, len)| *name == file && len.is_multiple_of(2 * PAGE as u64))?;
+    let half_len = len / 2;
+
     [0, half_len].into_iter().find_map(|offset| {
         let mut read = |len| {
             let mut bytes = BlockMut::zeroed(len);
@@ -194,6 +216,7 @@ fn read_info_once(
     let SealedSnapshot { trailer, base } = snapshot::inspect(disk, cluster, file)?;
     let mut first_page = BlockMut::zeroed(PAGE);
     disk.read(file, 0, first_page.bytes_mut())?;
+
     let version = state::format_version(first_page.bytes());
     let supported = pages::VERSION;
     if let Some(found) = version.filter(|found| ![state::VERSION, supported].contains(found)) {
@@ -207,11 +230,13 @@ fn read_info_once(
             current_build,
         });
     }
+
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
     let base = base.ok_or(damage_error("its trailer does not record where the log continues"))?;
     if version == Some(state::VERSION) {
         return Ok((base, None));
     }
+
     let length = Root::peek_len(first_page.bytes()).ok_or(damage_error("its header is invalid"))?;
     let mut bytes = BlockMut::zeroed(length.next_multiple_of(PAGE));
     disk.read(file, 0, bytes.bytes_mut())?;

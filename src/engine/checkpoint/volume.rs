@@ -155,6 +155,7 @@ impl DamagedLeaves {
         {
             self.repaired.pop_back();
         }
+
         self.repaired.push_front((leaf, bytes));
         self.failed.retain(|(other, _)| *other != leaf);
     }
@@ -182,11 +183,9 @@ impl VolumeStats {
     /// Whether `--disk` lets the page files grow to `bytes`.
     pub(crate) fn fits_pages(&self, bytes: u64) -> bool {
         let limit = self.page_limit.read();
-        limit == 0
-            || bytes
-                + self.spill_bytes.load(Ordering::Relaxed)
-                + self.pacer.created_bytes.load(Ordering::Relaxed)
-                <= limit
+        let spill_bytes = self.spill_bytes.load(Ordering::Relaxed);
+        let created_bytes = self.pacer.created_bytes.load(Ordering::Relaxed);
+        limit == 0 || bytes + spill_bytes + created_bytes <= limit
     }
 
     /// Whether the directory has used more than half of its limit. Pages and spill files count
@@ -213,16 +212,15 @@ impl VolumeStats {
         if let Some(bytes) = damage.find_repaired(leaf) {
             return Some(Ok(bytes));
         }
-        if let Some(range) = damage
-            .lost_ranges
-            .iter()
-            .find(|range| range.checksum == { leaf.leaf_ref.location.checksum })
-        {
+
+        let checksum = leaf.leaf_ref.location.checksum;
+        if let Some(range) = damage.lost_ranges.iter().find(|range| range.checksum == checksum) {
             return Some(Err(Unreadable::Lost(Some(range.clone().into()))));
         }
         if let Some((_, is_lost)) = damage.failed.iter().find(|(other, _)| *other == leaf) {
             return is_lost.then_some(Err(Unreadable::Lost(None)));
         }
+
         if !damage.pending.contains(&leaf) {
             damage.pending.push(leaf);
             damage.reported.push((root.clone(), leaf));

@@ -89,15 +89,18 @@ impl Schedule {
         let StateProgress { log_bytes, dirty, table_size: (records, bytes), .. } = self.progress;
         let is_replay_slow =
             dirty.leaves >= self.limits.dirty_leaves_max || log_bytes >= self.limits.log_bytes;
+
         let baseline_bytes =
             now.since(self.started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
         let is_cheap = bytes >= records * LARGE_RECORD_BYTES
             || dirty.bytes <= (log_bytes / 2 * 3).min(bytes / 4).saturating_add(baseline_bytes);
+
         // A checkpoint writes each update twice, as a leaf and as history. If the tables are small,
         // a longer interval saves most of that, because each leaf changes several times in it.
         let long_interval_bytes = self.limits.log_bytes.saturating_mul(LONG_INTERVAL_FACTOR);
         let should_wait =
             bytes.max(log_bytes) < long_interval_bytes && dirty.bytes + log_bytes > baseline_bytes;
+
         bytes >= self.limits.large_state_bytes && is_replay_slow && is_cheap && !should_wait
     }
 

@@ -69,6 +69,7 @@ impl RootFiles {
         for &file in files {
             duplicates.extend(file.snapshot_index().and_then(|index| by_index.insert(index, file)));
         }
+
         RootFiles {
             cluster,
             files: by_index,
@@ -150,16 +151,14 @@ impl RootFiles {
         let index = base.index;
         let name = self.unused_name(base.index);
         let data = root.encode_twice(self.cluster, &base);
-        let writer = FileWriter {
-            name,
-            footer: encode_footer(self.cluster, &base, &data),
-            data,
-            is_aborted: false,
-        };
+        let footer = encode_footer(self.cluster, &base, &data);
+
+        let writer = FileWriter { name, data, footer, is_aborted: false };
         assert!(
             self.writers.insert(index, writer).is_none(),
             "the root at {index} is already being written"
         );
+
         if self.new_files.remove(&index).is_some() || self.duplicates.remove(&name) {
             self.unsubmitted.push((Step::RemoveStale, name, Request::Remove));
         } else {
@@ -176,6 +175,7 @@ impl RootFiles {
             self.pending_removals.remove(&name);
             return None; // A file that could not be removed is found at the next start.
         }
+
         let FileWriter { name, data, footer, is_aborted } = self.writers.get(&index)?;
         let name = *name;
         let length = data.len() as u64;
@@ -191,6 +191,7 @@ impl RootFiles {
                 return Some(false);
             }
         };
+
         let matches = |written: &Block| read_back.as_deref() == Some(&written[..]);
         let (next_step, request) = match step {
             Step::RemoveStale => (Step::Create, Request::Create),
@@ -205,6 +206,7 @@ impl RootFiles {
             Step::VerifySeal => return self.finish(index, name, matches(footer)),
             Step::Remove(_) => unreachable!("handled above"),
         };
+
         self.unsubmitted.push((next_step, name, request));
         None
     }

@@ -47,6 +47,7 @@ impl Slots {
         let extent_ends =
             files.roots.iter().flat_map(|(_, root)| &root.extents).map(|extent| extent.slot + 1);
         let count = files.files.iter().map(file_end).chain(extent_ends).max().unwrap_or(0);
+
         Slots {
             count,
             free: Vec::new(),
@@ -64,6 +65,7 @@ impl Slots {
     pub fn refresh(&mut self, new_extents: &[Extent]) {
         let mut is_used = vec![false; self.count as usize];
         is_used[..self.initial_count as usize].fill(!self.unread_files.is_empty());
+
         self.pinned.retain(|root| root.strong_count() > 0);
         let live_roots: Vec<_> =
             self.pinned.iter().chain(&self.live_roots).filter_map(Weak::upgrade).collect();
@@ -71,6 +73,7 @@ impl Slots {
         for slot in extents.map(|extent| extent.slot).chain(self.busy.iter().copied()) {
             is_used[slot as usize] = true;
         }
+
         self.free = (0..self.count)
             .rev()
             .filter(|slot| !is_used[*slot as usize] && !self.holes.contains(slot))
@@ -92,6 +95,7 @@ impl Slots {
         let run = free
             .chunk_by(|high, low| *high == low + 1 && !high.is_multiple_of(HOLE_SLOTS_MAX))
             .next()?;
+
         let slots = run[run.len() - 1]..run[0] + 1;
         let count = run.len();
         self.holes.extend(self.free.drain(..count));
@@ -116,7 +120,11 @@ impl Slots {
     /// Takes the lowest free slot, and marks it as busy.
     pub fn allocate(&mut self) -> u32 {
         let slot = self.next_free();
-        self.count += u32::from(self.free.pop().or_else(|| self.holes.pop_first()).is_none());
+        let free_slot = self.free.pop().or_else(|| self.holes.pop_first());
+        if free_slot.is_none() {
+            self.count += 1;
+        }
+
         assert!(self.busy.insert(slot), "two writes to slot {slot} are in flight");
         slot
     }
@@ -131,6 +139,7 @@ impl Slots {
                 "two extents were written to slot {slot}"
             );
         }
+
         for root in self.live_roots.iter().filter_map(Weak::upgrade) {
             let overwritten_extent =
                 root.extents.iter().find(|extent| is_new[extent.slot as usize]);
@@ -140,6 +149,7 @@ impl Slots {
                 root.index
             );
         }
+
         self.live_roots.retain(|root| root.strong_count() > 0);
         self.live_roots.push(Arc::downgrade(root));
         self.roots.insert(file, root.clone());

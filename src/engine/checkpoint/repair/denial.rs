@@ -32,21 +32,25 @@ impl Denial<'_> {
 /// caller must verify the guesses. The second one distrusts zeros, because several copies may have
 /// lost the same sector.
 pub fn merge(copies: &[&[u8]]) -> impl Iterator<Item = Vec<u8>> {
-    [true, false].into_iter().filter(|_| copies.len() > 1).map(move |trusts_zeros| {
-        let vote = |position: usize| {
-            let bytes =
-                copies.iter().map(|copy| copy[position]).filter(|byte| trusts_zeros || *byte != 0);
-            bytes
-                .clone()
-                .max_by_key(|byte| bytes.clone().filter(|other| other == byte).count())
-                .unwrap_or(0)
-        };
+    let rules = [true, false].into_iter().filter(|_| copies.len() > 1);
+    rules.map(move |trusts_zeros| {
         let mut merged = copies[0].to_vec();
         for (chunk, start) in merged.chunks_mut(64).zip((0..).step_by(64)) {
-            if !copies.iter().all(|copy| copy[start..].starts_with(chunk)) {
-                chunk.iter_mut().zip(start..).for_each(|(byte, position)| *byte = vote(position));
+            if copies.iter().all(|copy| copy[start..].starts_with(chunk)) {
+                continue;
+            }
+
+            for (byte, position) in chunk.iter_mut().zip(start..) {
+                *byte = vote(copies, position, trusts_zeros);
             }
         }
         merged
     })
+}
+
+/// The byte that most copies have at `position`.
+fn vote(copies: &[&[u8]], position: usize, trusts_zeros: bool) -> u8 {
+    let bytes = copies.iter().map(|copy| copy[position]).filter(|byte| trusts_zeros || *byte != 0);
+    let vote_count = |byte: &u8| bytes.clone().filter(|other| other == byte).count();
+    bytes.clone().max_by_key(vote_count).unwrap_or(0)
 }

@@ -64,24 +64,48 @@ impl DamagedRange {
     }
 }
 
+impl Request {
+    /// Records a member's `Denial`. Returns the records if the damaged copies so far can be merged
+    /// into them, and otherwise no bytes.
+    fn on_denial(&mut self, cx: &Context, from: Option<NodeId>, denial: Denial<'_>) -> Vec<u8> {
+        let copy = self.denials.entry(from).or_default();
+        match denial {
+            Denial::Damaged(bytes) => bytes.clone_into(copy),
+            Denial::OtherVersion(index) => {
+                self.has_other_version |=
+                    from.is_some() && index >= cx.config.volume.log_base.read();
+            }
+        }
+
+        let leaf = self.leaf.leaf_request();
+        let len = leaf.leaf_ref.location.len as usize;
+        let copies = self.denials.values().map(Vec::as_slice).filter(|copy| copy.len() == len);
+        let copies = Vec::from_iter(copies);
+        denial::merge(&copies).find(|bytes| leaf.is_intact(bytes)).unwrap_or_default()
+    }
+
+    /// Whether all members have denied the request, and none has another version.
+    fn is_lost(&self, peer_count: u64) -> bool {
+        !self.has_other_version && self.denials.len() as u64 > peer_count
+    }
+}
+
 impl Fetcher {
     /// Starts a repair for a reader on another thread.
     pub fn on_reported(&mut self, cx: &mut Context, root: Arc<Root>, leaf: LeafRequest) {
         let bytes = vec![0; leaf.leaf_ref.location.len as usize];
-        self.reported_leaves.insert(
-            cx.reads.repair(DamagedRange { root, offset: leaf.offset(), bytes, leaf: None }),
-            leaf,
-        );
+        let range = DamagedRange { root, offset: leaf.offset(), bytes, leaf: None };
+        self.reported_leaves.insert(cx.reads.repair(range), leaf);
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
-        self.scan.iter_mut().for_each(|(scan, _)| scan.on_read(cx, read_id, bytes));
+        if let Some((scan, _)) = &mut self.scan {
+            scan.on_read(cx, read_id, bytes);
+        }
+
         if let Some(leaf) = self.reported_leaves.remove(&read_id) {
-            cx.config.volume.damage().end_report(
-                leaf,
-                leaf.is_intact(bytes),
-                cx.reads.lost_offsets.contains(&leaf.offset()),
-            );
+            let is_lost = cx.reads.lost_offsets.contains(&leaf.offset());
+            cx.config.volume.damage().end_report(leaf, leaf.is_intact(bytes), is_lost);
             self.forget_failures_at = Some(cx.now.plus(Nanos::from_millis(1_000)));
         }
     }
@@ -100,28 +124,16 @@ impl Fetcher {
         };
         let request = job.requests.get_mut(&request_id).expect("found above");
         let leaf = request.leaf.leaf_request();
+
         if !leaf.is_intact(&bytes) {
-            let copy = request.denials.entry(from).or_default();
-            match Denial::decode(&bytes) {
-                Denial::Damaged(damaged_bytes) => damaged_bytes.clone_into(copy),
-                Denial::OtherVersion(index) => {
-                    request.has_other_version |=
-                        from.is_some() && index >= cx.config.volume.log_base.read()
-                }
-            }
-            let len = leaf.leaf_ref.location.len as usize;
-            let copies = Vec::from_iter(
-                request.denials.values().map(Vec::as_slice).filter(|copy| copy.len() == len),
-            );
-            bytes = denial::merge(&copies).find(|bytes| leaf.is_intact(bytes)).unwrap_or_default();
+            bytes = request.on_denial(cx, from, Denial::decode(&bytes));
         }
         if request.has_other_version || !bytes.is_empty() {
             cx.reads.lost_offsets.remove(&leaf.offset());
         }
+
         if bytes.is_empty() {
-            if !request.has_other_version
-                && request.denials.len() as u64 > cx.config.volume.peer_count.read()
-            {
+            if request.is_lost(cx.config.volume.peer_count.read()) {
                 cx.reads.lost_offsets.insert(leaf.offset());
                 if let Some(first_entry) = request.leaf.first_history_entry() {
                     cx.send_to_apply(StateRequest::HistoryBlockLost(first_entry));
@@ -129,9 +141,11 @@ impl Fetcher {
             }
             return;
         }
+
         job.requests.remove(&request_id);
         job.range.bytes_of(leaf).expect("the leaf is in the range").copy_from_slice(&bytes);
         self.progress_at = cx.now;
+
         if let Some(suppressed) = cx.throttle("repaired") {
             tracing::info!(from = from.map(|id| id.0), suppressed, "a damaged page was repaired");
         }
@@ -147,28 +161,46 @@ impl Fetcher {
         server: &mut RepairServer,
         load: Option<LoadKind>,
     ) -> Nanos {
-        for (id, range) in std::mem::take(&mut cx.reads.repairs) {
-            let leaf = range.leaf.clone();
-            self.jobs.insert(
-                id,
-                Job { range, located_at: leaf.as_ref().map(|_| cx.now), requests: BTreeMap::new() },
-            );
-            leaf.into_iter().for_each(|leaf| self.add_request(cx, id, leaf));
-        }
+        self.start_jobs(cx);
         for (request_id, bytes) in std::mem::take(&mut server.local_responses) {
             self.on_response(cx, None, request_id, bytes);
         }
+
         if self.forget_failures_at.take_if(|time| *time <= cx.now).is_some() {
             cx.config.volume.damage().failed.clear();
         }
         if self.jobs.is_empty() {
             return self.forget_failures_at.unwrap_or(Nanos::MAX);
         }
+
         let scan_at = self.poll_scan(cx);
         let peer_count = cx.config.volume.peer_count.read();
+        if let Some(kind) = load {
+            self.wait_for_peers(cx, kind, peer_count);
+        }
+        self.end_jobs(cx, peer_count);
+        self.send_requests(cx, server);
+
+        scan_at.min(cx.now.plus(RETRY_INTERVAL))
+    }
+
+    fn start_jobs(&mut self, cx: &mut Context) {
+        for (id, range) in std::mem::take(&mut cx.reads.repairs) {
+            let leaf = range.leaf.clone();
+            let located_at = leaf.is_some().then_some(cx.now);
+            self.jobs.insert(id, Job { range, located_at, requests: BTreeMap::new() });
+
+            if let Some(leaf) = leaf {
+                self.add_request(cx, id, leaf);
+            }
+        }
+    }
+
+    /// Keeps the jobs of a load from timing out while a peer may still help.
+    fn wait_for_peers(&mut self, cx: &mut Context, load: LoadKind, peer_count: u64) {
         // A silent peer may have the last copy. If no other peer can help, the node waits for it.
         let mut requests = self.jobs.values().flat_map(|job| job.requests.values());
-        let awaits_last_copy = load == Some(LoadKind::LastResort)
+        let awaits_last_copy = load == LoadKind::LastResort
             && requests.any(|request| {
                 !request.has_other_version && request.denials.keys().any(Option::is_some)
             });
@@ -178,11 +210,16 @@ impl Fetcher {
                 "a page is damaged on all members that have responded; waiting for the others"
             );
         }
-        if awaits_last_copy
-            || load.is_some() && peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0
-        {
+
+        let is_isolated = peer_count > 0 && cx.config.volume.connected_peer_count.read() == 0;
+        if awaits_last_copy || is_isolated {
             self.progress_at = cx.now;
         }
+    }
+
+    /// Drops the requests that all members have denied. Completes the jobs that then have no
+    /// requests, or have timed out.
+    fn end_jobs(&mut self, cx: &mut Context, peer_count: u64) {
         let now = cx.now;
         let timeout = cx.config.limits.repair_timeout;
         let has_ended = |_: &u64, job: &mut Job| {
@@ -191,11 +228,10 @@ impl Fetcher {
                 job.requests.is_empty() || now > time.max(self.progress_at).plus(timeout)
             })
         };
-        self.jobs
-            .extract_if(.., has_ended)
-            .for_each(|(id, job)| cx.reads.complete(id, job.range.bytes));
-        self.send_requests(cx, server);
-        scan_at.min(now.plus(RETRY_INTERVAL))
+
+        for (id, job) in self.jobs.extract_if(.., has_ended) {
+            cx.reads.complete(id, job.range.bytes);
+        }
     }
 
     /// Looks for the damaged leaves of the new jobs. One scan serves all jobs of a checkpoint.
@@ -210,6 +246,7 @@ impl Fetcher {
                 new_jobs.filter(|(_, job)| Arc::ptr_eq(&job.range.root, root)).map(|(id, _)| *id);
             (Scan::new(root.clone()), ids.collect())
         });
+
         let mut jobs = Vec::from_iter(self.jobs.iter_mut().filter(|(id, _)| ids.contains(id)));
         let mut found = Vec::new();
         let poll_at = scan.poll(cx, |leaf, summaries| {
@@ -224,6 +261,7 @@ impl Fetcher {
             Some(_) => self.scan = Some((scan, ids)),
             None => jobs.iter_mut().for_each(|(_, job)| job.located_at = Some(cx.now)),
         }
+
         for (id, leaf, copy) in found {
             if let Some(bytes) = copy {
                 tracing::warn!(
@@ -240,53 +278,53 @@ impl Fetcher {
         let job = self.jobs.get_mut(&job_id).expect("the job is in progress");
         let request = leaf.leaf_request();
         if job.range.leaf.is_none() {
-            cx.reads.on_damage(
-                &job.range.root,
-                leaf.offset(),
-                request.leaf_ref.location.len as usize,
-            );
+            let len = request.leaf_ref.location.len as usize;
+            cx.reads.on_damage(&job.range.root, leaf.offset(), len);
         }
+
         if let Some(bytes) = cx.config.volume.damage().find_repaired(request) {
-            return job
-                .range
-                .bytes_of(request)
-                .expect("the leaf is in the range")
-                .copy_from_slice(&bytes);
+            job.range.bytes_of(request).expect("the leaf is in the range").copy_from_slice(&bytes);
+            return;
         }
+
         if let Some(suppressed) = cx.throttle("damaged page") {
             let key = leaf.first_key().escape_ascii().take(200).map(char::from).collect::<String>();
             let message = "the page that begins with this key is damaged; requesting it from the \
                 peers. Check the disk";
             tracing::error!(key, suppressed, "{message}");
         }
+
         self.last_request_id += 1;
-        job.requests.insert(
-            self.last_request_id,
-            Request { leaf, send_at: cx.now, denials: BTreeMap::new(), has_other_version: false },
-        );
+        let request =
+            Request { leaf, send_at: cx.now, denials: BTreeMap::new(), has_other_version: false };
+        job.requests.insert(self.last_request_id, request);
     }
 
     fn send_requests(&mut self, cx: &mut Context, server: &mut RepairServer) {
         let mut pending_count = 0;
         for job in self.jobs.values_mut() {
-            let limit = if job.range.leaf.is_some() {
-                1
-            } else {
-                PENDING_REQUESTS_MAX.saturating_sub(pending_count)
-            };
-            pending_count += if job.range.leaf.is_some() { 0 } else { job.requests.len() };
+            let mut limit = 1;
+            if job.range.leaf.is_none() {
+                limit = PENDING_REQUESTS_MAX.saturating_sub(pending_count);
+                pending_count += job.requests.len();
+            }
+
             // Back off, because each request may make a peer scan its checkpoints.
             let age =
                 job.located_at.map_or(Nanos(0), |time| cx.now.since(time.max(self.progress_at)));
+            let retry_at = cx.now.plus(RETRY_INTERVAL.max(Nanos(age.0 / 2)));
+
             for (&id, request) in job.requests.iter_mut().take(limit) {
-                if request.send_at <= cx.now {
-                    request.send_at = cx.now.plus(RETRY_INTERVAL.max(Nanos(age.0 / 2)));
-                    let bytes = request.leaf.repair_request();
-                    if !request.denials.contains_key(&None) {
-                        server.on_request(None, id, &bytes);
-                    }
-                    cx.send_to_order(CheckpointOut::LeafRequest { id, request: bytes });
+                if request.send_at > cx.now {
+                    continue;
                 }
+
+                request.send_at = retry_at;
+                let bytes = request.leaf.repair_request();
+                if !request.denials.contains_key(&None) {
+                    server.on_request(None, id, &bytes);
+                }
+                cx.send_to_order(CheckpointOut::LeafRequest { id, request: bytes });
             }
         }
     }

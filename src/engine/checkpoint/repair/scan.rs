@@ -39,6 +39,7 @@ impl Scan {
         if task.step(visit) != Ok(false) {
             return None;
         }
+
         self.reads.start_reads(task, &mut cx.reads);
         Some(if task.has_work() { cx.now } else { Nanos::MAX })
     }

@@ -64,34 +64,35 @@ enum Phase {
 
 impl Job {
     fn read(&mut self, source: RepairSource, root: Option<Arc<Root>>) {
-        self.phase = Phase::Reading(
-            Box::new(RepairResponder::new(&self.request, source)),
-            root.map(ReadScheduler::new),
-        );
+        let responder = Box::new(RepairResponder::new(&self.request, source));
+        self.phase = Phase::Reading(responder, root.map(ReadScheduler::new));
+    }
+
+    /// Tries the newest checkpoint, and notes the other checkpoints for later attempts.
+    fn begin(&mut self, cx: &Context, checkpointer: &Checkpointer) {
+        // The index in memory equals the one on disk, unless it is being built or updated.
+        let is_current = !checkpointer.index.is_merging() && checkpointer.active_index().is_none();
+        let indexed_root = checkpointer.root.as_ref().filter(|_| is_current);
+        let needs_scan =
+            |root: &Arc<Root>| indexed_root.is_none_or(|other| !Arc::ptr_eq(root, other));
+        self.roots = cx.pages.roots().filter(needs_scan).collect();
+
+        let source = self.request.find_in_checkpoint(&checkpointer.index);
+        self.read(source, checkpointer.root.clone());
     }
 
     /// Returns true if an attempt has ended.
     fn poll(&mut self, id: u64, cx: &mut Context, checkpointer: &Checkpointer) -> bool {
         if let Phase::New = self.phase {
-            // The index in memory equals the one on disk, unless it is being built or updated.
-            let is_current =
-                !checkpointer.index.is_merging() && checkpointer.active_index().is_none();
-            let indexed_root = checkpointer.root.as_ref().filter(|_| is_current);
-            self.roots = cx
-                .pages
-                .roots()
-                .filter(|root| indexed_root.is_none_or(|other| !Arc::ptr_eq(root, other)))
-                .collect();
-            self.read(
-                self.request.find_in_checkpoint(&checkpointer.index),
-                checkpointer.root.clone(),
-            );
+            self.begin(cx, checkpointer);
         }
+
         let Phase::Reading(responder, reads) = &mut self.phase else { return false };
         if let Some(reads) = reads.as_mut().filter(|_| !responder.is_ready()) {
             reads.start_reads(&mut **responder, &mut cx.reads);
             return false;
         }
+
         if self.has_asked_apply && responder.has_source() {
             self.is_damaged.get_or_insert(!responder.damaged_locations.is_empty());
         }
@@ -103,24 +104,32 @@ impl Job {
         if let Some(bytes) = responder.damaged_copy.take() {
             self.damaged_copy = bytes;
         }
-        let volume = &cx.config.volume;
-        let can_load = self.has_index || checkpointer.root.is_some() || volume.log_base.read() == 0;
+
         self.phase = match responder.response(&self.request) {
             Some(bytes) => Phase::Done(bytes),
-            None if !std::mem::replace(&mut self.has_asked_apply, true) => {
-                cx.send_to_apply(StateRequest::Find(id, self.request.clone()));
-                Phase::AwaitingApply
-            }
-            None if self.roots.is_empty() && self.is_damaged == Some(true) => {
-                Phase::Done(Denial::Damaged(&self.damaged_copy).encode())
-            }
-            None if self.roots.is_empty() => Phase::Done(
-                Denial::OtherVersion(if can_load { volume.reachable_index.read() } else { 0 })
-                    .encode(),
-            ),
-            None => Phase::AwaitingScan,
+            None => self.next_attempt(id, cx, checkpointer),
         };
         true
+    }
+
+    /// Chooses where to look after a failed attempt, or denies the request.
+    fn next_attempt(&mut self, id: u64, cx: &mut Context, checkpointer: &Checkpointer) -> Phase {
+        if !self.has_asked_apply {
+            self.has_asked_apply = true;
+            cx.send_to_apply(StateRequest::Find(id, self.request.clone()));
+            return Phase::AwaitingApply;
+        }
+        if !self.roots.is_empty() {
+            return Phase::AwaitingScan;
+        }
+        if self.is_damaged == Some(true) {
+            return Phase::Done(Denial::Damaged(&self.damaged_copy).encode());
+        }
+
+        let volume = &cx.config.volume;
+        let can_load = self.has_index || checkpointer.root.is_some() || volume.log_base.read() == 0;
+        let reachable_index = if can_load { volume.reachable_index.read() } else { 0 };
+        Phase::Done(Denial::OtherVersion(reachable_index).encode())
     }
 }
 
@@ -129,6 +138,7 @@ impl RepairServer {
         let mut jobs = self.jobs.values().filter(|job| job.peer == peer);
         let is_accepted = jobs.clone().count() < JOBS_PER_MEMBER_MAX
             && jobs.all(|job| job.request_id != request_id);
+
         if let Some(request) = RepairRequest::decode(request).filter(|_| is_accepted) {
             self.last_job_id += 1;
             let job = Job {
@@ -156,7 +166,10 @@ impl RepairServer {
     }
 
     pub fn on_read(&mut self, cx: &mut Context, read_id: u64, bytes: &[u8]) {
-        self.scan.iter_mut().for_each(|scan| scan.on_read(cx, read_id, bytes));
+        if let Some(scan) = &mut self.scan {
+            scan.on_read(cx, read_id, bytes);
+        }
+
         for job in self.jobs.values_mut() {
             if let Phase::Reading(responder, Some(reads)) = &mut job.phase {
                 reads
@@ -172,11 +185,21 @@ impl RepairServer {
             .jobs
             .iter_mut()
             .filter(|(_, job)| !matches!(job.phase, Phase::AwaitingScan | Phase::Scanning(_)));
-        let has_progress = running_jobs
-            .take(RUNNING_JOBS_MAX)
-            .fold(false, |any, (id, job)| job.poll(*id, cx, checkpointer) | any);
+        let mut has_progress = false;
+        for (id, job) in running_jobs.take(RUNNING_JOBS_MAX) {
+            has_progress |= job.poll(*id, cx, checkpointer);
+        }
+
+        self.send_responses(cx);
+        let scan_at = self.poll_scan(cx);
+        if has_progress { cx.now } else { scan_at }
+    }
+
+    /// Answers and removes the jobs that are done.
+    fn send_responses(&mut self, cx: &mut Context) {
         self.jobs.retain(|_, job| {
             let Phase::Done(bytes) = &mut job.phase else { return true };
+
             let id = job.request_id;
             let bytes = std::mem::take(bytes);
             match job.peer {
@@ -185,44 +208,54 @@ impl RepairServer {
             }
             false
         });
-        let scan_at = self.poll_scan(cx);
-        if has_progress { cx.now } else { scan_at }
     }
 
     /// Scans one checkpoint for all jobs that need it.
     fn poll_scan(&mut self, cx: &mut Context) -> Nanos {
         if self.scan.is_none() {
-            let mut jobs = self
-                .jobs
-                .values_mut()
-                .filter(|job| matches!(job.phase, Phase::AwaitingScan))
-                .peekable();
-            let Some(root) = jobs.peek().and_then(|job| job.roots.last().cloned()) else {
-                return Nanos::MAX;
-            };
-            let jobs =
-                jobs.filter(|job| job.roots.last().is_some_and(|other| Arc::ptr_eq(&root, other)));
-            jobs.for_each(|job| job.phase = Phase::Scanning(RepairSource::default()));
-            self.scan = Some(Scan::new(root));
+            self.scan = self.begin_scan();
         }
-        let poll_at = self.scan.as_mut().expect("set above").poll(cx, |leaf, _| {
+        let Some(scan) = &mut self.scan else { return Nanos::MAX };
+
+        let poll_at = scan.poll(cx, |leaf, _| {
             for job in self.jobs.values_mut() {
                 if let Phase::Scanning(source) = &mut job.phase {
                     job.request.find_in_scan(leaf, source);
                 }
             }
         });
+
         poll_at.unwrap_or_else(|| {
-            let has_index = self.scan.take().is_some_and(|scan| !scan.has_failed());
-            for job in self.jobs.values_mut() {
-                if let Phase::Scanning(source) = &mut job.phase {
-                    let source = std::mem::take(source);
-                    let root = job.roots.pop();
-                    job.has_index |= has_index;
-                    job.read(source, root);
-                }
-            }
+            self.end_scan();
             cx.now
         })
+    }
+
+    /// Starts on the checkpoint that the oldest waiting job needs next.
+    fn begin_scan(&mut self) -> Option<Scan> {
+        let is_waiting = |job: &&mut Job| matches!(job.phase, Phase::AwaitingScan);
+        let mut waiting_jobs = self.jobs.values_mut().filter(is_waiting).peekable();
+        let root = waiting_jobs.peek()?.roots.last()?.clone();
+
+        for job in waiting_jobs {
+            if job.roots.last().is_some_and(|other| Arc::ptr_eq(&root, other)) {
+                job.phase = Phase::Scanning(RepairSource::default());
+            }
+        }
+        Some(Scan::new(root))
+    }
+
+    /// Lets the scan's jobs read the leaves that it has found.
+    fn end_scan(&mut self) {
+        let has_index = self.scan.take().is_some_and(|scan| !scan.has_failed());
+
+        for job in self.jobs.values_mut() {
+            if let Phase::Scanning(source) = &mut job.phase {
+                let source = std::mem::take(source);
+                let root = job.roots.pop();
+                job.has_index |= has_index;
+                job.read(source, root);
+            }
+        }
     }
 }

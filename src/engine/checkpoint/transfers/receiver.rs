@@ -109,7 +109,47 @@ impl Receiver {
         if let Some(base) = self.pending_base.take() {
             self.begin(cx, checkpointer, base);
         }
-        match self.transfer.as_ref().and_then(|_| cx.pages.take_outcome()) {
+
+        self.follow_writes(cx);
+        self.run_steps(cx);
+
+        let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else {
+            return Nanos::MAX;
+        };
+        if cx.pages.written_bytes() > transfer.bytes_max {
+            tracing::info!(
+                parent: &transfer.span,
+                "the changes would take too much disk space; requesting the whole state"
+            );
+            self.was_delta_too_large = true;
+            self.fail(cx);
+            return Nanos::MAX;
+        }
+
+        if let Some(reads) = &mut transfer.reads {
+            reads.start_reads(&mut transfer.delta, &mut cx.reads);
+        }
+        if !transfer.delta.is_starved() {
+            return if transfer.has_work(cx) { cx.now } else { Nanos::MAX };
+        }
+
+        let is_checkpoint_due = checkpointer.schedule.due_at() < Nanos::MAX;
+        let timeout = if is_checkpoint_due { IDLE_TIMEOUT_CHECKPOINT_DUE } else { IDLE_TIMEOUT };
+        let deadline = transfer.last_part_at.plus(timeout);
+        if cx.now >= deadline {
+            tracing::debug!(parent: &transfer.span, "the peer has stopped sending");
+            self.fail(cx);
+        }
+        deadline
+    }
+
+    /// Reports the end of the transfer if its root is sealed or a write has failed.
+    fn follow_writes(&mut self, cx: &mut Context) {
+        if self.transfer.is_none() {
+            return;
+        }
+
+        match cx.pages.take_outcome() {
             Some(Outcome::Sealed { root, .. }) => {
                 self.was_delta_too_large = false;
                 self.report(cx, ReceiveEvent::Sealed(root));
@@ -120,47 +160,26 @@ impl Receiver {
             }
             None => {}
         }
+    }
+
+    fn run_steps(&mut self, cx: &mut Context) {
         for _ in 0..STEPS_PER_TURN {
             let Some(transfer) = self.transfer.as_mut().filter(|transfer| transfer.has_work(cx))
             else {
                 break;
             };
+
             match transfer.step(cx) {
-                Ok(event) => event.into_iter().for_each(|event| self.report(cx, event)),
+                Ok(Some(event)) => self.report(cx, event),
+                Ok(None) => {}
                 Err(error) => self.on_error(cx, &error),
             }
         }
-        let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.is_complete) else {
-            return Nanos::MAX;
-        };
-        if cx.pages.written_bytes() > transfer.bytes_max {
-            tracing::info!(parent: &transfer.span, "the changes would take too much disk space; requesting the whole state");
-            self.was_delta_too_large = true;
-            self.fail(cx);
-            return Nanos::MAX;
-        }
-        transfer
-            .reads
-            .iter_mut()
-            .for_each(|reads| reads.start_reads(&mut transfer.delta, &mut cx.reads));
-        if !transfer.delta.is_starved() {
-            return if transfer.has_work(cx) { cx.now } else { Nanos::MAX };
-        }
-        let is_checkpoint_due = checkpointer.schedule.due_at() < Nanos::MAX;
-        let deadline = transfer.last_part_at.plus(if is_checkpoint_due {
-            IDLE_TIMEOUT_CHECKPOINT_DUE
-        } else {
-            IDLE_TIMEOUT
-        });
-        if cx.now >= deadline {
-            tracing::debug!(parent: &transfer.span, "the peer has stopped sending");
-            self.fail(cx);
-        }
-        deadline
     }
 
     fn begin(&mut self, cx: &mut Context, checkpointer: &mut Checkpointer, base: Base) {
         checkpointer.abandon(cx);
+
         let wants_delta = !self.needs_full_state && !self.was_delta_too_large;
         let parent =
             checkpointer.root.clone().filter(|local| local.index <= base.index && wants_delta);
@@ -169,8 +188,10 @@ impl Receiver {
             None => (Index(0), DeltaReceiver::new(&CheckpointIndex::new(cx.config.extent_bytes))),
         };
         let reads = parent.clone().map(ReadScheduler::new);
+
         let span = tracing::error_span!("transfer", index = %base.index);
         tracing::info!(parent: &span, %since, "receiving the changes of the state from a peer");
+
         let bytes_max = match &parent {
             Some(local) if !cx.pages.is_disk_full => {
                 delta_limit(local.total_bytes(), cx.config.volume.checkpoint_max())
@@ -185,6 +206,7 @@ impl Receiver {
             last_part_at: cx.now,
             span,
         });
+
         cx.pages.begin(cx.now, base, parent, None);
         self.report(cx, ReceiveEvent::NeedsChangesSince(since));
     }
@@ -198,11 +220,9 @@ impl Receiver {
         tracing::error!(
             "a peer's checkpoint cannot be received: {error}; requesting the whole state"
         );
-        cx.config
-            .volume
-            .checkpoints
-            .failed_deltas
-            .add(matches!(error, CorruptionError::Malformed(_)).into());
+
+        let is_mismatch = matches!(error, CorruptionError::Malformed(_));
+        cx.config.volume.checkpoints.failed_deltas.add(is_mismatch.into());
         self.needs_full_state = true;
         self.fail(cx);
     }

@@ -39,6 +39,24 @@ struct Sender {
     span: Span,
 }
 
+impl Sender {
+    /// Runs one step, and sends the complete parts. Returns their size.
+    fn step(&mut self, cx: &mut Context, to: NodeId) -> Result<u64, CorruptionError> {
+        if self.delta.has_work() {
+            self.delta.step()?;
+        }
+        self.reads.start_reads(&mut self.delta, &mut cx.reads);
+
+        let index = self.reads.root.index;
+        let mut sent_bytes = 0;
+        while let Some((part, bytes)) = self.delta.next_part() {
+            sent_bytes += bytes.len() as u64;
+            cx.send_to_order(CheckpointOut::DeltaPart { to, index, part, bytes });
+        }
+        Ok(sent_bytes)
+    }
+}
+
 impl Senders {
     pub fn on_request(
         &mut self,
@@ -58,17 +76,21 @@ impl Senders {
             sender.timeout_at = timeout_at;
             return;
         }
+
         self.by_peer.remove(&to);
         match DeltaSender::new(&root.manifest, root.extent_bytes, since.0) {
             Ok(_) if self.by_peer.len() >= SENDERS_MAX => {}
             Ok(mut delta) => {
                 let span = tracing::error_span!("transfer", index = %root.index, %to);
-                tracing::debug!(parent: &span, %since, "sending the changes of the state to a peer");
-                delta.request_part(part);
-                self.by_peer.insert(
-                    to,
-                    Sender { since, delta, reads: ReadScheduler::new(root), timeout_at, span },
+                tracing::debug!(
+                    parent: &span,
+                    %since,
+                    "sending the changes of the state to a peer"
                 );
+
+                delta.request_part(part);
+                let reads = ReadScheduler::new(root);
+                self.by_peer.insert(to, Sender { since, delta, reads, timeout_at, span });
             }
             Err(error) => report_error(cx, &root, &error),
         }
@@ -91,34 +113,24 @@ impl Senders {
         if cx.now < self.paused_until {
             return self.paused_until;
         }
+        self.by_peer.retain(|_, sender| cx.now < sender.timeout_at);
+
         let mut deadline = Nanos::MAX;
         let mut sent_bytes = 0;
-        self.by_peer.retain(|_, sender| cx.now < sender.timeout_at);
         self.for_each(cx, |cx, to, sender| {
-            if sender.delta.has_work() {
-                sender.delta.step()?;
-            }
-            sender.reads.start_reads(&mut sender.delta, &mut cx.reads);
-            while let Some((part, bytes)) = sender.delta.next_part() {
-                sent_bytes += bytes.len() as u64;
-                cx.send_to_order(CheckpointOut::DeltaPart {
-                    to,
-                    index: sender.reads.root.index,
-                    part,
-                    bytes,
-                });
-            }
-            deadline =
-                deadline.min(if sender.delta.has_work() { cx.now } else { sender.timeout_at });
+            sent_bytes += sender.step(cx, to)?;
+            let poll_at = if sender.delta.has_work() { cx.now } else { sender.timeout_at };
+            deadline = deadline.min(poll_at);
             Ok(())
         });
+
         if sent_bytes > 0 {
             let volume = &cx.config.volume;
             volume.checkpoints.sent_bytes.add(sent_bytes);
             volume.pacer.mark(Task::Transfer, cx.now);
-            self.paused_until = cx.now.plus(
-                volume.pacer.pause_after(cx.now, Nanos::for_bytes(sent_bytes, SEND_BYTES_PER_SEC)),
-            );
+
+            let work = Nanos::for_bytes(sent_bytes, SEND_BYTES_PER_SEC);
+            self.paused_until = cx.now.plus(volume.pacer.pause_after(cx.now, work));
         }
         deadline
     }
