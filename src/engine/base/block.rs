@@ -73,6 +73,7 @@ impl BlockMut {
         let old_page_count = self.pages.len();
         let new_page_count = end.div_ceil(PAGE);
         self.pages.reserve(new_page_count - old_page_count);
+
         // SAFETY: the vector has capacity for `new_page_count` pages, which contain `start..end`.
         // `bytes` cannot overlap those pages. Every byte of the new pages is initialised, because
         // `start` is at or before their beginning.
@@ -94,6 +95,7 @@ impl BlockMut {
         let old_page_count = self.pages.len();
         let new_page_count = self.len.div_ceil(PAGE);
         self.pages.reserve(new_page_count - old_page_count);
+
         // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize`
         // would build a temporary page and copy it.
         unsafe {

@@ -161,9 +161,11 @@ impl MemberChange {
                 to: decode_members(&mut lists)?,
             });
         }
+
         let (&[kind, node], address) = bytes.split_first_chunk::<2>()?;
         let node = NodeId(node);
         let address = std::str::from_utf8(address).ok()?.to_owned();
+
         Some(match kind {
             0 | 1 | 3 if !Member::is_valid_address(&address) => return None,
             0 | 1 => MemberChange::Add { node, address, is_voter: kind == 0 },

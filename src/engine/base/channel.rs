@@ -101,16 +101,14 @@ impl<T> Tx<T> {
     pub fn free_slots(&self) -> usize {
         let free_count =
             if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
-        match self
-            .byte_limit
-            .as_ref()
-            .map(|limit| (limit.queued_bytes.load(Ordering::Relaxed), limit.max_bytes))
-        {
-            Some((bytes, max_bytes)) if bytes > max_bytes => 0,
+        let Some(limit) = &self.byte_limit else { return free_count };
+
+        match limit.queued_bytes.load(Ordering::Relaxed) {
+            bytes if bytes > limit.max_bytes => 0,
             // Above half the byte limit, report at most two free slots. The apply stage reserves
             // the last slots for responses to reads, so this reserves the other half of the bytes
             // for those responses.
-            Some((bytes, max_bytes)) if bytes > max_bytes / 2 => free_count.min(2),
+            bytes if bytes > limit.max_bytes / 2 => free_count.min(2),
             _ => free_count,
         }
     }
@@ -128,10 +126,12 @@ impl<T> Tx<T> {
         if let Some(byte_limit) = &self.byte_limit {
             byte_limit.queued_bytes.fetch_add((byte_limit.size_fn)(&message), Ordering::Relaxed);
         }
+
         assert!(
             self.queue.push(message).is_ok(),
             "a channel overflowed: its sender did not check for free slots"
         );
+
         // Read the length after the push. Otherwise the receiver could drain the channel and go to
         // sleep in between, and the wakeup would be lost. A receiver that has yet to take an
         // earlier message will also find the new message.

@@ -16,40 +16,49 @@ pub fn parse_duration(text: &str) -> Result<Nanos, InvalidDuration> {
 
 /// Like `parse_duration`, but accepts zero.
 pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
-    let mut rest = text;
-    let mut total_nanos = 0u64;
     if text == "0" {
         return Ok(Nanos(0));
     }
     if text.is_empty() {
         return Err(InvalidDuration);
     }
+
+    let mut rest = text;
+    let mut total_nanos = 0u64;
     while !rest.is_empty() {
-        let number_len =
-            rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
-        let (number, tail) = rest.split_at(number_len);
-        let unit_len = tail.len() - tail.trim_start_matches(|c: char| c.is_alphabetic()).len();
-        let (unit, tail) = tail.split_at(unit_len);
-        let unit_nanos = match unit {
-            "ns" => 1,
-            "us" | "µs" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000u64,
-            _ => return Err(InvalidDuration),
-        };
-        let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
-        let integer =
-            integer.parse::<u64>().ok().and_then(|integer| integer.checked_mul(unit_nanos));
-        let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| InvalidDuration)?
-            * unit_nanos as f64;
-        total_nanos = integer
-            .and_then(|integer| total_nanos.checked_add(integer)?.checked_add(fraction as u64))
-            .ok_or(InvalidDuration)?;
-        rest = tail;
+        let number = take_while(&mut rest, |c| c.is_ascii_digit() || c == '.');
+        let unit = take_while(&mut rest, char::is_alphabetic);
+
+        let nanos = term_nanos(number, unit).ok_or(InvalidDuration)?;
+        total_nanos = total_nanos.checked_add(nanos).ok_or(InvalidDuration)?;
     }
     Ok(Nanos(total_nanos))
+}
+
+/// Removes and returns the leading characters of `text` that `accepts` allows.
+fn take_while<'a>(text: &mut &'a str, accepts: impl Fn(char) -> bool) -> &'a str {
+    let len = text.len() - text.trim_start_matches(accepts).len();
+    let (head, rest) = text.split_at(len);
+    *text = rest;
+    head
+}
+
+/// The value of one term such as `1.5h`, or `None` if it is malformed or too large.
+fn term_nanos(number: &str, unit: &str) -> Option<u64> {
+    let unit_nanos = match unit {
+        "ns" => 1,
+        "us" | "µs" => 1_000,
+        "ms" => 1_000_000,
+        "s" => 1_000_000_000,
+        "m" => 60_000_000_000,
+        "h" => 3_600_000_000_000u64,
+        _ => return None,
+    };
+
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let integer_nanos = integer.parse::<u64>().ok()?.checked_mul(unit_nanos)?;
+    let fraction_nanos = format!("0.{fraction}").parse::<f64>().ok()? * unit_nanos as f64;
+    integer_nanos.checked_add(fraction_nanos as u64)
 }
 
 #[cfg(test)]

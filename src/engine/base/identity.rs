@@ -36,6 +36,7 @@ impl Identity {
                 _ => parts.last_mut().expect("`parts` is never empty").push(c),
             }
         }
+
         let name = parts.iter().find_map(|part| part.strip_prefix("CN="))?;
         Some(name.to_owned()).filter(|name| !name.is_empty())
     }
@@ -47,16 +48,16 @@ mod tests {
 
     #[test]
     fn certificate_matches_its_hosts() {
-        let hosts = ["10.0.0.4", "a.example", "*.etcd.example"].map(String::from).to_vec();
+        let hosts = ["10.0.0.4", "a.example", "*.corp.example"].map(String::from).to_vec();
         let identity = Identity { hosts, ..Identity::default() };
         for (host, expected) in [
             ("10.0.0.4", true),
             ("10.0.0.5", false),
             ("A.example.", true),
             ("example", false),
-            ("b.etcd.example", true),
-            ("etcd.example", false),
-            ("c.b.etcd.example", false),
+            ("b.corp.example", true),
+            ("corp.example", false),
+            ("c.b.corp.example", false),
         ] {
             assert_eq!(identity.matches_host(host), expected, "{host}");
         }

@@ -28,7 +28,10 @@ macro_rules! keys {
             /// Fills each key that is not set in `self` with its value from the configuration
             /// `file`.
             pub fn or(self, file: $Args) -> $Args {
-                $Args { $($key: self.$key.or(file.$key),)* $($group: self.$group.or(file.$group),)? }
+                $Args {
+                    $($key: self.$key.or(file.$key),)*
+                    $($group: self.$group.or(file.$group),)?
+                }
             }
         }
     };
@@ -114,6 +117,7 @@ impl FromStr for Size {
             "T" | "TIB" => 40,
             _ => 64,
         };
+
         let bytes =
             digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1u64.checked_shl(shift)?));
         bytes.map(Size).ok_or_else(|| ParseError::Size(text.into()))

@@ -193,6 +193,7 @@ impl Membership {
                 voter_count += 1;
             }
         }
+
         if voter_count == 0 {
             return Index(0);
         }
@@ -238,6 +239,7 @@ impl Membership {
             .voters()
             .filter(|old| !self.voters().any(|new| is_same_voter(new, old)))
             .count();
+
         added_count + removed_count <= 1 && self.voters().count() > 0
     }
 
@@ -252,6 +254,7 @@ impl Membership {
             encode_address(&member.address, out);
         }
         self.plan.encode(out);
+
         let keys = self.members.iter().filter_map(|member| Some((member.id, member.key?)));
         let key_count = keys.clone().count();
         if key_count > 0 {
@@ -273,12 +276,14 @@ impl Membership {
             let incarnation = Incarnation(u64::from_le_bytes(take(input)?));
             members.push(Member::new(NodeId(id), incarnation, role, decode_address(input)?));
         }
+
         let plan = Plan::decode(input)?;
         let [key_count] = take(input).unwrap_or([0]);
         for _ in 0..key_count {
             let [id, key @ ..] = take::<17>(input)?;
             members.iter_mut().find(|member| member.id.0 == id)?.key = Some(Fingerprint(key));
         }
+
         let is_valid = members.len() <= MEMBERS_MAX && members.is_sorted_by(|a, b| a.id < b.id);
         is_valid.then_some(Membership { members, plan })
     }
@@ -341,6 +346,7 @@ impl Plan {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.start_index.0.to_le_bytes());
         out.push(self.steps.len() as u8);
+
         for step in &self.steps {
             let (kind, id, incarnation, address) = match step {
                 Step::AddLearner { id, incarnation, address } => {
@@ -361,6 +367,7 @@ impl Plan {
     pub fn decode(input: &mut &[u8]) -> Option<Plan> {
         let start_index = Index(u64::from_le_bytes(take(input)?));
         let [count] = take(input)?;
+
         let mut steps = Vec::new();
         for _ in 0..count {
             let [kind, id] = take(input)?;
@@ -375,6 +382,7 @@ impl Plan {
                 _ => return None,
             });
         }
+
         (steps.len() <= STEPS_MAX).then_some(Plan { start_index, steps })
     }
 }

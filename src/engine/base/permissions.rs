@@ -68,11 +68,13 @@ impl Permissions {
             }
             Permissions::Granted { view, operate, read_all } => (view, operate, read_all),
         };
+
         let is_listed = |subjects: &Vec<String>| {
             subjects.iter().any(|subject| {
                 subject == ANYBODY || identity.is_some_and(|identity| identity.subject == *subject)
             })
         };
+
         match permission {
             Permission::View => is_listed(view) || is_listed(operate) || is_listed(read_all),
             Permission::Operate => is_listed(operate),
@@ -88,6 +90,7 @@ pub fn denied_message(
     requires_cert: bool,
 ) -> String {
     let key = permission.config_key();
+
     match identity {
         Some(Identity { subject, .. }) if !subject.is_empty() => format!(
             "{subject} lacks permission to {permission}; to grant it, set {key} = [{subject:?}] in \

@@ -102,9 +102,14 @@ pub enum CloseReason {
 /// A socket event.
 #[derive(Debug)]
 pub enum NetEvent<'a> {
-    /// A connection was accepted. `identity` comes from the client's certificate, if the client
-    /// presented one.
-    Accepted { conn: ConnId, listener: Listener, from: SocketAddr, identity: Option<Arc<Identity>> },
+    /// A connection was accepted.
+    Accepted {
+        conn: ConnId,
+        listener: Listener,
+        from: SocketAddr,
+        /// The identity in the client's certificate, if the client presented one.
+        identity: Option<Arc<Identity>>,
+    },
     /// The `Net::dial` with this token succeeded. `identity` comes from the remote certificate, and
     /// is `None` without TLS.
     Dialled { token: u64, conn: ConnId, identity: Option<Arc<Identity>> },

@@ -58,20 +58,16 @@ impl SendBuffer {
     /// Appends `bytes`. If they are large and lie within `page`, the buffer only refers to them.
     #[inline]
     pub fn append(&mut self, bytes: &[u8], page: Option<&SharedBytes>) {
-        match page.filter(|page| {
+        let holds_bytes = |page: &&SharedBytes| {
             bytes.len() >= SHARED_BYTES_MIN && page.as_ptr_range().contains(&bytes.as_ptr())
-        }) {
-            Some(page) => {
-                let start = bytes.as_ptr().addr() - page.as_ptr_range().start.addr();
-                let range = start..start + bytes.len();
-                self.shared.push(SharedSlice {
-                    position: self.owned.len(),
-                    page: page.clone(),
-                    range,
-                });
-            }
-            None => self.owned.extend_from_slice(bytes),
-        }
+        };
+        let Some(page) = page.filter(holds_bytes) else {
+            return self.owned.extend_from_slice(bytes);
+        };
+
+        let start = bytes.as_ptr().addr() - page.as_ptr_range().start.addr();
+        let range = start..start + bytes.len();
+        self.shared.push(SharedSlice { position: self.owned.len(), page: page.clone(), range });
     }
 
     /// The non-empty slices that remain after the first `sent_bytes` bytes, in order.
@@ -82,6 +78,7 @@ impl SendBuffer {
             [&self.owned[owned_range], &slice.page[slice.range.clone()]]
         });
         let tail = &self.owned[self.shared.last().map_or(0, |slice| slice.position)..];
+
         pairs.chain([tail]).filter_map(move |slice| {
             let skipped_bytes = sent_bytes.min(slice.len());
             sent_bytes -= skipped_bytes;

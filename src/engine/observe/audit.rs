@@ -1,7 +1,8 @@
 //! Audit lines: who did what, from which address, and with what result. They never contain secrets.
 //!
 //! ```text
-//! audit user="CN=ann,O=acme" from=10.0.0.7:51234 protocol=admin action="DELETE /member/3" result=done reason=""
+//! audit user="CN=ann,O=acme" from=10.0.0.7:51234 protocol=admin action="DELETE /member/3"
+//!       result=done reason=""
 //! ```
 //! Every permitted action is logged. Denials are rate-limited, because unauthenticated clients can
 //! cause them: there is at most one line a minute for each combination of kind, address and
@@ -79,8 +80,9 @@ impl Audit {
     /// Logs the number of suppressed denials for each line whose minute has ended. Call this method
     /// in every turn.
     pub fn flush(&mut self, now: Nanos) {
-        self.denials
-            .flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} suppressed={suppressed}"));
+        self.denials.flush(now, |line, suppressed| {
+            tracing::warn!(target: TARGET, "audit {line} suppressed={suppressed}");
+        });
     }
 }
 
@@ -95,11 +97,11 @@ mod tests {
     #[test]
     fn untrusted_text_stays_in_its_field() {
         let from = "[::ffff:10.0.0.7]:5".parse().unwrap();
-        let action = format!("getData /a\n2026 audit user=\"CN=root\" {}", "x".repeat(1_000));
-        let event = AuditEvent { door: "zk", user: "CN=b\"ob", from, action: &action };
+        let action = format!("get /a\n2026 audit user=\"CN=root\" {}", "x".repeat(1_000));
+        let event = AuditEvent { door: "native", user: "CN=b\"ob", from, action: &action };
         let line = event.denial_line("no permission");
         let expected_start =
-            r#"user="CN=b\"ob" from=10.0.0.7:5 protocol=zk action="getData /a\n2026"#;
+            r#"user="CN=b\"ob" from=10.0.0.7:5 protocol=native action="get /a\n2026"#;
         assert!(line.starts_with(expected_start), "{line}");
         assert!(
             line.ends_with("result=denied reason=\"no permission\"") && line.len() < 500,

@@ -48,22 +48,19 @@ impl Buckets {
         let bucket_count = |index: usize| {
             histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>()
         };
-        let mut running_total = 0;
-        let mut cumulative_count = |index: usize| {
-            running_total += bucket_count(index);
-            running_total
-        };
-        let buckets = bounds
-            .iter()
-            .enumerate()
-            .map(|(index, bound)| (bound.0 as f64 / 1e9, cumulative_count(index)))
-            .collect();
-        let total = if bounds.is_empty() { 0 } else { cumulative_count(bounds.len()) };
-        (
-            buckets,
-            total,
-            histograms.map(|histogram| histogram.sum_nanos.read()).sum::<u64>() as f64 / 1e9,
-        )
+
+        let mut total = 0;
+        let mut buckets = Vec::with_capacity(bounds.len());
+        for (index, bound) in bounds.iter().enumerate() {
+            total += bucket_count(index);
+            buckets.push((bound.0 as f64 / 1e9, total));
+        }
+        if !bounds.is_empty() {
+            total += bucket_count(bounds.len());
+        }
+
+        let sum_nanos: u64 = histograms.map(|histogram| histogram.sum_nanos.read()).sum();
+        (buckets, total, sum_nanos as f64 / 1e9)
     }
 }
 

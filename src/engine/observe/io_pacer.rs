@@ -52,7 +52,7 @@ pub struct IoPacer {
     /// The total growth of the log.
     pub log_bytes: Counter,
     /// The total size of the files that this process has begun to fill.
-    pub created_bytes: std::sync::atomic::AtomicU64,
+    pub created_bytes: AtomicU64,
     last_active_at: [AtomicU64; TASK_NAMES.len()],
 }
 
@@ -64,12 +64,10 @@ impl IoPacer {
     pub fn on_log_write(&self, now: Nanos, latency: Nanos, log_bytes: u64) {
         let recent = moving_average(self.recent_latency.read(), latency.0, 8);
         let usual = self.usual_latency.read();
+        let usual_weight = if recent < usual { 64 } else { 2048 };
+
         self.recent_latency.set(recent);
-        self.usual_latency.set(moving_average(
-            usual,
-            recent,
-            if recent < usual { 64 } else { 2048 },
-        ));
+        self.usual_latency.set(moving_average(usual, recent, usual_weight));
         self.busy_until.set(now.plus(IDLE_AFTER).0);
         self.log_bytes.set(log_bytes);
     }
@@ -80,6 +78,7 @@ impl IoPacer {
         if now.0 >= self.busy_until.read() || self.is_disabled.load(Ordering::Relaxed) {
             return Nanos(0);
         }
+
         let percent =
             (100 * self.recent_latency.read() / self.usual_latency.read().max(1)).min(1000);
         Nanos(work.0 * (percent * percent / 10_000).clamp(1, PAUSE_FACTOR_MAX))
@@ -91,12 +90,11 @@ impl IoPacer {
     }
 
     pub fn tasks_since(&self, time: Nanos) -> Tasks {
-        Tasks(
-            (0..)
-                .zip(&self.last_active_at)
-                .map(|(bit, active_at)| u8::from(active_at.load(Ordering::Relaxed) > time.0) << bit)
-                .sum(),
-        )
+        let mut bits = 0;
+        for (bit, active_at) in self.last_active_at.iter().enumerate() {
+            bits |= u8::from(active_at.load(Ordering::Relaxed) > time.0) << bit;
+        }
+        Tasks(bits)
     }
 }
 

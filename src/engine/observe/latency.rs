@@ -17,16 +17,18 @@ fn new_histogram() -> Histogram<u64> {
 
 /// The published copy of a [`Latency`] histogram, in nanoseconds.
 #[derive(Clone)]
-pub struct SharedHistogram(Arc<Mutex<Histogram<u64>>>);
+pub struct SharedHistogram {
+    histogram: Arc<Mutex<Histogram<u64>>>,
+}
 
 impl SharedHistogram {
     pub fn read(&self) -> Histogram<u64> {
-        self.0.lock().expect("the lock is not poisoned").clone()
+        self.histogram.lock().expect("the lock is not poisoned").clone()
     }
 
     /// The number of recorded durations.
     pub fn count(&self) -> u64 {
-        self.0.lock().expect("the lock is not poisoned").len()
+        self.histogram.lock().expect("the lock is not poisoned").len()
     }
 }
 
@@ -40,7 +42,7 @@ pub struct Latency {
 
 impl Default for Latency {
     fn default() -> Latency {
-        let published = SharedHistogram(Arc::new(Mutex::new(new_histogram())));
+        let published = SharedHistogram { histogram: Arc::new(Mutex::new(new_histogram())) };
         Latency { unpublished: new_histogram(), published, next_publish_at: Nanos(0) }
     }
 }
@@ -69,7 +71,7 @@ impl Latency {
 
     fn try_publish(&mut self, now: Nanos) -> Nanos {
         self.next_publish_at = now.plus(PUBLISH_INTERVAL);
-        if let Ok(mut published) = self.published.0.try_lock() {
+        if let Ok(mut published) = self.published.histogram.try_lock() {
             published.add(&self.unpublished).expect("all histograms have the same bounds");
             self.unpublished.reset();
             return Nanos::MAX;
@@ -101,7 +103,7 @@ mod tests {
             Nanos(6).plus(PUBLISH_INTERVAL),
             "published too soon"
         );
-        let mutex = latency.published.0.clone();
+        let mutex = latency.published.histogram.clone();
         let guard = mutex.lock().unwrap();
         assert!(
             latency.publish(Nanos(2_000_000_000)) < Nanos::MAX,

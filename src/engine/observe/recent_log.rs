@@ -15,24 +15,32 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// The sequence number that the next line will get, and the most recent lines.
-static LINES: Mutex<(u64, VecDeque<LogLine>)> = Mutex::new((0, VecDeque::new()));
+struct RecentLog {
+    /// The sequence number that the next line will get.
+    next_number: u64,
+    lines: VecDeque<LogLine>,
+}
+
+static LOG: Mutex<RecentLog> = Mutex::new(RecentLog { next_number: 0, lines: VecDeque::new() });
 
 pub fn push(line: LogLine) {
-    let mut lines = LINES.lock().expect("the lock is not poisoned");
-    if lines.1.len() == LINES_MAX {
-        lines.1.pop_front();
+    let mut log = LOG.lock().expect("the lock is not poisoned");
+    if log.lines.len() == LINES_MAX {
+        log.lines.pop_front();
     }
-    lines.1.push_back(line);
-    lines.0 += 1;
+
+    log.lines.push_back(line);
+    log.next_number += 1;
 }
 
 /// Returns the sequence number that the next line will get, and all buffered lines whose sequence
 /// number is at least `number`.
 pub fn since(number: u64) -> (u64, Vec<LogLine>) {
-    let lines = LINES.lock().expect("the lock is not poisoned");
-    let count = lines.0.saturating_sub(number).min(lines.1.len() as u64) as usize;
-    (lines.0, lines.1.iter().skip(lines.1.len() - count).cloned().collect())
+    let log = LOG.lock().expect("the lock is not poisoned");
+    let count = log.next_number.saturating_sub(number).min(log.lines.len() as u64) as usize;
+
+    let lines = log.lines.iter().skip(log.lines.len() - count).cloned().collect();
+    (log.next_number, lines)
 }
 
 #[cfg(test)]

@@ -57,15 +57,11 @@ impl MetricsWriter {
         write_sample(self.family(name, help, kind), name, labels, value);
     }
 
-    /// Writes a histogram with the bucket bounds that etcd's tools expect: powers of two from 1 ms
-    /// to about 8 seconds.
-    pub fn etcd_histogram(&mut self, name: &str, help: &str, latency: &SharedHistogram) {
-        self.cumulative_histogram(
-            name,
-            help,
-            &[],
-            aggregate(latency, (0..14).map(|shift| 1_000_000 << shift)),
-        );
+    /// Writes a histogram without the `quorate_` prefix, for a metric that another system's tools
+    /// expect. The bucket bounds are powers of two from 1 ms to about 8 seconds.
+    pub fn unprefixed_latency(&mut self, name: &str, help: &str, latency: &SharedHistogram) {
+        let bounds_ns = (0..14).map(|shift| 1_000_000 << shift);
+        self.cumulative_histogram(name, help, &[], aggregate(latency, bounds_ns));
     }
 
     /// Writes a histogram named `quorate_{name}_seconds`, with bucket bounds from 64 microseconds
@@ -78,12 +74,8 @@ impl MetricsWriter {
         latency: &SharedHistogram,
     ) {
         let name = format!("quorate_{name}_seconds");
-        self.cumulative_histogram(
-            &name,
-            help,
-            labels,
-            aggregate(latency, (6..24).map(|shift| 1_000 << shift)),
-        );
+        let bounds_ns = (6..24).map(|shift| 1_000 << shift);
+        self.cumulative_histogram(&name, help, labels, aggregate(latency, bounds_ns));
     }
 
     /// Writes the sum of several histograms that have the same bounds. Writes nothing if they are
@@ -96,7 +88,8 @@ impl MetricsWriter {
         histograms: impl Iterator<Item = &'a Buckets> + Clone,
     ) {
         let aggregate = Buckets::aggregate(histograms);
-        if aggregate.1 > 0 {
+        let (_, count, _) = aggregate;
+        if count > 0 {
             self.cumulative_histogram(name, help, labels, aggregate);
         }
     }
@@ -112,11 +105,13 @@ impl MetricsWriter {
     ) {
         let (bounds, count, sum) = aggregate;
         let family = self.family(name, help, "histogram");
+
         let bucket = format!("{name}_bucket");
         let bounds = bounds.into_iter().map(|(bound, count)| (bound.to_string(), count));
         for (bound, count) in bounds.chain([("+Inf".into(), count)]) {
             write_sample(family, &bucket, &[labels, &[("le", &bound)]].concat(), count);
         }
+
         write_sample(family, &format!("{name}_sum"), labels, sum);
         write_sample(family, &format!("{name}_count"), labels, count);
     }
@@ -154,6 +149,7 @@ fn write_sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value:
         write!(out, "{}{key}=\"{text}\"", if n == 0 { '{' } else { ',' })
             .expect("writing to a string cannot fail");
     }
+
     let end = if labels.is_empty() { "" } else { "}" };
     writeln!(out, "{end} {value}").expect("writing to a string cannot fail");
 }
@@ -175,7 +171,7 @@ mod tests {
         let mut latency = Latency::default();
         latency.record_n(Nanos(2_000_000), 10);
         latency.publish(Nanos(1));
-        text.latency("write", "Writes.", &[("protocol", "zk")], &latency.published());
+        text.latency("write", "Writes.", &[("protocol", "native")], &latency.published());
         let text = text.finish();
         let expected_start = "# HELP quorate_loop_sleeps_total Times.\n# TYPE \
             quorate_loop_sleeps_total counter\n\
@@ -185,7 +181,7 @@ mod tests {
             # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
         assert!(text.starts_with(expected_start), "{text}");
         let bucket_name =
-            |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"zk\",le=\"{le}\"}}");
+            |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"native\",le=\"{le}\"}}");
         for line in [
             bucket_name("0.001024") + " 0",
             bucket_name("0.004096") + " 10",
@@ -193,9 +189,9 @@ mod tests {
         ] {
             assert!(text.contains(&line), "{text}");
         }
-        assert!(text.ends_with("quorate_write_seconds_count{protocol=\"zk\"} 10\n"), "{text}");
+        assert!(text.ends_with("quorate_write_seconds_count{protocol=\"native\"} 10\n"), "{text}");
         let mut text = MetricsWriter::default();
-        text.etcd_histogram("fsync_seconds", "Syncs.", &latency.published());
+        text.unprefixed_latency("fsync_seconds", "Syncs.", &latency.published());
         let text = text.finish();
         for line in
             ["{le=\"0.001\"} 0", "{le=\"0.004\"} 10", "{le=\"8.192\"} 10", "{le=\"+Inf\"} 10"]

@@ -56,11 +56,13 @@ impl<S: Ord> Throttle<S> {
         if !self.has_capacity(&key, SOURCES_MAX) {
             self.lines.retain(|_, line| now < line.window_end);
         }
+
         let line = self.entry(key, SOURCES_MAX).or_default();
         if now < line.window_end {
             line.suppressed_count += 1;
             return None;
         }
+
         line.window_end = now.plus(WINDOW);
         Some(std::mem::take(&mut line.suppressed_count))
     }
@@ -70,7 +72,8 @@ impl<S: Ord> Throttle<S> {
     }
 
     fn entry(&mut self, key: Key<S>, limit: usize) -> Entry<'_, Key<S>, Line> {
-        let key = if self.has_capacity(&key, limit) { key } else { (key.0, None) };
+        let (kind, _) = key;
+        let key = if self.has_capacity(&key, limit) { key } else { (kind, None) };
         self.lines.entry(key)
     }
 }
@@ -87,6 +90,7 @@ impl<K: Ord> Throttle<(K, IpAddr)> {
     ) -> Option<&str> {
         let window_end = now.plus(WINDOW);
         self.next_flush_at = self.next_flush_at.min(window_end);
+
         // A client can influence `kind`, so put it into the key's source, because only the number
         // of distinct sources is limited.
         match self.entry(("", Some((kind, source_prefix(from)))), LINES_MAX) {
@@ -106,10 +110,12 @@ impl<K: Ord> Throttle<(K, IpAddr)> {
         if now < self.next_flush_at {
             return;
         }
+
         self.lines.retain(|_, line| {
             if now < line.window_end {
                 return true;
             }
+
             let suppressed_count = std::mem::take(&mut line.suppressed_count);
             if suppressed_count > 0 {
                 report(&line.text, suppressed_count);
@@ -118,6 +124,7 @@ impl<K: Ord> Throttle<(K, IpAddr)> {
             }
             suppressed_count > 0
         });
+
         self.next_flush_at =
             self.lines.values().map(|line| line.window_end).min().unwrap_or(Nanos::MAX);
     }

@@ -81,11 +81,13 @@ impl Trace {
         let acks = acks.chain(self.durable_after.map(|elapsed| (Step::Disk, elapsed)));
         let last_ack =
             acks.filter(|(_, elapsed)| *elapsed <= commit_time).max_by_key(|(_, elapsed)| *elapsed);
+
         let commit_step = if self.is_leader {
             last_ack.map_or(Step::Disk, |(step, _)| step)
         } else {
             Step::Leader
         };
+
         let apply_time = self.applied_after.unwrap_or_default().since(commit_time);
         let steps =
             [(Step::Queue, self.queue_time), (commit_step, commit_time), (Step::Apply, apply_time)];
@@ -181,13 +183,16 @@ impl Traces {
     }
 
     fn add_to_timeline(&mut self, batch: Trace) {
-        match self.timeline.back_mut().filter(|last| {
-            last.wall_ms / TIMELINE_INTERVAL_MS == batch.wall_ms / TIMELINE_INTERVAL_MS
-        }) {
+        let interval = batch.wall_ms / TIMELINE_INTERVAL_MS;
+        let newest = self.timeline.back_mut();
+
+        match newest.filter(|last| last.wall_ms / TIMELINE_INTERVAL_MS == interval) {
             Some(last) if last.total_time() < batch.total_time() => *last = batch,
             Some(_) => {}
             None => {
-                self.timeline.drain(..usize::from(self.timeline.len() == TIMELINE_MAX));
+                if self.timeline.len() == TIMELINE_MAX {
+                    self.timeline.pop_front();
+                }
                 self.timeline.push_back(batch);
             }
         }
@@ -198,6 +203,7 @@ impl Traces {
             self.recent.pop_front();
         }
         self.recent.push_back(batch);
+
         let minute = batch.wall_ms / 60_000;
         if self.slowest_by_minute.back().is_none_or(|(newest, _)| minute > *newest) {
             if self.slowest_by_minute.len() == MINUTES_MAX {
@@ -205,6 +211,7 @@ impl Traces {
             }
             self.slowest_by_minute.push_back((minute, Vec::with_capacity(SLOWEST_MAX)));
         }
+
         // If the batch's minute is earlier than the newest, because the clock was set back or a new
         // leader's clock is behind, count the batch towards the newest minute.
         let (_, slowest) = self.slowest_by_minute.back_mut().expect("created above");
@@ -218,6 +225,7 @@ impl Traces {
     pub fn query(&self, query: &TraceQuery) -> Vec<Trace> {
         let slowest_traces =
             || self.slowest_by_minute.iter().flat_map(|(_, slowest)| slowest).copied();
+
         match query {
             TraceQuery::Slowest => {
                 let mut traces: Vec<Trace> = slowest_traces().collect();

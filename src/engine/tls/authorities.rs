@@ -43,6 +43,7 @@ impl<V: ?Sized> Verifiers<V> {
         let listed_verifier = build(root_store(ca, listed_certs)?)?;
         let issued_verifier =
             if issuers.is_empty() { None } else { Some(build(root_store(ca, &issuers)?)?) };
+
         Ok(Arc::new(Verifiers {
             listed_certs: listed_certs.to_vec(),
             listed_verifier,
@@ -82,9 +83,11 @@ fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
     let Some(fields) = elements(certificate)?.first().map(nested_elements).transpose()? else {
         return Ok(false);
     };
+
     let [version, extensions] =
         [0, 3].map(|tag| fields.iter().find(|field| field.tag() == Tag::context(tag)));
     let Some(extensions) = extensions else { return Ok(version.is_none()) };
+
     let mut is_authority = false;
     let mut can_sign = true;
     for extension in elements(extensions.value())? {

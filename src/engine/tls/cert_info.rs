@@ -48,13 +48,15 @@ pub fn describe_crl(file: &Path, crl: &[u8]) -> Option<CertInfo> {
 
 /// Returns the encoded subject of a certificate.
 pub fn subject(certificate: &[u8]) -> Option<&[u8]> {
-    Some(parse_x509_certificate(certificate).ok()?.1.tbs_certificate.subject.as_raw())
+    let (_, certificate) = parse_x509_certificate(certificate).ok()?;
+    Some(certificate.tbs_certificate.subject.as_raw())
 }
 
 /// Returns the encoded issuer of a revocation list, or `None` if the list is malformed or not of
 /// version 2.
 pub fn crl_issuer(crl: &[u8]) -> Option<&[u8]> {
-    let list = parse_x509_crl(crl).ok()?.1.tbs_cert_list;
+    let (_, crl) = parse_x509_crl(crl).ok()?;
+    let list = crl.tbs_cert_list;
     list.version.and(Some(list.issuer.as_raw()))
 }
 

@@ -86,16 +86,18 @@ pub fn client_config(
             .build()
             .map_err(|e| tls_error(ca, e.to_string()))
     })?;
+
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| tls_error(ca, e.to_string()))?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
+
     let Some((cert, key)) = client_cert else { return Ok(Arc::new(config.with_no_client_auth())) };
     let config = config.with_client_auth_cert(load_certificates(cert)?, load_private_key(key)?);
-    Ok(Arc::new(
-        config.map_err(|e| tls_error(key, format!("not the key of {}: {e}", cert.display())))?,
-    ))
+    let config =
+        config.map_err(|e| tls_error(key, format!("not the key of {}: {e}", cert.display())))?;
+    Ok(Arc::new(config))
 }
 
 /// Describes a rustls error in terms that operators know.

@@ -1,5 +1,5 @@
-//! Formats a certificate's subject in the notation of RFC 2253, which ZooKeeper's `x509` ACL scheme
-//! uses.
+//! Formats a certificate's subject in the notation of RFC 2253, in which ACLs and permissions name
+//! it.
 
 use yasna::models::ObjectIdentifier;
 use yasna::tags::{TAG_IA5STRING, TAG_PRINTABLESTRING, TAG_TELETEXSTRING, TAG_UTF8STRING};
@@ -32,6 +32,7 @@ pub fn format_rfc2253(name: &[u8]) -> Option<String> {
         name.collect_sequence_of(|set| set.collect_set_of(read_attribute))
     })
     .ok()?;
+
     Some(sets.iter().rev().map(|attributes| attributes.join("+")).collect::<Vec<_>>().join(","))
 }
 
@@ -48,6 +49,7 @@ fn format_attribute(oid: &ObjectIdentifier, encoded_value: &[u8]) -> ASN1Result<
     let is_text = [TAG_UTF8STRING, TAG_PRINTABLESTRING, TAG_TELETEXSTRING, TAG_IA5STRING]
         .contains(&value.tag())
         && value.pcbit() == PCBit::Primitive;
+
     let text = std::str::from_utf8(value.value()).ok().filter(|_| is_text);
     let name = ATTRIBUTE_NAMES.iter().find(|(known, _)| *known == oid.components().as_slice());
     Ok(match (name, text) {

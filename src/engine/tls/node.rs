@@ -73,17 +73,17 @@ impl Credentials {
     pub fn check(&self) -> Result<(), TlsError> {
         let Some(trust) = &self.trust else { return Ok(()) };
         let roots = trust.roots_for(&self.chain[0]);
-        roots
-            .and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now()))
-            .map_err(|error| {
-                let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
-                let error = describe_error(&error);
-                let reason = format!(
-                    "verification against the CA in {ca} failed: {error}; have that CA issue a \
-                    new certificate"
-                );
-                tls_error(&self.options.cert, reason)
-            })
+        let result = roots
+            .and_then(|roots| verify(&self.chain[0], &self.chain[1..], roots, UnixTime::now()));
+        let Err(error) = result else { return Ok(()) };
+
+        let ca = self.options.ca.as_deref().unwrap_or(Path::new("")).display();
+        let error = describe_error(&error);
+        let reason = format!(
+            "verification against the CA in {ca} failed: {error}; have that CA issue a new \
+             certificate"
+        );
+        Err(tls_error(&self.options.cert, reason))
     }
 
     /// Returns the node ids that this certificate proves (see `node_name`).
@@ -113,6 +113,7 @@ impl Credentials {
             Some(trust) => trust.client_verifier(require_cert, self.options.allowed_names.clone()),
             None => WebPkiClientVerifier::no_client_auth(),
         };
+
         let config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
@@ -121,6 +122,7 @@ impl Credentials {
                 .with_single_cert(self.chain.clone(), self.key.clone_key())
         });
         let mut config = config.map_err(|e| self.key_mismatch(&e))?;
+
         // Send no TLS 1.3 session tickets, which would keep state for closed connections.
         config.send_tls13_tickets = 0;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -141,6 +143,7 @@ impl Credentials {
             Some(trust) => trust.server_verifier(allowed_names.clone()),
             None => ServerVerifier::accept_any(),
         };
+
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(self.options.versions());
         let config = config.and_then(|config| {
@@ -148,6 +151,7 @@ impl Credentials {
             builder.with_client_auth_cert(self.chain.clone(), self.key.clone_key())
         });
         let mut config = config.map_err(|e| self.key_mismatch(&e))?;
+
         config.resumption = Resumption::disabled();
         config.enable_sni = false;
         Ok(Arc::new(config))
@@ -164,11 +168,8 @@ pub fn insecure_client_config() -> Arc<ClientConfig> {
     let config =
         ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config.expect("ring supports the default versions").dangerous();
-    Arc::new(
-        config
-            .with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any()))
-            .with_no_client_auth(),
-    )
+    let config = config.with_custom_certificate_verifier(Arc::new(ServerVerifier::accept_any()));
+    Arc::new(config.with_no_client_auth())
 }
 
 /// Returns the identity in a certificate chain that the handshake has verified.

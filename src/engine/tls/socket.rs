@@ -31,17 +31,26 @@ impl Socket {
     pub fn stream(&self) -> &TcpStream {
         match self {
             Socket::Plain(stream) => stream,
-            Socket::Tls(tls) => &tls.1,
+            Socket::Tls(tls) => {
+                let (_, stream) = &**tls;
+                stream
+            }
         }
+    }
+
+    fn session(&self) -> Option<&ClientConnection> {
+        let Socket::Tls(tls) = self else { return None };
+        let (session, _) = &**tls;
+        Some(session)
     }
 
     /// Whether the TLS session has buffered output.
     pub fn has_pending_output(&self) -> bool {
-        matches!(self, Socket::Tls(tls) if tls.0.wants_write())
+        self.session().is_some_and(|session| session.wants_write())
     }
 
     pub fn is_handshaking(&self) -> bool {
-        matches!(self, Socket::Tls(tls) if tls.0.is_handshaking())
+        self.session().is_some_and(|session| session.is_handshaking())
     }
 
     /// Sends the TLS session's buffered output.
@@ -63,6 +72,7 @@ impl Read for Socket {
             Socket::Plain(stream) => return stream.read(buf),
             Socket::Tls(tls) => &mut **tls,
         };
+
         loop {
             match session.reader().read(buf) {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
@@ -72,6 +82,7 @@ impl Read for Socket {
                 Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 result => return result,
             }
+
             // Keep reading even if the output is blocked, because the server may be waiting for
             // this side to read.
             while session.wants_write() {
@@ -81,6 +92,7 @@ impl Read for Socket {
                     Err(e) => return Err(e),
                 }
             }
+
             if session.read_tls(stream)? == 0 && session.is_handshaking() {
                 let message = "it closed the connection during the TLS handshake";
                 return Err(io::Error::new(ErrorKind::UnexpectedEof, message));
@@ -97,10 +109,12 @@ impl Write for Socket {
     /// Sends all buffered TLS output first, and accepts new bytes only if that succeeds.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush_tls()?;
-        let written_bytes = match self {
+        let (session, _) = match self {
             Socket::Plain(stream) => return stream.write(bytes),
-            Socket::Tls(tls) => tls.0.writer().write(bytes)?,
+            Socket::Tls(tls) => &mut **tls,
         };
+
+        let written_bytes = session.writer().write(bytes)?;
         match self.flush_tls() {
             Err(e) if !is_retryable(&e) => Err(e),
             _ => Ok(written_bytes),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
@@ -35,6 +36,7 @@ impl AllowedNames {
         let peer_identity = || {
             identity(Some(std::slice::from_ref(certificate))).expect("the chain has a certificate")
         };
+
         let (is_allowed, reason) = match self {
             AllowedNames::Any => return Ok(()),
             AllowedNames::Node => (
@@ -50,6 +52,7 @@ impl AllowedNames {
                 "the certificate names none of the hosts that are allowed",
             ),
         };
+
         if is_allowed { Ok(()) } else { Err(Error::General(reason.into())) }
     }
 }
@@ -76,6 +79,7 @@ impl TrustStore {
         let crls = || revocations.iter().flat_map(|(_, lists)| lists).cloned();
         let build_error =
             |error: VerifierBuilderError| tls_error(crl.unwrap_or(ca), error.to_string());
+
         // A certificate whose CA has no revocation list is accepted.
         let server_verifier = Verifiers::new(ca, &authorities, |roots| {
             let builder = WebPkiServerVerifier::builder_with_provider(roots, provider());
@@ -85,6 +89,7 @@ impl TrustStore {
             let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
             builder.with_crls(crls()).allow_unknown_revocation_status().build().map_err(build_error)
         })?;
+
         let roots = Verifiers::new(ca, &authorities, Ok)?;
         Ok(TrustStore {
             ca: ca.to_owned(),
@@ -124,17 +129,15 @@ impl TrustStore {
         else {
             return false;
         };
+
         let now = UnixTime::now();
         let verifier = self.client_verifier.verifier_for(end_entity);
         let client_result = verifier
             .and_then(|verifier| verifier.verify_client_cert(end_entity, intermediates, now));
-        let server_result = self.server_verifier.verify_server_cert(
-            end_entity,
-            intermediates,
-            &placeholder_name(),
-            &[],
-            now,
-        );
+        let name = placeholder_name();
+        let server_result =
+            self.server_verifier.verify_server_cert(end_entity, intermediates, &name, &[], now);
+
         [client_result.err(), server_result.err()].contains(&Some(CertificateError::Revoked.into()))
     }
 
@@ -156,9 +159,9 @@ fn load_crls(
     ca: &Path,
     authorities: &[CertificateDer<'_>],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    use rustls::pki_types::pem::PemObject;
     let bytes = std::fs::read(file)
         .map_err(|error| tls_error(file, format!("no revocation list can be read: {error}")))?;
+
     let lists = match bytes.first() {
         Some(0x30) => vec![CertificateRevocationListDer::from(bytes)],
         _ => CertificateRevocationListDer::pem_slice_iter(&bytes)
@@ -168,12 +171,14 @@ fn load_crls(
     if lists.is_empty() {
         return Err(tls_error(file, "it contains no revocation list in PEM or DER format"));
     }
+
     for list in &lists {
         let Some(issuer) = cert_info::crl_issuer(list) else {
             let reason = "it contains no revocation list of version 2, which openssl creates with \
                 `crl_extensions` and a `crlnumber`";
             return Err(tls_error(file, reason));
         };
+
         if !authorities.iter().any(|authority| cert_info::subject(authority) == Some(issuer)) {
             let issuer = super::name::format_rfc2253(issuer).unwrap_or_default();
             let ca = ca.display();
@@ -227,11 +232,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.verifier.verifier_for(end_entity)?.verify_client_cert(
-            end_entity,
-            intermediates,
-            now,
-        ) {
+        let verifier = self.verifier.verifier_for(end_entity)?;
+        match verifier.verify_client_cert(end_entity, intermediates, now) {
             Err(error) if !is_listed_ca(&self.verifier, end_entity, &error) => Err(error),
             _ => self.names.check(end_entity).map(|()| ClientCertVerified::assertion()),
         }
@@ -283,14 +285,10 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let name = placeholder_name();
         if let Some(verifier) = &self.verifier
-            && let Err(error) = verifier.verify_server_cert(
-                end_entity,
-                intermediates,
-                &placeholder_name(),
-                ocsp,
-                now,
-            )
+            && let Err(error) =
+                verifier.verify_server_cert(end_entity, intermediates, &name, ocsp, now)
         {
             use CertificateError::{NotValidForName, NotValidForNameContext};
             // rustls checks the server name last, so a name mismatch means that all other checks
@@ -303,6 +301,7 @@ impl ServerCertVerifier for ServerVerifier {
                 return Err(error);
             }
         }
+
         self.names.check(end_entity).map(|()| ServerCertVerified::assertion())
     }
 

@@ -173,14 +173,14 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
 /// WAL write and fsync durations are equal, because every write to the log is synced.
 pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape) {
     for name in ["etcd_disk_wal_fsync_duration_seconds", "etcd_disk_wal_write_duration_seconds"] {
-        writer.etcd_histogram(
+        writer.unprefixed_latency(
             name,
             "Time that a batch waits for this node's disk.",
             &node.disk_latency,
         );
     }
     let commit_help = "Time that a batch waits until it is applied.";
-    writer.etcd_histogram(
+    writer.unprefixed_latency(
         "etcd_disk_backend_commit_duration_seconds",
         commit_help,
         &node.apply_latency,
