@@ -36,7 +36,7 @@ pub fn read_blocking(
     bytes
 }
 
-/// Reads evicted leaves for tables and their views. The storage stage does not reuse the root's
+/// Reads evicted leaves for tables and their views. The checkpoint stage does not reuse the root's
 /// extents while this reader holds the root.
 struct BlockingLeafReader {
     root: Arc<Root>,

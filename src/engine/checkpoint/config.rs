@@ -98,7 +98,7 @@ impl Default for CheckpointLimits {
     }
 }
 
-/// The settings and shared handles that the storage stage and the apply stage both use.
+/// The settings and shared handles that the checkpoint stage and the apply stage both use.
 #[derive(Clone)]
 pub struct CheckpointConfig {
     pub limits: CheckpointLimits,

@@ -1,4 +1,4 @@
-//! The storage stage's queue of disk operations.
+//! The checkpoint stage's queue of disk operations.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use quorate_wal::pages::Extent;
 
 use crate::pages;
 
-/// The low half of every token of this stage. No token of the store stage has it, so both stages
+/// The low half of every token of this stage. No token of the WAL stage has it, so both stages
 /// can share an event loop.
 const TOKEN_TAG: u32 = u32::MAX;
 

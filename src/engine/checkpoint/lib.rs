@@ -1,10 +1,10 @@
-//! The storage stage keeps the state on disk. It writes and loads checkpoints, reads evicted
+//! The checkpoint stage keeps the state on disk. It writes and loads checkpoints, reads evicted
 //! leaves, finds and repairs damage, and transfers checkpoints between members.
 //! `quorate_tables::checkpoint` defines the format.
 //!
-//! Start with [`message`], then read [`Storage`]. The stage owns the page files, the root files and
-//! the index of the newest checkpoint. It never touches the tables: it asks the apply stage for a
-//! few short operations on leaves.
+//! Start with [`message`], then read [`CheckpointStage`]. The stage owns the page files, the root
+//! files and the index of the newest checkpoint. It never touches the tables: it asks the apply
+//! stage for a few short operations on leaves.
 //!
 //! | module | job |
 //! |---|---|
@@ -41,4 +41,4 @@ pub use config::{CheckpointConfig, CheckpointLimits};
 pub use convert::{Conversion, ConvertError};
 pub use loader::{LoadError, load};
 pub use spill::DiskReservation;
-pub use stage::{Storage, StorageChannels};
+pub use stage::{CheckpointChannels, CheckpointStage};

@@ -1,4 +1,4 @@
-//! The messages between the storage stage and its two neighbours, the order stage and the apply
+//! The messages between the checkpoint stage and its two neighbours, the order stage and the apply
 //! stage.
 //!
 //! The apply stage executes [`StateRequest`]s in the order in which they were sent. Correctness
@@ -21,7 +21,7 @@ use quorate_wal::pages::Root;
 
 use crate::LoadError;
 
-/// A message from the order stage to the storage stage.
+/// A message from the order stage to the checkpoint stage.
 #[derive(Debug)]
 pub enum CheckpointIn {
     /// Replace the state with the checkpoint at `base`. The apply stage reports success, and this
@@ -95,7 +95,7 @@ pub enum LoadKind {
     Received,
 }
 
-/// A message from the storage stage to the order stage.
+/// A message from the checkpoint stage to the order stage.
 #[derive(Debug)]
 pub enum CheckpointOut {
     /// A checkpoint has begun. It ends with either `CheckpointSaved` or `CheckpointFailed`.
@@ -109,7 +109,7 @@ pub enum CheckpointOut {
         root: Arc<Root>,
     },
     CheckpointFailed,
-    /// The progress of the checkpoint, for the store stage.
+    /// The progress of the checkpoint, for the WAL stage.
     Pacing(CheckpointPacing),
     /// Whether the last checkpoint has found the file system full.
     DiskFull(bool),
@@ -147,7 +147,7 @@ pub enum CheckpointOut {
 /// The progress of an attempt to receive a delta.
 #[derive(Debug)]
 pub enum ReceiveEvent {
-    /// The storage stage needs the changes after this index.
+    /// The checkpoint stage needs the changes after this index.
     NeedsChangesSince(Index),
     /// One part has been fully processed.
     PartConsumed,
@@ -158,7 +158,7 @@ pub enum ReceiveEvent {
     Failed,
 }
 
-/// A message from the storage stage to the apply stage.
+/// A message from the checkpoint stage to the apply stage.
 pub enum StateRequest {
     /// Stop serving, because the checkpoint at this base will be loaded. The response is `Paused`
     /// or `Kept`.
@@ -224,7 +224,7 @@ pub struct LoadedState {
     pub saved_tables: SavedTables,
 }
 
-/// A message from the apply stage to the storage stage.
+/// A message from the apply stage to the checkpoint stage.
 pub enum StateEvent {
     Paused {
         has_state: bool,
@@ -235,7 +235,7 @@ pub enum StateEvent {
     Replaced,
     Progress(StateProgress),
     /// The batch at `index` asks for a checkpoint. The next batch waits for `Continue`, so that
-    /// idle storage stages on all members begin at that index.
+    /// idle checkpoint stages on all members begin at that index.
     CheckpointRequested {
         index: Index,
     },
@@ -257,7 +257,7 @@ pub enum StateEvent {
     Found(u64, RepairSource),
 }
 
-/// The measurements from which the storage stage decides when a checkpoint is due.
+/// The measurements from which the checkpoint stage decides when a checkpoint is due.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StateProgress {
     /// The bytes of batches that were applied since the newest checkpoint began or was loaded.

@@ -1,5 +1,5 @@
-//! Dispatches the storage stage's input to its components, and gives each of them a bounded amount
-//! of work per turn.
+//! Dispatches the checkpoint stage's input to its components, and gives each of them a bounded
+//! amount of work per turn.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::transfers::{Receiver, Senders};
 
 /// The stage's ends of its channels to and from the order stage and the apply stage.
 #[derive(Debug)]
-pub struct StorageChannels {
+pub struct CheckpointChannels {
     pub order: (Tx<CheckpointOut>, Rx<CheckpointIn>),
     pub apply: (Tx<StateRequest>, Rx<StateEvent>),
 }
@@ -68,7 +68,7 @@ struct Inbox {
 }
 
 /// The checkpoint stage.
-pub struct Storage {
+pub struct CheckpointStage {
     cx: Context,
     inbox: Inbox,
     disk: DiskQueue,
@@ -90,21 +90,21 @@ pub struct Storage {
     receiver: Receiver,
 }
 
-impl Storage {
+impl CheckpointStage {
     /// Creates the stage. `seed` chooses the extent at which the scrubber starts.
     pub fn new(
         config: CheckpointConfig,
         cluster: ClusterId,
         files: PageFiles,
         seed: u64,
-        channels: StorageChannels,
-    ) -> Storage {
+        channels: CheckpointChannels,
+    ) -> CheckpointStage {
         let (to_order, from_order) = channels.order;
         let (to_apply, from_apply) = channels.apply;
         let mut pages = PageWriter::new(cluster, config.extent_bytes, files);
         pages.volume = config.volume.clone();
 
-        Storage {
+        CheckpointStage {
             inbox: Inbox { from_order, from_apply, from_disk: VecDeque::new() },
             disk: DiskQueue::default(),
             load: None,
@@ -131,7 +131,7 @@ impl Storage {
         }
     }
 
-    /// Whether this event completes an operation of the storage stage, and not one of the store
+    /// Whether this event completes an operation of the checkpoint stage, and not one of the WAL
     /// stage.
     pub fn owns(event: &DiskEvent) -> bool {
         DiskQueue::owns(event)

@@ -1,5 +1,5 @@
 //! Statistics of the data directory, which any thread may read. The runtime measures the file
-//! system every few seconds, and the storage stage reports on checkpoints.
+//! system every few seconds, and the checkpoint stage reports on checkpoints.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +19,7 @@ const REPAIRED_LEAVES_MAX: usize = 1024;
 const STEP_INTERVAL: Nanos = Nanos(2_000_000);
 
 counters! {
-    /// The progress of checkpoints. Each counter is updated by either the storage stage or the
+    /// The progress of checkpoints. Each counter is updated by either the checkpoint stage or the
     /// apply stage.
     CheckpointCounters {
         /// Checkpoints that this process has completed.
@@ -126,7 +126,7 @@ pub struct VolumeStats {
     damage: Mutex<DamagedLeaves>,
 }
 
-/// Information about damaged leaves, shared between the storage stage and other threads.
+/// Information about damaged leaves, shared between the checkpoint stage and other threads.
 #[derive(Debug, Default)]
 pub struct DamagedLeaves {
     /// The locations of the first few leaves that await repair.

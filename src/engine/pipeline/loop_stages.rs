@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
-use quorate_checkpoint::Storage;
+use quorate_checkpoint::CheckpointStage;
 use quorate_doors::{NodeState, Servers};
 
 use crate::apply::Apply;
@@ -29,7 +29,7 @@ pub struct LoopStages {
     store: Option<Store>,
     peers: Option<Peers>,
     apply: Option<Apply>,
-    storage: Option<Storage>,
+    storage: Option<CheckpointStage>,
     last_turns: LastTurns,
     /// Set only in the apply stage's loop, which publishes the state and the cluster view to the
     /// doors.

@@ -9,7 +9,7 @@ use quorate_base::ports::BlockingDisk;
 use quorate_base::{Index, MemberId, Nanos};
 use quorate_checkpoint::message::StateRequest;
 use quorate_checkpoint::snapshot_files::{self, SnapshotFiles};
-use quorate_checkpoint::{CheckpointConfig, CheckpointLimits, Storage, StorageChannels};
+use quorate_checkpoint::{CheckpointChannels, CheckpointConfig, CheckpointLimits, CheckpointStage};
 use quorate_realms::kv::PageSizes;
 use quorate_realms::machine::{ADVERTISED_LEVEL, Machine};
 use quorate_replica::{Options, PeerState, RecoveredState, Replica, Timing};
@@ -31,7 +31,7 @@ pub struct CoreStages {
     pub order: Order,
     pub store: Store,
     pub apply: Apply,
-    pub storage: Storage,
+    pub storage: CheckpointStage,
     pub last_turns: LastTurns,
 }
 
@@ -265,11 +265,11 @@ impl CoreStages {
             reader: disk.page_reader(),
         };
         apply.set_checkpoints(config.clone());
-        let channels = StorageChannels {
+        let channels = CheckpointChannels {
             order: (storage_to_order, storage_from_order),
             apply: (storage_to_apply, storage_from_apply),
         };
-        let storage = Storage::new(config, cluster, pages, tuning.seed, channels);
+        let storage = CheckpointStage::new(config, cluster, pages, tuning.seed, channels);
         // Without a recovered commit index, local reads wait until the order stage learns the
         // commit index from a leader.
         apply.set_min_read_index(if commit.0 > 0 { commit } else { Index(u64::MAX) });

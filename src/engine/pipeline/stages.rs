@@ -4,7 +4,7 @@
 
 use quorate_base::Nanos;
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
-use quorate_checkpoint::Storage;
+use quorate_checkpoint::CheckpointStage;
 
 use crate::apply::Apply;
 use crate::edge::Edge;
@@ -49,7 +49,7 @@ pub struct Stages<'a> {
     pub store: Option<&'a mut Store>,
     pub peers: Option<&'a mut Peers>,
     pub apply: Option<&'a mut Apply>,
-    pub storage: Option<&'a mut Storage>,
+    pub storage: Option<&'a mut CheckpointStage>,
     pub last_turns: &'a mut LastTurns,
 }
 
@@ -85,7 +85,7 @@ impl Stages<'_> {
 
     pub fn on_disk<P: Ports>(self, now: Nanos, event: DiskEvent, ports: &mut P) {
         const MESSAGE: &str = "a disk operation completes in the loop that has started it";
-        match Storage::owns(&event) {
+        match CheckpointStage::owns(&event) {
             true => self.storage.expect(MESSAGE).on_disk(event),
             false => self.store.expect(MESSAGE).on_disk(now, event, ports),
         }

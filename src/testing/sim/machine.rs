@@ -399,7 +399,7 @@ impl Process {
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
         match io_event {
             IoEvent::Disk(event) => {
-                self.wake(&[if quorate_checkpoint::Storage::owns(&event) {
+                self.wake(&[if quorate_checkpoint::CheckpointStage::owns(&event) {
                     Stage::Storage
                 } else {
                     Stage::Store

@@ -11,9 +11,9 @@ use quorate_wal::test_disk::TestDisk;
 use super::*;
 use crate::message::StateProgress;
 
-/// A storage stage whose neighbours are played by the test.
+/// A checkpoint stage whose neighbours are played by the test.
 struct Harness {
-    storage: Storage,
+    stage: CheckpointStage,
     disk: TestDisk,
     order: (Tx<CheckpointIn>, Rx<CheckpointOut>),
     apply: (Tx<StateEvent>, Rx<StateRequest>),
@@ -30,8 +30,8 @@ impl Harness {
         let events = channel(64);
         let requests = channel(64);
         let channels =
-            StorageChannels { order: (outputs.0, inputs.1), apply: (requests.0, events.1) };
-        let storage = Storage::new(
+            CheckpointChannels { order: (outputs.0, inputs.1), apply: (requests.0, events.1) };
+        let stage = CheckpointStage::new(
             CheckpointConfig::default(),
             ClusterId(1),
             PageFiles::default(),
@@ -39,7 +39,7 @@ impl Harness {
             channels,
         );
         Harness {
-            storage,
+            stage,
             disk: TestDisk::default(),
             order: (inputs.0, outputs.1),
             apply: (events.0, requests.1),
@@ -48,11 +48,10 @@ impl Harness {
 
     /// Runs the stage until it is idle, and returns its messages.
     fn settle(&mut self) -> (Vec<CheckpointOut>, Vec<StateRequest>) {
-        while self.storage.turn(Nanos(1), &mut self.disk).has_more_work
+        while self.stage.turn(Nanos(1), &mut self.disk).has_more_work
             || !self.disk.in_flight.is_empty()
         {
-            (0..self.disk.in_flight.len())
-                .for_each(|_| self.storage.on_disk(self.disk.complete(0)));
+            (0..self.disk.in_flight.len()).for_each(|_| self.stage.on_disk(self.disk.complete(0)));
         }
         let requests = std::iter::from_fn(|| self.apply.1.try_recv());
         let requests = requests
@@ -192,7 +191,7 @@ fn a_full_disk_ends_the_transfer_of_a_removed_checkpoint() {
     });
     harness.order.0.send(CheckpointIn::RemoveRoot(Index(7)));
     for is_full in [false, true] {
-        harness.storage.cx.pages.volume.lacks_page_space.set(is_full.into());
+        harness.stage.cx.pages.volume.lacks_page_space.set(is_full.into());
         harness.settle();
         assert_eq!(old_root.upgrade().is_none(), is_full);
     }
@@ -204,11 +203,11 @@ fn a_checkpoint_pauses_beside_a_busy_log_unless_it_must_hurry() {
         [(0, false, true), (0, true, false), (1 << 30, false, false)]
     {
         let mut harness = Harness::new();
-        harness.storage.cx.config.volume.pacer.on_log_write(Nanos(1), Nanos(1000), 0);
+        harness.stage.cx.config.volume.pacer.on_log_write(Nanos(1), Nanos(1000), 0);
         harness.begin_checkpoint(7);
         harness.settle();
         let mut progress = StateProgress { log_bytes, is_memory_low, ..StateProgress::default() };
-        progress.dirty.bytes = harness.storage.cx.config.limits.dirty_bytes_max / 2;
+        progress.dirty.bytes = harness.stage.cx.config.limits.dirty_bytes_max / 2;
         harness.apply.0.send(StateEvent::Progress(progress));
         harness.order.0.send(CheckpointIn::CheckpointConfirmed { is_sole_voter: false });
         assert_eq!(harness.settle().0.is_empty(), pauses);
@@ -222,7 +221,7 @@ fn a_failed_checkpoint_is_repeated_as_soon_as_an_older_one_is_removed() {
     harness.confirm_checkpoint();
     harness.begin_checkpoint(8);
     harness.settle();
-    harness.storage.checkpointer.abandon(&mut harness.storage.cx);
+    harness.stage.checkpointer.abandon(&mut harness.stage.cx);
     harness.apply.0.send(StateEvent::Progress(StateProgress {
         has_replayed: true,
         ..StateProgress::default()
