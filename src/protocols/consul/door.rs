@@ -83,7 +83,7 @@ mod renewals;
 mod reply;
 mod request;
 pub mod routes;
-mod schema;
+pub(crate) mod schema;
 pub mod secrets;
 pub(crate) mod server;
 mod session;

@@ -13,3 +13,9 @@ pub mod door;
 pub mod exchange;
 pub mod mover;
 pub mod v2;
+
+/// Decodes the first reply in `bytes`.
+#[cfg(test)]
+fn decode_reply(bytes: &[u8]) -> quorate_frames::reply::Reply<'_> {
+    quorate_frames::reply::Reply::parse(bytes).unwrap()
+}

@@ -36,7 +36,7 @@ pub type ReadResult = Result<Progress, ApiError>;
 macro_rules! ready {
     ($step:expr) => {
         match $step {
-            $crate::progress::Progress::Done => {}
+            $crate::door::progress::Progress::Done => {}
             pending => return Ok(pending),
         }
     };

@@ -68,7 +68,7 @@ impl RenewalBatcher {
         mut respond: impl FnMut(ConnId, Option<Reply>),
     ) {
         let batch = self.in_flight.pop_front().unwrap_or_default();
-        let result = outcome.reply().and_then(Reply::parse).filter(|reply| reply.status == Status::Ok);
+        let result = outcome.reply().and_then(quorate_frames::reply::Reply::parse).filter(|reply| reply.status == Status::Ok);
         let mut fields = FieldReader(result.map_or(&[], |result| result.body));
         for Renewal { conn, id, .. } in batch {
             // In the realm's reply, each renewal starts with a byte: 1 for renewed, 2 for denied,

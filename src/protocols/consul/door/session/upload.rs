@@ -117,7 +117,7 @@ impl Session {
         restore: Box<Restore>,
         outcome: Outcome<'_>,
     ) {
-        let error: String = match outcome.reply().and_then(Reply::parse).map(|reply| (reply.status, reply.flags)) {
+        let error: String = match outcome.reply().and_then(reply::Reply::parse).map(|reply| (reply.status, reply.flags)) {
             Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
                 if restore.is_replacing {
                     return self.respond(

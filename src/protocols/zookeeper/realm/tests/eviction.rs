@@ -1,7 +1,7 @@
 //! Tests requests for large znodes whose leaves have been evicted to the disk.
 
 use quorate_api::testing::MemoryDisk;
-use quorate_api::{Paging, Realm};
+use quorate_api::Realm;
 
 use super::world::{World, create_record, digest, versioned_record};
 use crate::realm::jute::Write;

@@ -2,7 +2,7 @@
 
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_tables::{Command, Envelope, Table};
-use quorate_api::{ApplyContext, Effects, Progress, QueryBudget, Realm};
+use quorate_api::{Paging, ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 use super::super::Tree;
 use super::super::acl::{self, AuthIdSet, Scheme};
