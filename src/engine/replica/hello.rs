@@ -4,8 +4,6 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId, checksum};
 
-use crate::PeerState;
-
 /// The first frame on a peer link. It identifies the dialling node and the node that it wants to
 /// reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +22,17 @@ pub struct Hello {
     /// The signature of `auth_input`, made with the key of the sender's data directory. `decode`
     /// does not verify it.
     pub signature: Option<KeySignature>,
+}
+
+/// The state that a node reports in its hello. Peers use it to detect a rolled-back disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerState {
+    pub boot: BootCount,
+    /// The durably promised epoch.
+    pub promised: Epoch,
+    pub last_index: Index,
+    /// The highest feature level that the node's build supports.
+    pub max_level: u16,
 }
 
 /// An Ed25519 signature, and the public key to verify it with.
@@ -50,11 +59,16 @@ impl KeySignature {
     }
 }
 
-/// The size of a hello's fixed part. The layout is `magic u64 | total length u16 | from u8 | to
-/// u8 | crc u32 over the rest | cluster u128 | incarnation u64 | ip 16 | port u16 | max_level u16 |
-/// zero u32 | boot u64 | promised u64 | last_index u64 | connection_seq
-/// u64`. The optional fields `nonce 32 | public key 32 | signature 64` follow. An all-zero nonce
-/// means that the sender has no nonce.
+/// The size of a hello's fixed part.
+///
+/// ```text
+///  0 magic u64 | 8 total length u16 | 10 from u8 | 11 to u8 | 12 crc u32 over the rest
+/// 16 cluster u128 | 32 incarnation u64 | 40 ip 16 | 56 port u16 | 58 max_level u16 | 60 zero u32
+/// 64 boot u64 | 72 promised u64 | 80 last_index u64 | 88 connection_seq u64
+/// ```
+///
+/// The optional fields `nonce 32 | public key 32 | signature 64` follow. An all-zero nonce means
+/// that the sender has no nonce.
 ///
 /// The ip is an IPv6 or IPv4-mapped address, and port 0 means no address. To allow rolling
 /// upgrades, later releases may only append fields, which earlier releases skip.
@@ -66,34 +80,36 @@ const HELLO_MAGIC: &[u8; 8] = b"quorate2";
 
 impl Hello {
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let start = out.len();
-        out.extend_from_slice(HELLO_MAGIC);
         let nonce = self.nonce.or(self.signature.map(|_| [0; NONCE_BYTES]));
         let length = HELLO_BYTES
             + nonce.map_or(0, |_| NONCE_BYTES)
             + self.signature.map_or(0, |_| KeySignature::LENGTH);
-        out.extend_from_slice(&(length as u16).to_le_bytes());
-        out.extend_from_slice(&[self.from.id.0, self.to.0]);
-        out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&self.cluster.0.to_le_bytes());
-        out.extend_from_slice(&self.from.incarnation.0.to_le_bytes());
         let ip = match self.address.map(|address| address.ip()) {
             Some(IpAddr::V4(ip)) => ip.to_ipv6_mapped(),
             Some(IpAddr::V6(ip)) => ip,
             None => Ipv6Addr::UNSPECIFIED,
         };
-        out.extend_from_slice(&ip.octets());
-        out.extend_from_slice(&self.address.map_or(0, |address| address.port()).to_le_bytes());
+        let port = self.address.map_or(0, |address| address.port());
         let PeerState { boot, promised, last_index, max_level } = self.peer_state;
+
+        let start = out.len();
+        out.extend_from_slice(HELLO_MAGIC);
+        out.extend_from_slice(&(length as u16).to_le_bytes());
+        out.extend_from_slice(&[self.from.id.0, self.to.0]);
+        out.extend_from_slice(&[0; 4]);
+        out.extend_from_slice(&self.cluster.0.to_le_bytes());
+        out.extend_from_slice(&self.from.incarnation.0.to_le_bytes());
+        out.extend_from_slice(&ip.octets());
+        out.extend_from_slice(&port.to_le_bytes());
         out.extend_from_slice(&max_level.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
-        out.extend(
-            [boot.0, promised.0, last_index.0, self.connection_seq]
-                .into_iter()
-                .flat_map(u64::to_le_bytes),
-        );
+        for number in [boot.0, promised.0, last_index.0, self.connection_seq] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+
         out.extend(nonce.into_iter().flatten());
         out.extend(self.signature.into_iter().flat_map(|signature| signature.to_bytes()));
+
         let crc = checksum::crc32c(&out[start + 16..]);
         out[start + 12..start + 16].copy_from_slice(&crc.to_le_bytes());
     }
@@ -115,33 +131,37 @@ impl Hello {
         if !(HELLO_BYTES..=HELLO_MAX).contains(&length) {
             return Err("a hello has an invalid length");
         }
+
         let Some((frame, rest)) = input.split_at_checked(length) else { return Ok(None) };
         if checksum::crc32c(&frame[16..]) != u32::from_le_bytes(bytes[12..16].try_into().unwrap()) {
             return Err("a hello fails its checksum");
         }
+
         *input = rest;
+        Ok(Some(Hello::decode_fields(bytes, &frame[HELLO_BYTES..])))
+    }
+
+    fn decode_fields(fixed: &[u8; HELLO_BYTES], optional: &[u8]) -> Hello {
         let u64_at =
-            |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
-        let ip: [u8; 16] = bytes[40..56].try_into().unwrap();
-        let port = u16::from_le_bytes([bytes[56], bytes[57]]);
-        Ok(Some(Hello {
+            |offset: usize| u64::from_le_bytes(fixed[offset..offset + 8].try_into().unwrap());
+        let ip: [u8; 16] = fixed[40..56].try_into().unwrap();
+        let port = u16::from_le_bytes([fixed[56], fixed[57]]);
+
+        Hello {
             address: (port != 0).then(|| SocketAddr::new(Ipv6Addr::from(ip).to_canonical(), port)),
-            cluster: ClusterId(u128::from_le_bytes(bytes[16..32].try_into().unwrap())),
-            from: MemberId { id: NodeId(bytes[10]), incarnation: Incarnation(u64_at(32)) },
-            to: NodeId(bytes[11]),
+            cluster: ClusterId(u128::from_le_bytes(fixed[16..32].try_into().unwrap())),
+            from: MemberId { id: NodeId(fixed[10]), incarnation: Incarnation(u64_at(32)) },
+            to: NodeId(fixed[11]),
             peer_state: PeerState {
                 boot: BootCount(u64_at(64)),
                 promised: Epoch(u64_at(72)),
                 last_index: Index(u64_at(80)),
-                max_level: u16::from_le_bytes([bytes[58], bytes[59]]),
+                max_level: u16::from_le_bytes([fixed[58], fixed[59]]),
             },
             connection_seq: u64_at(88),
-            nonce: frame[HELLO_BYTES..]
-                .first_chunk()
-                .copied()
-                .filter(|nonce| *nonce != [0; NONCE_BYTES]),
-            signature: frame.get(HELLO_BYTES + NONCE_BYTES..).and_then(KeySignature::from_bytes),
-        }))
+            nonce: optional.first_chunk().copied().filter(|nonce| *nonce != [0; NONCE_BYTES]),
+            signature: optional.get(NONCE_BYTES..).and_then(KeySignature::from_bytes),
+        }
     }
 }
 

@@ -16,54 +16,48 @@
 //! vote request. The *last epoch* is the epoch of the last batch in the log. Elections compare the
 //! last epoch first, and then the last index.
 //!
-//! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The module
-//! `parts` holds the state that they share.
+//! # Where to find what
+//!
+//! The module `parts` holds the types that make up a replica's state. The module `core` defines
+//! [`Replica`], and its submodules hold the handlers that combine those parts.
+//!
+//! | in Raft | state, in `parts` | handlers, in `core` |
+//! |---|---|---|
+//! | role, term, vote, election timer | `election`, `promise`, `ballot` | `election` |
+//! | next index and match index | `progress`, `peers` | `replication` |
+//! | AppendEntries on a follower | `follower` | `follower` |
+//! | log and commit index | [`log`], `disk` | `commit`, `durable` |
+//! | proposals, leadership transfer | `leader` | `leader`, `transfer` |
+//! | ReadIndex, leader lease | `read_index`, `lease` | `reads`, `lease` |
+//! | InstallSnapshot, log compaction | `install`, `snapshots` | `install`, `snapshots` |
+//! | membership changes | [`log`] | `plan`, `peers` |
+//!
+//! Raft has no counterpart for the other handlers. `lost_slots` and `deadlock` deal with damaged
+//! disks, and `admission`, `claims`, `keys` and `incarnations` decide which nodes to trust.
 
-mod accessors;
-mod admission;
-mod capacity;
-mod claims;
 mod codec;
 mod core;
-mod deadlock;
-mod durable;
-mod election;
-mod follower;
+mod effect;
+mod error;
 mod hello;
-mod incarnations;
-mod install;
-mod invariants;
-mod keys;
-mod leader;
-mod lease;
 pub mod log;
-mod lost_slots;
 mod member;
 mod msg;
 mod options;
 mod parts;
-mod peer;
-mod plan;
-mod reads;
 mod report;
-mod snapshots;
 mod stats;
-#[cfg(test)]
-mod tests;
 mod trace;
 
-pub use claims::KeyReport;
-pub use hello::{HELLO_MAX, Hello, KeySignature};
-pub use incarnations::{DiskRolledBack, PeerState};
-pub use install::{DELTA_LENGTH, PART_BYTES};
-pub use leader::ProposeError;
+pub use effect::Effect;
+pub use error::ProposeError;
+pub use hello::{HELLO_MAX, Hello, KeySignature, PeerState};
 pub use member::CONFIG_KIND;
-pub use msg::{Append, FRAME_MAX, LastEntry, LogPosition, Msg, Vote};
+pub use msg::{Append, DELTA_LENGTH, FRAME_MAX, LogPosition, Msg, PART_BYTES, Vote};
 pub use options::{Options, RecoveredState, Timing};
-pub use peer::ConfigVersion;
-pub use plan::PlanProgress;
-pub use report::{LogReport, SlotReport};
+pub use parts::{ConfigVersion, DiskRolledBack, KeyReport};
+pub use report::{LastEntry, LogReport, SlotReport};
 pub use stats::ReplicaStats;
 pub use trace::TraceEvent;
 
-pub use self::core::{Effect, Replica};
+pub use self::core::{PlanProgress, Replica};

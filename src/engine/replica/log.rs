@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use quorate_base::{Chain, Epoch, Index, Membership, Nanos, PAGE};
+use quorate_base::{Chain, Epoch, Index, Member, Membership, Nanos, PAGE};
 use quorate_wal::message::Base;
-use quorate_wal::{Batch, BatchHeader, SlotState};
+use quorate_wal::{Batch, BatchHeader, SlotState, flag};
 
-use crate::LastEntry;
-use crate::report::SlotReport;
+use crate::member::decode_config;
+use crate::report::{LastEntry, SlotReport};
 
 /// The log's entry for one index above the base.
 #[derive(Clone, Debug)]
@@ -21,9 +21,14 @@ struct Slot {
     end_offset: u64,
 }
 
+/// The batches after the base, the configurations among them, and the commit index.
+///
+/// The slots have no gaps, and each batch continues the chain of its predecessor. The commit index
+/// never decreases and never exceeds the last index, and no committed batch is truncated.
 #[derive(Clone, Debug)]
 pub struct Log {
     base: Base,
+    commit: Index,
     slots: VecDeque<Slot>,
     /// Slots whose content this disk has lost. Elections treat them as present, and they are never
     /// reported as absent.
@@ -56,6 +61,7 @@ impl Log {
     pub fn new(base: Base, config_index: Index, config: Membership) -> Log {
         Log {
             base,
+            commit: base.index,
             slots: VecDeque::new(),
             unknown_slots: BTreeSet::new(),
             torn_slots: BTreeSet::new(),
@@ -74,6 +80,21 @@ impl Log {
 
     pub fn last_index(&self) -> Index {
         Index(self.base.index.0 + self.slots.len() as u64)
+    }
+
+    pub(crate) fn commit(&self) -> Index {
+        self.commit
+    }
+
+    /// Raises the commit index. Returns false if it was at least `commit` already.
+    pub(crate) fn commit_to(&mut self, commit: Index) -> bool {
+        if commit <= self.commit {
+            return false;
+        }
+
+        assert!(commit <= self.last_index(), "the commit index {commit} is beyond the log");
+        self.commit = commit;
+        true
     }
 
     fn slot(&self, index: Index) -> Option<&Slot> {
@@ -98,14 +119,16 @@ impl Log {
     /// `max_count`.
     pub fn tail_len_within(&self, max_count: u64, bytes: u64) -> u64 {
         let fits = |count: u64| {
-            self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64
-                <= bytes
+            let before_tail = Index(self.last_index().0 - count);
+            self.bytes_between(before_tail, self.last_index()) as u64 <= bytes
         };
+
         let mut low = 0;
         let mut high = max_count.min(self.slots.len() as u64);
         if fits(high) {
             return high;
         }
+
         while low + 1 < high {
             let middle = low.midpoint(high);
             if fits(middle) {
@@ -153,11 +176,8 @@ impl Log {
     /// The cluster time of the last batch whose header is readable, or of the base if there is
     /// none.
     pub fn ticks(&self) -> Nanos {
-        self.slots
-            .iter()
-            .rev()
-            .find_map(|slot| slot.header)
-            .map_or(self.base.ticks, |header| header.ticks)
+        let last_header = self.slots.iter().rev().find_map(|slot| slot.header);
+        last_header.map_or(self.base.ticks, |header| header.ticks)
     }
 
     /// Appends a batch. The caller has checked that it continues the chain.
@@ -178,6 +198,7 @@ impl Log {
                 batch.index()
             );
         }
+
         self.record_config(&batch);
         let bytes = memory_size(&batch);
         self.cached_bytes += bytes;
@@ -195,6 +216,7 @@ impl Log {
             header.map_or(0, |header| u64::from(header.length).next_multiple_of(PAGE as u64));
         let end_offset = self.end_offset(self.last_index()) + bytes;
         self.slots.push_back(Slot { header, batch: None, end_offset });
+
         if let SlotState::Unknown { torn } = state {
             self.unknown_slots.insert(self.last_index());
             self.torn_slots.extend(torn.then_some(self.last_index()));
@@ -206,8 +228,8 @@ impl Log {
     pub fn record_config(&mut self, batch: &Batch) {
         // The superblock or a snapshot offer may already have supplied a later, committed
         // configuration, which supersedes the configuration in `batch`.
-        if batch.has_flag(quorate_wal::flag::CONFIG) && self.config_index() < batch.index() {
-            let config = crate::member::decode_config(batch);
+        if batch.has_flag(flag::CONFIG) && self.config_index() < batch.index() {
+            let config = decode_config(batch);
             self.configs.push((batch.index(), config));
         }
     }
@@ -215,7 +237,7 @@ impl Log {
     /// Restores the configurations between the base and the superblock's configuration, unless a
     /// lost batch may hold one. `batches` are the readable batches with a configuration.
     pub fn restore_earlier_configs(&mut self, base_config: (Index, Membership), batches: &[Batch]) {
-        let first_index = self.configs[0].0;
+        let first_index = self.first_config_index();
         let may_lack_config =
             self.unknown_slots.range(..first_index).any(|&index| self.may_be_config(index));
         if may_lack_config || self.last_index().next() < first_index {
@@ -224,30 +246,37 @@ impl Log {
 
         let earlier_batches = batches.iter().filter(|batch| batch.index() < first_index);
         self.earlier_configs = vec![base_config];
-        self.earlier_configs.extend(
-            earlier_batches.map(|batch| (batch.index(), crate::member::decode_config(batch))),
-        );
+        self.earlier_configs
+            .extend(earlier_batches.map(|batch| (batch.index(), decode_config(batch))));
     }
 
     /// Drops all batches above `after`.
     pub fn truncate(&mut self, after: Index) {
         assert!(
+            after >= self.commit,
+            "the log is truncated after {after}, below the commit index {}",
+            self.commit
+        );
+        assert!(
             after >= self.base.index,
             "the log is truncated after {after}, below its base {}",
             self.base.index
         );
+
         while self.last_index() > after {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
         }
+        self.evicted_index = self.evicted_index.min(after);
+
         self.unknown_slots.split_off(&after.next());
         self.torn_slots.split_off(&after.next());
         self.repairing_slots.split_off(&after.next());
+
         // The first configuration is committed. If it came with a snapshot, its index may be above
         // `after`.
         let kept_count = self.configs.partition_point(|&(config_index, _)| config_index <= after);
         self.configs.truncate(kept_count.max(1));
-        self.evicted_index = self.evicted_index.min(after);
     }
 
     /// Makes a newer snapshot the base of the log, and drops the batches that it covers.
@@ -255,6 +284,7 @@ impl Log {
         if base.index <= self.base.index {
             return;
         }
+
         while self.base.index < base.index {
             let Some(slot) = self.slots.pop_front() else { break };
             self.base.index = self.base.index.next();
@@ -262,35 +292,48 @@ impl Log {
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
         }
         self.base = base;
+        self.evicted_index = self.evicted_index.max(base.index);
+
         self.unknown_slots = self.unknown_slots.split_off(&base.index.next());
         self.torn_slots = self.torn_slots.split_off(&base.index.next());
         self.repairing_slots = self.repairing_slots.split_off(&base.index.next());
-        let base_config_position = self
-            .configs
-            .iter()
-            .rposition(|&(config_index, _)| config_index <= base.index)
-            .unwrap_or(0);
-        self.configs.drain(..base_config_position);
-        if self.configs[0].0 <= base.index {
+
+        self.configs.drain(..self.config_position(base.index));
+        if self.first_config_index() <= base.index {
             self.earlier_configs.clear();
         }
-        self.evicted_index = self.evicted_index.max(base.index);
     }
 
     /// The newest configuration in the log. A configuration takes effect as soon as it is appended.
     pub fn config(&self) -> &Membership {
-        &self.configs.last().expect("never empty").1
+        let (_, config) = self.configs.last().expect("never empty");
+        config
     }
 
     pub fn config_index(&self) -> Index {
-        self.configs.last().expect("never empty").0
+        let (index, _) = self.configs.last().expect("never empty");
+        *index
+    }
+
+    fn first_config_index(&self) -> Index {
+        let (index, _) = self.configs[0];
+        index
+    }
+
+    /// The position in `configs` of the configuration in force at `index`.
+    fn config_position(&self, index: Index) -> usize {
+        self.configs.iter().rposition(|&(config_index, _)| config_index <= index).unwrap_or(0)
     }
 
     /// The configuration in force at an index, and the index of its entry.
     pub fn config_for(&self, index: Index) -> &(Index, Membership) {
-        let position =
-            self.configs.iter().rposition(|&(config_index, _)| config_index <= index).unwrap_or(0);
-        &self.configs[position]
+        &self.configs[self.config_position(index)]
+    }
+
+    /// The index of the entry that holds the configuration in force at `index`.
+    pub(crate) fn config_index_for(&self, index: Index) -> Index {
+        let (config_index, _) = self.config_for(index);
+        *config_index
     }
 
     /// The configuration that belongs to a snapshot at `index`. If that is unknown, returns a later
@@ -306,11 +349,24 @@ impl Log {
 
     /// The configuration in force at `index` and all later ones, oldest first.
     pub fn configs_since(&self, index: Index) -> impl DoubleEndedIterator<Item = &Membership> {
-        let first_index = self.config_for(index).0;
-        self.configs
-            .iter()
-            .filter(move |(index, _)| *index >= first_index)
-            .map(|(_, config)| config)
+        let first_index = self.config_index_for(index);
+        let entries = self.configs.iter().filter(move |(index, _)| *index >= first_index);
+        entries.map(|(_, config)| config)
+    }
+
+    /// The configurations in effect, newest first: all uncommitted ones and the last committed one.
+    pub(crate) fn active_configs(&self) -> impl Iterator<Item = &Membership> {
+        self.configs_since(self.commit).rev()
+    }
+
+    /// The members of all `active_configs`, beginning with the newest configuration.
+    pub(crate) fn active_members(&self) -> impl Iterator<Item = &Member> {
+        self.active_configs().flat_map(Membership::members)
+    }
+
+    /// Whether any configuration in the log satisfies `condition`.
+    pub(crate) fn any_config(&self, condition: impl Fn(&Membership) -> bool) -> bool {
+        self.configs.iter().any(|(_, config)| condition(config))
     }
 
     pub fn first_unknown(&self) -> Option<Index> {
@@ -374,6 +430,7 @@ impl Log {
         if let Some(chain) = self.chain(index) {
             return chain == batch.chain();
         }
+
         let matches_prev = self.chain(index.prev()) == Some(batch.header().prev);
         let matches_next =
             self.header(index.next()).is_some_and(|header| header.prev == batch.chain());
@@ -419,10 +476,11 @@ impl Log {
         assert!(self.unknown_slots.remove(&index), "batch {index} replaces a slot that is intact");
         self.torn_slots.remove(&index);
         self.begin_repair(index);
+
         let slot = self.slot_mut(index).expect("an unknown slot is in the log");
         slot.header = Some(*batch.header());
-        if batch.has_flag(quorate_wal::flag::CONFIG) && self.lacks_config(index) {
-            self.configs.push((index, crate::member::decode_config(batch)));
+        if batch.has_flag(flag::CONFIG) && self.lacks_config(index) {
+            self.configs.push((index, decode_config(batch)));
             self.configs.sort_by_key(|&(config_index, _)| config_index);
         }
     }
@@ -430,7 +488,7 @@ impl Log {
     /// Whether `configs` would need a new entry for a configuration at `index`. Configurations
     /// before the first known one are superseded, and need no entry.
     fn lacks_config(&self, index: Index) -> bool {
-        index > self.configs[0].0
+        index > self.first_config_index()
             && !self.configs.iter().any(|&(config_index, _)| config_index == index)
     }
 
@@ -453,7 +511,7 @@ impl Log {
     }
 
     fn may_be_config(&self, index: Index) -> bool {
-        self.header(index).is_none_or(|header| header.flags & quorate_wal::flag::CONFIG != 0)
+        self.header(index).is_none_or(|header| header.flags & flag::CONFIG != 0)
     }
 
     /// The last entry that this node claims in elections, including unknown slots. If the entry's
@@ -484,6 +542,7 @@ impl Log {
         if self.chain(index) != Some(batch.chain()) || index == self.base.index {
             return; // The log has changed since the request.
         }
+
         let bytes = memory_size(batch);
         let slot = self.slot_mut(index).expect("its chain was just read");
         if slot.batch.is_none() {
@@ -512,7 +571,7 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::batch_chain;
+    use crate::core::tests::batch_chain;
 
     #[test]
     fn a_truncation_keeps_the_configuration_of_a_snapshot_offer() {

@@ -1,9 +1,13 @@
 //! The messages between replicas, and their encoding.
 //!
-//! A frame on a peer link is `length u32 | crc of the length u32 | crc u32 | length of the fixed
-//! part u32 | fixed part
-//! | batches`. The second checksum covers the fixed part and its length. Batches carry their own checksums. Numbers are
-//! little-endian.
+//! A frame on a peer link has this layout, with little-endian numbers:
+//!
+//! ```text
+//! 0 length u32 | 4 crc of the length u32 | 8 crc u32 | 12 length of the fixed part u32
+//! 16 fixed part | batches
+//! ```
+//!
+//! The second checksum covers the fixed part and its length. Batches carry their own checksums.
 //!
 //! Builds of two releases exchange messages while a cluster is upgraded. Fields are therefore never
 //! changed or removed. Later releases may append fields and add new kinds of messages. Earlier
@@ -12,13 +16,13 @@
 use std::sync::Arc;
 
 use quorate_base::{
-    Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Nanos, Origin, checksum,
+    Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Origin, checksum,
 };
 use quorate_wal::message::Base;
 use quorate_wal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 
 use crate::codec::{Reader, Writer};
-use crate::report::{LogReport, SlotReport};
+use crate::report::{LastEntry, LogReport};
 
 /// The maximum size of a frame in bytes.
 pub const FRAME_MAX: usize = 8 << 20;
@@ -26,12 +30,11 @@ pub const FRAME_MAX: usize = 8 << 20;
 /// least a page. A leader has at most 64 batches in flight per follower.
 const BATCHES_MAX: usize = 256;
 
-/// The last entry of a node's log. Elections compare `epoch` first, then `index`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LastEntry {
-    pub epoch: Epoch,
-    pub index: Index,
-}
+/// The nominal size of a part of a delta. Offsets in messages advance by this amount for each part.
+pub const PART_BYTES: usize = 256 << 10;
+/// The `length` that a snapshot offer states for a checkpoint. It is a placeholder, because the
+/// size of the delta is not known in advance.
+pub const DELTA_LENGTH: u64 = u64::MAX;
 
 /// A position in a log. Two logs that share a position are identical up to it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -285,6 +288,37 @@ impl Msg {
         )
     }
 
+    /// Whether the message depends on the sender's promised epoch or vote, so that it must not
+    /// leave before both are durable.
+    pub(crate) fn needs_promise(&self) -> bool {
+        !matches!(
+            self,
+            Msg::PreVote { .. }
+                | Msg::PreVoteResponse { .. }
+                | Msg::BatchRequest { .. }
+                | Msg::BatchResponse { .. }
+                | Msg::Membership { .. }
+                | Msg::MembershipRequest
+        )
+    }
+
+    /// Whether the message responds to a candidate or to a leader's append. Only members may send
+    /// such a response.
+    pub(crate) fn is_quorum_response(&self) -> bool {
+        matches!(
+            self,
+            Msg::PreVoteResponse { .. }
+                | Msg::VoteResponse { .. }
+                | Msg::AppendResponse { .. }
+                | Msg::AppendRejected { .. }
+                | Msg::HeartbeatResponse { .. }
+        )
+    }
+
+    pub(crate) fn is_vote_request(&self) -> bool {
+        matches!(self, Msg::PreVote { .. } | Msg::Vote(_))
+    }
+
     /// The epoch in the message, if it has one.
     pub fn epoch(&self) -> Option<Epoch> {
         match *self {
@@ -326,56 +360,33 @@ impl Msg {
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&[0; HEADER_BYTES]);
-        let mut batches: &[Batch] = &[];
-        let writer = &mut Writer(out);
+        self.encode_fields(&mut Writer(out));
+        let fixed_len = out.len() - start - HEADER_BYTES;
+
+        for batch in self.batches() {
+            out.extend_from_slice(batch.block());
+        }
+        write_frame_header(&mut out[start..], fixed_len);
+    }
+
+    fn batches(&self) -> &[Batch] {
+        match self {
+            Msg::Append(append) => &append.batches,
+            Msg::BatchResponse { batch } => std::slice::from_ref(batch),
+            _ => &[],
+        }
+    }
+
+    /// Writes the fixed part: the message's kind, and then its fields without the batches.
+    fn encode_fields(&self, writer: &mut Writer) {
         match self {
             Msg::PreVote { epoch, last_entry } => writer.u8(1).u64(epoch.0).last_entry(*last_entry),
             Msg::PreVoteResponse { epoch, granted } => writer.u8(2).u64(epoch.0).u8(*granted as u8),
-            Msg::Vote(Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index }) => {
-                writer
-                    .u8(3)
-                    .u64(epoch.0)
-                    .last_entry(*last_entry)
-                    .u8(*is_resolve_only as u8)
-                    .u8(*is_transfer as u8);
-                writer.u64(lost_index.map_or(0, |index| index.0))
-            }
+            Msg::Vote(vote) => vote.encode(writer.u8(3)),
             Msg::VoteResponse { epoch, granted, report } => {
-                writer.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(report.last_entry);
-                writer
-                    .u64(report.first_unknown.map_or(0, |index| index.0))
-                    .u8(report.is_torn as u8)
-                    .u8(report.is_stateless as u8);
-                match report.slot {
-                    Some((index, slot_report)) => writer.u64(index.0).u8(slot_report as u8),
-                    None => writer,
-                }
+                writer.u8(4).u64(epoch.0).u8(*granted as u8).log_report(report)
             }
-            Msg::Append(append) => {
-                let Append {
-                    epoch,
-                    read_round,
-                    commit,
-                    prev,
-                    recyclable,
-                    min_match,
-                    needs_response,
-                    ..
-                } = append;
-                batches = &append.batches;
-                writer
-                    .u8(5)
-                    .u64(epoch.0)
-                    .u64(*read_round)
-                    .u64(commit.0)
-                    .u64(prev.index.0)
-                    .u64(prev.epoch.0);
-                writer
-                    .u128(prev.chain.0)
-                    .u64(recyclable.0)
-                    .u64(min_match.0)
-                    .u8(*needs_response as u8)
-            }
+            Msg::Append(append) => append.encode(writer.u8(5)),
             Msg::AppendResponse {
                 epoch,
                 read_round,
@@ -385,29 +396,15 @@ impl Msg {
                 lease_ms,
                 capacity,
             } => {
-                writer
-                    .u8(6)
-                    .u64(epoch.0)
-                    .u64(*read_round)
-                    .u64(received.0)
-                    .u64(durable.0)
-                    .u64(snapshot.0);
-                writer.u32(*lease_ms).u64(*capacity)
+                writer.u8(6).u64(epoch.0).u64(*read_round).u64(received.0).u64(durable.0);
+                writer.u64(snapshot.0).u32(*lease_ms).u64(*capacity)
             }
             Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
                 writer.u8(7).u64(epoch.0).u64(*read_round).u64(hint.0).u64(hint_epoch.0)
             }
             Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
-                writer
-                    .u8(8)
-                    .u64(epoch.0)
-                    .u8(*is_leader as u8)
-                    .u64(base.index.0)
-                    .u64(base.epoch.0)
-                    .u128(base.chain.0);
-                writer.u64(base.ticks.0).u64(*length).u64(config_index.0);
-                config.encode(writer.0);
-                writer
+                writer.u8(8).u64(epoch.0).u8(*is_leader as u8).base(base);
+                writer.u64(*length).u64(config_index.0).membership(config)
             }
             Msg::FetchSnapshot { epoch, index, offset } => {
                 writer.u8(9).u64(epoch.0).u64(index.0).u64(*offset)
@@ -416,22 +413,16 @@ impl Msg {
                 writer.u8(10).u64(epoch.0).u64(index.0).u64(*offset).bytes(bytes)
             }
             Msg::BatchRequest { index } => writer.u8(11).u64(index.0),
-            Msg::BatchResponse { batch } => {
-                batches = std::slice::from_ref(batch);
-                writer.u8(12)
-            }
+            Msg::BatchResponse { .. } => writer.u8(12),
             Msg::ReadIndex { epoch, id } => writer.u8(13).u64(epoch.0).u64(*id),
             Msg::ReadIndexResponse { epoch, id, index } => {
                 writer.u8(14).u64(epoch.0).u64(*id).u64(index.0)
             }
             Msg::TimeoutNow { epoch } => writer.u8(15).u64(epoch.0),
-            Msg::Forward { epoch, origin, first_sequence, count, commands } => writer
-                .u8(16)
-                .u64(epoch.0)
-                .u64(origin.0)
-                .u64(*first_sequence)
-                .u32(*count)
-                .bytes(commands),
+            Msg::Forward { epoch, origin, first_sequence, count, commands } => {
+                writer.u8(16).u64(epoch.0).u64(origin.0).u64(*first_sequence);
+                writer.u32(*count).bytes(commands)
+            }
             Msg::KeepAlives { ids } => writer.u8(17).ids(ids),
             Msg::Expired { ids } => writer.u8(18).ids(ids),
             Msg::Digest { index, digest } => writer.u8(19).u64(index.0).u128(*digest),
@@ -443,9 +434,7 @@ impl Msg {
                 writer.u8(21).u64(epoch.0).u64(*read_round).u32(*lease_ms)
             }
             Msg::Membership { epoch, index, config } => {
-                writer.u8(23).u64(epoch.0).u64(index.0);
-                config.encode(writer.0);
-                writer
+                writer.u8(23).u64(epoch.0).u64(index.0).membership(config)
             }
             Msg::MemberChange { id, change } => writer.u8(24).u64(*id).bytes(&change.encode()),
             Msg::MemberChangeResult { id, outcome } => writer.u8(25).u64(*id).u8(*outcome as u8),
@@ -460,16 +449,6 @@ impl Msg {
             }
             Msg::LeaseReply { id, reply } => writer.u8(31).u64(*id).bytes(reply),
         };
-        let fixed_len = (out.len() - start - HEADER_BYTES) as u32;
-        for batch in batches {
-            out.extend_from_slice(batch.block());
-        }
-        let length = ((out.len() - start - 8) as u32).to_le_bytes();
-        out[start..start + 4].copy_from_slice(&length);
-        out[start + 4..start + 8].copy_from_slice(&checksum::crc32c(&length).to_le_bytes());
-        out[start + 12..start + 16].copy_from_slice(&fixed_len.to_le_bytes());
-        let crc = checksum::crc32c(&out[start + 12..start + HEADER_BYTES + fixed_len as usize]);
-        out[start + 8..start + 12].copy_from_slice(&crc.to_le_bytes());
     }
 
     /// Decodes the next message, skipping kinds from later releases. Returns `Ok(None)` if more
@@ -496,6 +475,7 @@ impl Msg {
         if !is_length_valid || !(9..=FRAME_MAX).contains(&length) {
             return Err("a peer frame has an invalid length");
         }
+
         let Some((frame, tail)) = rest.split_at_checked(length) else { return Ok(None) };
         let crc = u32::from_le_bytes(frame[..4].try_into().unwrap());
         let fixed_len = u32::from_le_bytes(frame[4..8].try_into().unwrap()) as usize;
@@ -505,6 +485,7 @@ impl Msg {
         if checksum::crc32c(&frame[4..8 + fixed_len]) != crc {
             return Err("a peer frame fails its checksum");
         }
+
         *input = tail;
         let batches = read_batches(batches)?;
         let kind = fields.first().copied().unwrap_or(0);
@@ -516,38 +497,13 @@ impl Msg {
         let msg = match reader.u8()? {
             1 => Msg::PreVote { epoch: reader.epoch()?, last_entry: reader.last_entry()? },
             2 => Msg::PreVoteResponse { epoch: reader.epoch()?, granted: reader.bool()? },
-            3 => Msg::Vote(Vote {
-                epoch: reader.epoch()?,
-                last_entry: reader.last_entry()?,
-                is_resolve_only: reader.bool()?,
-                is_transfer: reader.bool()?,
-                lost_index: reader.index().filter(|index| index.0 > 0),
-            }),
+            3 => Msg::Vote(Vote::decode(reader)?),
             4 => Msg::VoteResponse {
                 epoch: reader.epoch()?,
                 granted: reader.bool()?,
-                report: LogReport {
-                    last_entry: reader.last_entry()?,
-                    first_unknown: Some(reader.index()?).filter(|index| index.0 > 0),
-                    is_torn: reader.bool()?,
-                    is_stateless: reader.bool()?,
-                    slot: reader.index().zip(reader.u8().and_then(SlotReport::from_byte)),
-                },
+                report: reader.log_report()?,
             },
-            5 => Msg::Append(Append {
-                epoch: reader.epoch()?,
-                read_round: reader.u64()?,
-                commit: reader.index()?,
-                prev: LogPosition {
-                    index: reader.index()?,
-                    epoch: reader.epoch()?,
-                    chain: Chain(reader.u128()?),
-                },
-                recyclable: reader.index()?,
-                min_match: reader.index()?,
-                needs_response: reader.bool()?,
-                batches: std::mem::take(&mut batches),
-            }),
+            5 => Msg::Append(Append::decode(reader, std::mem::take(&mut batches))?),
             6 => Msg::AppendResponse {
                 epoch: reader.epoch()?,
                 read_round: reader.u64()?,
@@ -563,20 +519,14 @@ impl Msg {
                 hint: reader.index()?,
                 hint_epoch: reader.epoch()?,
             },
-            8 => {
-                let epoch = reader.epoch()?;
-                let is_leader = reader.bool()?;
-                let base = Base {
-                    index: reader.index()?,
-                    epoch: reader.epoch()?,
-                    chain: Chain(reader.u128()?),
-                    ticks: Nanos(reader.u64()?),
-                };
-                let length = reader.u64()?;
-                let config_index = reader.index()?;
-                let config = Membership::decode(&mut reader.0)?;
-                Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }
-            }
+            8 => Msg::SnapshotOffer {
+                epoch: reader.epoch()?,
+                is_leader: reader.bool()?,
+                base: reader.base()?,
+                length: reader.u64()?,
+                config_index: reader.index()?,
+                config: reader.membership()?,
+            },
             9 => Msg::FetchSnapshot {
                 epoch: reader.epoch()?,
                 index: reader.index()?,
@@ -617,7 +567,7 @@ impl Msg {
             23 => Msg::Membership {
                 epoch: reader.epoch()?,
                 index: reader.index()?,
-                config: Membership::decode(&mut reader.0)?,
+                config: reader.membership()?,
             },
             24 => Msg::MemberChange {
                 id: reader.u64()?,
@@ -648,19 +598,75 @@ impl Msg {
     }
 }
 
+impl Vote {
+    fn encode<'a, 'b>(&self, writer: &'a mut Writer<'b>) -> &'a mut Writer<'b> {
+        writer.u64(self.epoch.0).last_entry(self.last_entry);
+        writer.u8(self.is_resolve_only as u8).u8(self.is_transfer as u8);
+        writer.u64(self.lost_index.map_or(0, |index| index.0))
+    }
+
+    fn decode(reader: &mut Reader) -> Option<Vote> {
+        Some(Vote {
+            epoch: reader.epoch()?,
+            last_entry: reader.last_entry()?,
+            is_resolve_only: reader.bool()?,
+            is_transfer: reader.bool()?,
+            lost_index: reader.index().filter(|index| index.0 > 0),
+        })
+    }
+}
+
+impl Append {
+    fn encode<'a, 'b>(&self, writer: &'a mut Writer<'b>) -> &'a mut Writer<'b> {
+        writer.u64(self.epoch.0).u64(self.read_round).u64(self.commit.0);
+        writer.u64(self.prev.index.0).u64(self.prev.epoch.0).u128(self.prev.chain.0);
+        writer.u64(self.recyclable.0).u64(self.min_match.0).u8(self.needs_response as u8)
+    }
+
+    fn decode(reader: &mut Reader, batches: Vec<Batch>) -> Option<Append> {
+        Some(Append {
+            epoch: reader.epoch()?,
+            read_round: reader.u64()?,
+            commit: reader.index()?,
+            prev: LogPosition {
+                index: reader.index()?,
+                epoch: reader.epoch()?,
+                chain: Chain(reader.u128()?),
+            },
+            recyclable: reader.index()?,
+            min_match: reader.index()?,
+            needs_response: reader.bool()?,
+            batches,
+        })
+    }
+}
+
+/// Fills in the lengths and the checksums at the start of `frame`, whose fixed part has `fixed_len`
+/// bytes.
+fn write_frame_header(frame: &mut [u8], fixed_len: usize) {
+    let length = ((frame.len() - 8) as u32).to_le_bytes();
+    frame[..4].copy_from_slice(&length);
+    frame[4..8].copy_from_slice(&checksum::crc32c(&length).to_le_bytes());
+
+    frame[12..16].copy_from_slice(&(fixed_len as u32).to_le_bytes());
+    let crc = checksum::crc32c(&frame[12..HEADER_BYTES + fixed_len]);
+    frame[8..12].copy_from_slice(&crc.to_le_bytes());
+}
+
 fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
     let mut batches = Vec::new();
     while !bytes.is_empty() {
         if batches.len() == BATCHES_MAX {
             return Err("a peer frame has too many batches");
         }
+
         let header =
             BatchHeader::decode(bytes).map_err(|_| "a batch from a peer has an invalid header")?;
-        let Some((batch, rest)) =
-            bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES))
-        else {
+        let length = (header.length as usize).max(BATCH_HEADER_BYTES);
+        let Some((batch, rest)) = bytes.split_at_checked(length) else {
             return Err("a batch from a peer is truncated");
         };
+
         // Copy the batch from the socket buffer into aligned pages. This is the only time that a
         // follower copies it.
         let batch = Batch::from_block(Block::from_slice(batch))

@@ -14,6 +14,13 @@ pub struct Timing {
     pub lease: bool,
 }
 
+impl Timing {
+    /// The duration of `count` election timeouts.
+    pub(crate) fn election_timeouts(&self, count: u64) -> Nanos {
+        Nanos(count * self.election_timeout.0)
+    }
+}
+
 impl Default for Timing {
     fn default() -> Timing {
         Timing {

@@ -1,8 +1,13 @@
 //! A voter's report on its log, which is part of its response to a candidate.
 
-use quorate_base::Index;
+use quorate_base::{Epoch, Index};
 
-use crate::LastEntry;
+/// The last entry of a node's log. Elections compare `epoch` first, then `index`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LastEntry {
+    pub epoch: Epoch,
+    pub index: Index,
+}
 
 /// The state of the log of a voter that has promised an epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use quorate_base::{Epoch, Index, MemberId, Membership, NodeId};
 use quorate_wal::BatchHeader;
 use quorate_wal::message::Base;
 
-use crate::{Msg, Replica};
+use crate::msg::Msg;
 
 #[derive(Clone, Debug)]
 pub enum TraceEvent {
@@ -42,25 +42,4 @@ pub enum TraceEvent {
         id: u64,
         index: Index,
     },
-}
-
-/// A server records nothing.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Trace(Option<Vec<TraceEvent>>);
-
-impl Trace {
-    pub fn record(&mut self, event: impl FnOnce() -> TraceEvent) {
-        if let Some(events) = &mut self.0 {
-            events.push(event());
-        }
-    }
-}
-
-impl Replica {
-    /// Returns the steps since the previous call. The first call starts the recording.
-    pub fn take_trace(&mut self) -> Vec<TraceEvent> {
-        let initial_events =
-            || Vec::from_iter(self.promise.is_durable().then_some(TraceEvent::PromiseSaved));
-        self.trace.0.replace(Vec::new()).unwrap_or_else(initial_events)
-    }
 }

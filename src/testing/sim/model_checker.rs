@@ -394,13 +394,13 @@ impl Model {
                     }
                     self.links[node * node_count + usize::from(to.0) - 1].push_back(msg);
                 }
-                Effect::Store(WalIn::SaveHardState(hard_state)) => {
+                Effect::Wal(WalIn::SaveHardState(hard_state)) => {
                     member.pending_hard_states.push_back(hard_state)
                 }
-                Effect::Store(request @ (WalIn::Append { .. } | WalIn::Truncate { .. })) => {
+                Effect::Wal(request @ (WalIn::Append { .. } | WalIn::Truncate { .. })) => {
                     member.pending_writes.push_back(request);
                 }
-                Effect::Store(WalIn::Fetch { request_id, from, .. }) => {
+                Effect::Wal(WalIn::Fetch { request_id, from, .. }) => {
                     let batches: Vec<Batch> =
                         member.log.iter().skip(from.0 as usize - 1).cloned().collect();
                     member.replica.on_fetched(member.now, request_id, &batches);

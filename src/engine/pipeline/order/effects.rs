@@ -64,7 +64,7 @@ impl Order {
                 Effect::Send { msg: Msg::SnapshotOffer { base, .. }, .. }
                     if self.snapshots.root(base.index).is_none() => {}
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
-                Effect::Store(request) => {
+                Effect::Wal(request) => {
                     if let WalIn::Append { batch, .. } = &request {
                         self.timings.on_appended(now, batch, self.replica.is_leader());
                     }

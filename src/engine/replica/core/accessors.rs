@@ -1,11 +1,13 @@
 //! Accessors for the state of a replica.
 
-use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
+use quorate_base::{
+    BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId,
+};
 use quorate_wal::Batch;
 
-use crate::core::{Replica, State};
+use super::Replica;
 use crate::log::Log;
-use crate::peer::Peer;
+use crate::parts::{Peer, State};
 
 impl Replica {
     /// Whether this node has lost the snapshot at the base of its log, and must fetch the state
@@ -23,16 +25,16 @@ impl Replica {
         self.options.node_id
     }
 
-    pub fn cluster(&self) -> quorate_base::ClusterId {
+    pub fn cluster(&self) -> ClusterId {
         self.options.cluster
     }
 
     pub fn promised(&self) -> Epoch {
-        self.promise.epoch()
+        self.election.promise().epoch()
     }
 
     pub fn commit(&self) -> Index {
-        self.commit
+        self.log.commit()
     }
 
     pub fn durable(&self) -> Index {
@@ -52,7 +54,7 @@ impl Replica {
     }
 
     pub fn is_leader(&self) -> bool {
-        matches!(self.state, State::Leader(_))
+        matches!(self.election.state(), State::Leader(_))
     }
 
     /// Whether a follower needs a snapshot that does not exist yet.
@@ -62,37 +64,34 @@ impl Replica {
 
     /// The epoch that this node leads. `None` until the epoch's first batch is committed.
     pub fn leader_epoch(&self) -> Option<Epoch> {
-        match &self.state {
-            State::Leader(state) if self.commit >= state.start_index => Some(self.promise.epoch()),
-            _ => None,
-        }
+        let leader = self.election.as_leader()?;
+        (self.commit() >= leader.start_index()).then(|| self.promised())
     }
 
     /// Returns a description for debugging: of what this node knows about `peer_id`, or of this
     /// node itself if that is `None`.
     pub fn describe(&self, peer_id: Option<NodeId>) -> String {
-        match peer_id {
-            Some(id) => format!("tracks it as {:?}", self.peer(id)),
-            None => format!(
-                "{:?}, install {:?}, {:?}, leader {:?}, {:?}, refused {:?}, links {:?}",
-                self.disk,
-                self.install,
-                self.promise,
-                self.leader(),
-                self.follower,
-                self.incarnations.rejected(),
-                self.peers
-                    .iter()
-                    .filter(|peer| peer.is_connected)
-                    .map(|peer| peer.id.0)
-                    .collect::<Vec<_>>()
-            ),
+        if let Some(id) = peer_id {
+            return format!("tracks it as {:?}", self.peers.find(id));
         }
+
+        let incarnations = &self.incarnations;
+        let refused: Vec<_> =
+            incarnations.nodes().filter(|&node| incarnations.is_rejected(node)).collect();
+        let links: Vec<NodeId> = self.peers.connected().map(Peer::id).collect();
+        format!(
+            "{:?}, install {:?}, {:?}, leader {:?}, {:?}, refused {refused:?}, links {links:?}",
+            self.disk,
+            self.install,
+            self.election.promise(),
+            self.leader(),
+            self.follower,
+        )
     }
 
     /// The highest commit index known to this node. It may be beyond the local log.
     pub fn leader_commit(&self) -> Index {
-        self.follower.leader_commit().max(self.commit)
+        self.follower.leader_commit().max(self.commit())
     }
 
     /// The newest feature level that this build knows.
@@ -109,7 +108,7 @@ impl Replica {
     }
 
     pub fn peers_up(&self) -> usize {
-        self.peers.iter().filter(|peer| peer.is_connected).count()
+        self.peers.connected().count()
     }
 
     /// Whether a member has the newest configuration and all but the last few batches. Meaningful
@@ -122,12 +121,12 @@ impl Replica {
 
     /// Whether this node has been removed from the cluster.
     pub fn is_removed(&self) -> bool {
-        self.admission.is_removed
+        self.admission.is_removed()
     }
 
     /// Whether this node is in contact with a quorum, so that it may acknowledge client heartbeats.
     pub fn is_serving(&self, now: Nanos) -> bool {
-        match &self.state {
+        match self.election.state() {
             State::Leader(_) => self.leader_epoch().is_some(),
             State::Follower { leader: Some(_) } => self.is_leader_alive(now),
             _ => false,
@@ -140,7 +139,7 @@ impl Replica {
     }
 
     pub fn leader(&self) -> Option<NodeId> {
-        match &self.state {
+        match self.election.state() {
             State::Leader(_) => Some(self.options.node_id),
             State::Follower { leader } => *leader,
             _ => None,
@@ -156,7 +155,7 @@ impl Replica {
 
     /// Whether the log has no spare segment.
     pub fn is_log_full(&self) -> bool {
-        self.space.is_full()
+        self.disk.is_full()
     }
 
     /// The index of the log's base, as recorded in the superblock.
@@ -165,52 +164,23 @@ impl Replica {
     }
 
     pub fn vote(&self) -> Option<MemberId> {
-        self.promise.vote()
+        self.election.promise().vote()
     }
 
     /// Whether this node is collecting pre-votes or votes.
     pub fn is_campaigning(&self) -> bool {
-        matches!(self.state, State::PreCandidate(_) | State::Candidate(_))
+        matches!(self.election.state(), State::PreCandidate(_) | State::Candidate(_))
     }
 
     /// The epoch in which this node is a candidate.
     pub fn candidate_epoch(&self) -> Option<Epoch> {
-        match &self.state {
-            State::Candidate(ballot) if !ballot.is_resolve_only => Some(ballot.epoch),
-            _ => None,
-        }
+        let ballot = self.election.as_candidate()?;
+        (!ballot.is_resolve_only()).then_some(ballot.epoch())
     }
 
     /// The match index of each peer. Empty unless this node leads.
     pub fn match_indexes(&self) -> impl Iterator<Item = (MemberId, Index)> {
         let peers = self.peers.iter().filter(|_| self.is_leader());
-        peers.filter_map(|peer| {
-            Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index))
-        })
-    }
-
-    /// Whether a leadership transfer has sent `TimeoutNow` and is still pending.
-    pub fn has_sent_timeout_now(&self) -> bool {
-        matches!(&self.state, State::Leader(state) if state.transferee.is_some_and(|(transferee, _)| transferee == NodeId(0)))
-    }
-
-    /// The best target for a leadership transfer. Voters with free disk space are preferred, and
-    /// among them the one with the highest match index.
-    pub fn best_transferee(&self) -> Option<NodeId> {
-        self.pick_transferee(|_| true)
-    }
-
-    /// Like `best_transferee`, but considers only voters that have reported in this epoch that
-    /// their disk can hold a state of size `bytes`.
-    pub fn transferee_with_capacity(&self, bytes: u64) -> Option<NodeId> {
-        self.pick_transferee(|peer| peer.match_index.0 > 0 && peer.capacity_bytes >= bytes.max(1))
-    }
-
-    fn pick_transferee(&self, is_suitable: impl Fn(&Peer) -> bool) -> Option<NodeId> {
-        let voter_peers = self.config().voters().filter_map(|member| self.peer_of(member));
-        voter_peers
-            .filter(|peer| peer.can_lead() && is_suitable(peer))
-            .max_by_key(|peer| (peer.capacity_bytes > 0, peer.match_index, peer.id))
-            .map(|peer| peer.id)
+        peers.filter_map(|peer| Some((peer.member_id()?, peer.match_index())))
     }
 }

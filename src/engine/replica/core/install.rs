@@ -1,95 +1,37 @@
 //! Installs a peer's snapshot: fetches the snapshot in parts, waits until it is verified and
 //! loaded, and continues the log after it.
 //!
-//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The storage
-//! stage builds a new checkpoint from the delta.
+//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The
+//! checkpoint stage builds a new checkpoint from the delta.
 
-use std::collections::BTreeMap;
-
-use quorate_base::{Epoch, Index, Membership, Nanos, NodeId};
+use quorate_base::{Epoch, Index, Nanos, NodeId};
 use quorate_wal::message::{Base, WalIn};
 
-use crate::Msg;
-use crate::core::{Effect, Replica};
+use super::Replica;
+use crate::effect::Effect;
+use crate::log::Log;
+use crate::msg::{DELTA_LENGTH, Msg};
+use crate::parts::{Phase, SnapshotInstall, SnapshotOffer};
 use crate::trace::TraceEvent;
 
-/// The nominal size of a part of a delta. Offsets in messages advance by this amount for each part.
-pub const PART_BYTES: usize = 256 << 10;
-/// The `length` that a snapshot offer states for a checkpoint. It is a placeholder, because the
-/// size of the delta is not known in advance.
-pub const DELTA_LENGTH: u64 = u64::MAX;
-/// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids
-/// one round trip per part.
-const PARTS_IN_FLIGHT_MAX: u64 = 16;
-
-/// A snapshot that is being fetched to this disk.
-#[derive(Clone, Debug, Default)]
-pub struct SnapshotInstall {
-    pub from: NodeId,
-    pub base: Base,
-    pub config: Membership,
-    pub config_index: Index,
-    /// The parts before this offset have arrived and were passed to the storage stage.
-    offset: u64,
-    /// The parts before this offset have been requested.
-    requested_offset: u64,
-    /// The parts that arrived out of order, by offset.
-    out_of_order_parts: BTreeMap<u64, Vec<u8>>,
-    /// The number of parts that the storage stage has not consumed yet.
-    unwritten_part_count: u64,
-    phase: Phase,
-    progress_at: Nanos,
-    /// The index of the local checkpoint that the delta builds on. `None` until the storage stage
-    /// has reported it.
-    local_index: Option<Index>,
-    /// Whether the sending node has stopped responding. A new offer of the same snapshot resumes
-    /// the fetch.
-    is_stalled: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
-    #[default]
-    Fetching,
-    /// All parts have arrived, and the storage stage is writing and verifying the checkpoint's root
-    /// file.
-    Verifying,
-    /// The storage stage is loading the snapshot.
-    Loading,
-    /// The store is starting an empty log after the snapshot.
-    ResettingLog,
-}
-
-impl SnapshotInstall {
-    pub(super) fn new(
-        from: NodeId,
-        base: Base,
-        config: Membership,
-        config_index: Index,
-    ) -> SnapshotInstall {
-        SnapshotInstall { from, base, config, config_index, ..SnapshotInstall::default() }
-    }
-
-    /// Whether `offer` is for the delta that is being fetched. The senders must match too, because
-    /// each node produces a different delta.
-    fn matches_offer(&self, offer: &SnapshotInstall) -> bool {
-        (self.base, self.from) == (offer.base, offer.from)
-    }
-}
-
 impl Replica {
+    /// Asks the node `to` for a snapshot above the index `newer_than`.
+    pub(super) fn request_snapshot(&mut self, to: NodeId, newer_than: Index) {
+        self.send(to, Msg::SnapshotRequest { epoch: self.promised(), newer_than });
+    }
+
     /// Abandons a fetch once the commit index has reached the index of its snapshot, unless the
     /// snapshot would replace lost data. The partial file would collide with the local snapshot at
     /// that index, and the wrong file could later be removed.
     pub(super) fn abandon_obsolete_install(&mut self) {
         let lost_index = self.log.first_unknown();
-        let is_obsolete = |install: &&SnapshotInstall| {
-            let base = install.base.index;
-            install.phase == Phase::Fetching
-                && base <= self.commit
+        let is_obsolete = |install: &SnapshotInstall| {
+            let base = install.index();
+            install.phase() == Phase::Fetching
+                && base <= self.commit()
                 && lost_index.is_none_or(|lost_index| lost_index > base)
         };
-        if !self.is_stateless() && self.install.as_ref().filter(is_obsolete).is_some() {
+        if !self.is_stateless() && self.install.as_ref().is_some_and(is_obsolete) {
             self.abandon_install();
         }
     }
@@ -97,7 +39,7 @@ impl Replica {
     /// Abandons the current installation and discards the fetched parts.
     pub(super) fn abandon_install(&mut self) {
         if let Some(install) = self.install.take() {
-            self.effects.push(Effect::DiscardSnapshot(install.base.index));
+            self.output.push(Effect::DiscardSnapshot(install.index()));
         }
     }
 
@@ -107,128 +49,117 @@ impl Replica {
         epoch: Epoch,
         is_leader: bool,
         length: u64,
-        offer: SnapshotInstall,
+        offer: SnapshotOffer,
     ) {
-        let from = offer.from;
-        if is_leader && !self.accept_leader(now, from, epoch)
-            || self.disk.is_truncating()
-            || self.is_finishing_install()
-        {
+        if is_leader && !self.accept_leader(now, offer.from, epoch) {
             return;
         }
-        let base = offer.base.index;
-        // Accept a non-leader's offer only while there is no leader, and only if the log continues
-        // the snapshot, so that no batch is lost.
-        if !is_leader
-            && (self.leader().is_some()
-                || base > self.log.last_index()
-                || !self.log.continues_from(&offer.base))
-        {
+        if self.disk.is_truncating() || self.is_finishing_install() {
             return;
         }
-        // A snapshot that covers a damaged slot is useful even if this node has already applied its
-        // index. No log may hold the lost batch any more, and committing the next snapshot may need
-        // this node's acknowledgement.
-        let covers_lost_slot =
-            self.log.first_unknown().is_some_and(|lost_index| lost_index <= base);
-        let is_useful = base > self.commit || self.is_stateless() || covers_lost_slot;
-        if !is_useful || offer.base.index < self.log.base().index {
-            return self.report_log_end(); // The offered snapshot is not needed.
+        if !is_leader && !self.accepts_offer_from_non_leader(&offer.base) {
+            return;
+        }
+
+        let index = offer.base.index;
+        if !self.needs_snapshot(index) {
+            return self.report_log_end();
         }
         if length != DELTA_LENGTH {
             // The sender has only a snapshot file at this index. The request makes the sender write
             // and offer a checkpoint.
-            return self
-                .send(from, Msg::SnapshotRequest { epoch: self.promised(), newer_than: base });
+            return self.request_snapshot(offer.from, index);
         }
-        if !self.snapshots.can_fetch(now, base) {
+        if !self.snapshots.can_fetch(now, index) {
             return; // Ignoring the offer is safe, because the sender repeats it.
         }
+
         match &mut self.install {
-            Some(current) if current.matches_offer(&offer) => {
-                current.is_stalled = false;
-                // Request the in-flight parts again, since they may be lost.
-                current.requested_offset = current.offset;
-            }
-            _ => {
-                self.abandon_install();
-                // The disk has space for only two copies of the state. The local log will be
-                // replaced anyway, so move its base forward now, which releases the older
-                // snapshots.
-                if let Some(local_base) =
-                    self.next_base(0, false).filter(|_| base > self.log.last_index())
-                {
-                    self.rebase(now, local_base);
-                }
-                self.effects.push(Effect::ReceiveDelta(offer.base));
-                self.install = Some(offer);
-            }
+            Some(install) if install.matches_offer(&offer) => install.resume(now),
+            _ => self.begin_install(now, offer),
         }
-        self.install.iter_mut().for_each(|install| install.progress_at = now);
         self.request_parts();
+    }
+
+    /// A non-leader's offer is accepted only while there is no leader, and only if the log
+    /// continues the snapshot, so that no batch is lost.
+    fn accepts_offer_from_non_leader(&self, base: &Base) -> bool {
+        self.leader().is_none()
+            && base.index <= self.log.last_index()
+            && self.log.continues_from(base)
+    }
+
+    fn needs_snapshot(&self, index: Index) -> bool {
+        // A snapshot that covers a damaged slot is useful even if this node has already applied its
+        // index. No log may hold the lost batch any more, and committing the next snapshot may need
+        // this node's acknowledgement.
+        let covers_lost_slot =
+            self.log.first_unknown().is_some_and(|lost_index| lost_index <= index);
+        let is_useful = index > self.commit() || self.is_stateless() || covers_lost_slot;
+        is_useful && index >= self.log.base().index
+    }
+
+    fn begin_install(&mut self, now: Nanos, offer: SnapshotOffer) {
+        self.abandon_install();
+
+        // The disk has space for only two copies of the state. The local log will be replaced
+        // anyway, so move its base forward now, which releases the older snapshots.
+        if offer.base.index > self.log.last_index()
+            && let Some(local_base) = self.next_base(0, false)
+        {
+            self.rebase(now, local_base);
+        }
+
+        self.output.push(Effect::ReceiveDelta(offer.base));
+        self.install = Some(SnapshotInstall::new(now, offer));
     }
 
     /// Requests as many parts as may be in flight.
     fn request_parts(&mut self) {
         let epoch = self.promised();
-        let Some(install) =
-            self.install.as_mut().filter(|install| install.phase == Phase::Fetching)
-        else {
-            return;
-        };
-        let Some(since) = install.local_index else { return };
-        let to = install.from;
-        let index = install.base.index;
-        let mut offsets = Vec::new();
-        while (install.requested_offset - install.offset) / PART_BYTES as u64
-            + install.unwritten_part_count
-            < PARTS_IN_FLIGHT_MAX
-        {
-            if !install.out_of_order_parts.contains_key(&install.requested_offset) {
-                offsets.push(install.requested_offset);
-            }
-            install.requested_offset += PART_BYTES as u64;
-        }
-        for offset in offsets {
-            self.send(to, Msg::FetchDelta { epoch, index, since, offset });
+        let Some(install) = &mut self.install else { return };
+        let Some(since) = install.fetch_since() else { return };
+
+        let sender = install.sender();
+        let index = install.index();
+        for offset in install.next_requests() {
+            self.send(sender, Msg::FetchDelta { epoch, index, since, offset });
         }
     }
 
-    /// Called when the storage stage is ready to receive a delta on top of its checkpoint at
+    /// Called when the checkpoint stage is ready to receive a delta on top of its checkpoint at
     /// `since`.
     pub fn on_ready_for_delta(&mut self, now: Nanos, since: Index) {
         if let Some(install) = &mut self.install {
-            install.local_index = Some(since);
-            install.progress_at = now;
+            install.on_ready(now, since);
         }
         self.request_parts();
     }
 
-    /// Called when the storage stage has received the whole delta, and is writing the checkpoint's
-    /// root file.
+    /// Called when the checkpoint stage has received the whole delta, and is writing the
+    /// checkpoint's root file.
     pub fn on_delta_received(&mut self) {
-        self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
+        if let Some(install) = &mut self.install {
+            install.set_phase(Phase::Verifying);
+        }
     }
 
     /// Reports progress while the snapshot is being verified and loaded, so that the leader keeps
     /// retaining its log for this node.
     pub(super) fn keep_fetch_alive(&mut self) {
-        let epoch = self.promised();
-        if let Some(install) =
-            self.install.as_ref().filter(|install| install.phase != Phase::Fetching)
-        {
-            self.send(
-                install.from,
-                Msg::FetchSnapshot { epoch, index: install.base.index, offset: DELTA_LENGTH },
-            );
+        let Some(install) = &self.install else { return };
+        if install.phase() != Phase::Fetching {
+            let epoch = self.promised();
+            let msg = Msg::FetchSnapshot { epoch, index: install.index(), offset: DELTA_LENGTH };
+            self.send(install.sender(), msg);
         }
     }
 
-    /// Called when the storage stage has consumed a part of the delta for `index`, so that another
-    /// part may be requested.
+    /// Called when the checkpoint stage has consumed a part of the delta for `index`, so that
+    /// another part may be requested.
     pub fn on_part_written(&mut self, index: Index) {
-        if let Some(install) = self.install.as_mut().filter(|install| install.base.index == index) {
-            install.unwritten_part_count = install.unwritten_part_count.saturating_sub(1);
+        if let Some(install) = self.install.as_mut().filter(|install| install.index() == index) {
+            install.on_part_written();
             self.request_parts();
         }
     }
@@ -248,41 +179,37 @@ impl Replica {
         {
             self.on_leader_contact(now);
         }
+
         let Some(install) = &mut self.install else { return };
-        let is_current =
-            install.from == from && install.base.index == index && install.phase == Phase::Fetching;
-        let is_expected = offset >= install.offset
-            && offset < install.requested_offset
-            && offset.is_multiple_of(PART_BYTES as u64);
-        if !is_current || !is_expected {
+        if !install.expects_part(from, index, offset) {
             return;
         }
-        install.progress_at = now;
-        install.out_of_order_parts.insert(offset, bytes);
-        while let Some(bytes) = install.out_of_order_parts.remove(&install.offset) {
-            install.unwritten_part_count += 1;
-            install.offset += PART_BYTES as u64;
-            self.effects.push(Effect::DeltaPart(bytes));
+
+        install.insert_part(now, offset, bytes);
+        while let Some(bytes) = install.next_part() {
+            self.output.push(Effect::DeltaPart(bytes));
         }
         self.request_parts();
     }
 
-    /// Called when the storage stage has read back a fetched snapshot. Returns whether the snapshot
-    /// belongs to the current installation.
+    /// Called when the checkpoint stage has read back a fetched snapshot. Returns whether the
+    /// snapshot belongs to the current installation.
     pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, is_verified: bool) -> bool {
         let is_current = |install: &&mut SnapshotInstall| {
-            install.base.index == index && (install.phase == Phase::Verifying || !is_verified)
+            install.index() == index && (install.phase() == Phase::Verifying || !is_verified)
         };
         let Some(install) = self.install.as_mut().filter(is_current) else { return false };
+
         if is_verified {
-            install.phase = Phase::Loading;
-            self.effects.push(Effect::LoadSnapshot(install.base));
+            install.set_phase(Phase::Loading);
+            self.output.push(Effect::LoadSnapshot(install.base()));
         } else {
             // The snapshot was damaged in transit or on disk, so fetch it again.
             self.abandon_install();
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             self.report_log_end();
         }
+
         self.finish_step(now);
         true
     }
@@ -291,34 +218,47 @@ impl Replica {
     /// log continues the snapshot.
     pub fn on_snapshot_loaded(&mut self, now: Nanos, base: Base) {
         let is_loading = |install: &&mut SnapshotInstall| {
-            install.phase == Phase::Loading && install.base == base
+            install.phase() == Phase::Loading && install.base() == base
         };
         let Some(install) = self.install.as_mut().filter(is_loading) else {
             return self.on_local_snapshot_loaded(now, base);
         };
+
         self.snapshots.end_loading();
-        install.phase = Phase::ResettingLog;
+        install.set_phase(Phase::ResettingLog);
+        let SnapshotOffer { config, config_index, .. } = install.offer().clone();
+
         if self.log.continues_from(&base) {
-            // Keep the batches above the snapshot, because they may have been acknowledged.
             if self.log.may_hide_config(base.index) {
-                self.log.adopt_config(install.config_index, install.config.clone());
+                self.log.adopt_config(config_index, config);
             }
-            self.install = None;
-            self.stats.installs += 1;
-            self.stats.refetches += u64::from(self.snapshots.on_state_installed());
-            self.snapshots.insert(base);
-            self.trace.record(|| TraceEvent::Rebased { base, keeps_suffix: true });
-            self.advance_commit(base.index);
-            self.drop_leftovers(base.index);
-            self.rebase(now, base);
-            self.report_log_end();
+            self.install_and_keep_log(now, base);
         } else {
-            let config = install.config.clone();
-            let config_index = install.config_index;
             let epoch = self.promised();
-            self.effects.push(Effect::Store(WalIn::ResetLog { epoch, base, config, config_index }));
+            self.output.push(Effect::Wal(WalIn::ResetLog { epoch, base, config, config_index }));
         }
+
         self.finish_step(now);
+    }
+
+    /// Completes the installation of a snapshot that the log continues. The batches above the
+    /// snapshot stay, because they may have been acknowledged.
+    fn install_and_keep_log(&mut self, now: Nanos, base: Base) {
+        self.install = None;
+        self.on_state_installed();
+        self.snapshots.insert(base);
+
+        self.output.trace(|| TraceEvent::Rebased { base, keeps_suffix: true });
+        self.advance_commit(base.index);
+        self.drop_leftovers(base.index);
+        self.rebase(now, base);
+        self.report_log_end();
+    }
+
+    fn on_state_installed(&mut self) {
+        let was_stateless = self.snapshots.on_state_installed();
+        self.stats.installs += 1;
+        self.stats.refetches += u64::from(was_stateless);
     }
 
     /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no
@@ -330,29 +270,28 @@ impl Replica {
         // Do not halt a new member whose configuration is still empty. Other voters exist, and
         // their leader will contact it.
         if !has_other_voters && !self.config().members().is_empty() && self.install.is_none() {
-            self.effects.push(Effect::Halt(format!(
+            self.output.push(Effect::Halt(format!(
                 "{reason}; there is no other voter to take a copy from. Nothing was removed: \
                  restore the file from a copy, restore a backup, or save what is readable with \
                  `quorate salvage`"
             )));
             return;
         }
+
         let is_loading = |install: &mut SnapshotInstall| {
-            install.base.index == base && install.phase == Phase::Loading
+            install.index() == base && install.phase() == Phase::Loading
         };
         if let Some(install) = self.install.take_if(is_loading) {
-            self.effects.push(Effect::DiscardSnapshot(base));
+            self.output.push(Effect::DiscardSnapshot(base));
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             // The sender may not know that its file is damaged, so request a newer snapshot.
-            self.send(
-                install.from,
-                Msg::SnapshotRequest { epoch: self.promised(), newer_than: base },
-            );
+            self.request_snapshot(install.sender(), base);
         } else {
             self.snapshots.remove(base);
             self.snapshots.on_state_lost();
             self.step_down(now);
         }
+
         self.report_log_end();
         self.finish_step(now);
     }
@@ -364,33 +303,35 @@ impl Replica {
         self.step_down(now);
     }
 
-    /// Called when the store has started an empty log after the installed snapshot.
+    /// Called when the WAL stage has started an empty log after the installed snapshot.
     pub fn on_log_reset(&mut self, now: Nanos) {
         let Some(install) = self.install.take() else { return };
-        let base = install.base;
+        let base = install.base();
         assert!(
-            install.phase == Phase::ResettingLog,
-            "the store reset the log before the snapshot was loaded"
+            install.phase() == Phase::ResettingLog,
+            "the WAL stage reset the log before the snapshot was loaded"
         );
         assert!(
-            base.index >= self.commit,
+            base.index >= self.commit(),
             "a log reset at {} drops batches that are committed",
             base.index
         );
-        self.stats.installs += 1;
-        self.stats.refetches += u64::from(self.snapshots.on_state_installed());
+
+        self.on_state_installed();
         let obsolete_indexes = self.older_snapshots(base.index);
-        self.effects.extend(obsolete_indexes.into_iter().map(Effect::RemoveSnapshot));
+        self.output.extend(obsolete_indexes.into_iter().map(Effect::RemoveSnapshot));
         self.drop_leftovers(base.index);
-        self.log = super::log::Log::new(base, install.config_index, install.config);
-        self.trace.record(|| TraceEvent::Rebased { base, keeps_suffix: false });
-        self.disk.on_log_reset(base.index);
-        self.trace.record(|| TraceEvent::Durable(base.index));
-        self.follower.on_log_replaced();
         self.snapshots.replace_all(base);
-        self.commit = self.commit.max(base.index);
+
+        let offer = install.into_offer();
+        self.log = Log::new(base, offer.config_index, offer.config);
+        self.output.trace(|| TraceEvent::Rebased { base, keeps_suffix: false });
+        self.disk.on_log_reset(base.index);
+        self.output.trace(|| TraceEvent::Durable(base.index));
+        self.follower.on_log_replaced();
         self.superblock.set_dirty();
-        self.effects.push(Effect::Committed(self.commit));
+
+        self.output.push(Effect::Committed(base.index));
         self.report_log_end();
         self.finish_step(now);
     }
@@ -398,22 +339,17 @@ impl Replica {
     /// Whether a snapshot installation is in progress, so that appends must wait. A stalled fetch
     /// does not count.
     pub(super) fn is_installing(&mut self, now: Nanos) -> bool {
-        let election_timeout = self.options.timing.election_timeout;
-        let Some(install) = &mut self.install else { return false };
-        if install.phase != Phase::Fetching {
-            return true; // Ignore `is_stalled`, because the last part may have arrived late.
-        }
-        install.is_stalled |= now.since(install.progress_at) > election_timeout;
-        !install.is_stalled
+        let timeout = self.options.timing.election_timeout;
+        self.install.as_mut().is_some_and(|install| !install.detect_stall(now, timeout))
     }
 
-    /// Whether the store is resetting the log, in which case the in-memory base is stale.
+    /// Whether the WAL stage is resetting the log, in which case the in-memory base is stale.
     pub fn is_resetting_log(&self) -> bool {
-        self.install.as_ref().is_some_and(|install| install.phase == Phase::ResettingLog)
+        self.install.as_ref().is_some_and(|install| install.phase() == Phase::ResettingLog)
     }
 
     /// Whether a snapshot installation has finished fetching, and can no longer be abandoned.
     pub(super) fn is_finishing_install(&self) -> bool {
-        self.install.as_ref().is_some_and(|install| install.phase != Phase::Fetching)
+        self.install.as_ref().is_some_and(|install| install.phase() != Phase::Fetching)
     }
 }

@@ -6,7 +6,8 @@
 
 use quorate_base::Index;
 
-use crate::core::{Replica, State};
+use super::Replica;
+use crate::parts::{Ballot, LeaderState, State};
 
 fn check(condition: bool, violation: &'static str) -> Result<(), &'static str> {
     if condition { Ok(()) } else { Err(violation) }
@@ -25,13 +26,14 @@ impl Replica {
         } else {
             self.check_cheap_invariants()
         };
+
         if let Err(violation) = result {
             panic!(
                 "{violation} (node {}, epoch {}, base {}, commit {}, durable {}, last {})",
                 self.options.node_id,
                 self.promised(),
                 self.log.base().index,
-                self.commit,
+                self.commit(),
                 self.durable(),
                 self.log.last_index()
             );
@@ -39,72 +41,73 @@ impl Replica {
     }
 
     fn check_cheap_invariants(&self) -> Result<(), &'static str> {
-        let log = &self.log;
-        let last_index = self.log.last_index();
+        self.check_indexes()?;
+        self.check_promise()?;
 
-        // The commit index lies within the log, and the durable prefix has no gap.
-        check(self.commit <= last_index, "the commit index is beyond the log")?;
-        check(self.commit >= log.base().index, "the log's base is not committed")?;
+        match self.election.state() {
+            State::Leader(leader) => self.check_leader(leader),
+            State::Candidate(ballot) => self.check_candidate(ballot),
+            State::PreCandidate(_) | State::Follower { .. } => Ok(()),
+        }
+    }
+
+    /// The commit index lies within the log, and the durable prefix has no gap.
+    fn check_indexes(&self) -> Result<(), &'static str> {
+        let log = &self.log;
+        let last_index = log.last_index();
+
+        check(self.commit() <= last_index, "the commit index is beyond the log")?;
+        check(self.commit() >= log.base().index, "the log's base is not committed")?;
         check(self.durable() <= last_index, "the durable index is beyond the log")?;
         check(
             log.first_missing().is_none_or(|gap| gap > self.durable()),
             "a lost slot counts as durable",
         )?;
-        check(
-            self.follower.verified_index() <= last_index,
-            "the verified index is beyond the log",
-        )?;
+        check(self.follower.verified_index() <= last_index, "the verified index is beyond the log")
+    }
 
-        // The promised epoch is never behind the log, and messages are deferred only until it is
-        // durable.
+    /// The promised epoch is never behind the log, and messages are deferred only until it is
+    /// durable.
+    fn check_promise(&self) -> Result<(), &'static str> {
+        let promise = self.election.promise();
+        let last_epoch = self.log.epoch(self.log.last_index()).unwrap_or_default();
+        let has_stuck_messages = promise.deferred_count() > 0 && promise.is_durable();
+
         check(
-            self.promise.durable_epoch() <= self.promised(),
+            promise.durable_epoch() <= promise.epoch(),
             "the durable promise is ahead of memory",
         )?;
-        let last_epoch = log.epoch(last_index).unwrap_or_default();
         check(
-            last_epoch <= self.promised(),
+            last_epoch <= promise.epoch(),
             "the log has a batch of an epoch that was never promised",
         )?;
-        let has_stuck_messages = self.promise.deferred_count() > 0 && self.promise.is_durable();
-        check(!has_stuck_messages, "messages are deferred although the promise is durable")?;
+        check(!has_stuck_messages, "messages are deferred although the promise is durable")
+    }
 
-        match &self.state {
-            State::Leader(state) => {
-                check(
-                    self.promise.has_durable_vote_for(self.member_id()),
-                    "the leader's own vote is not durable",
-                )?;
-                check(
-                    log.first_unknown().is_none() && !self.disk.is_truncating(),
-                    "the leader's log is incomplete",
-                )?;
-                check(
-                    !self.is_stateless() || self.data_loss.allows_stateless_leader(),
-                    "the leader has no state",
-                )?;
-                let has_first_batch =
-                    log.epoch(state.start_index).is_none_or(|epoch| epoch == self.promised());
-                check(
-                    state.start_index <= last_index && has_first_batch,
-                    "the leader's epoch has no first batch",
-                )?;
-                let is_peer_ahead = self.peers.iter().any(|peer| peer.match_index > last_index);
-                check(!is_peer_ahead, "a follower has more of this epoch than its leader")
-            }
-            State::Candidate(ballot) => {
-                let has_voted = self.vote() == Some(self.member_id());
-                check(
-                    ballot.is_resolve_only || has_voted,
-                    "the candidate has not voted for itself",
-                )?;
-                check(
-                    ballot.epoch == self.promised(),
-                    "the candidate has not promised its own epoch",
-                )
-            }
-            State::PreCandidate(_) | State::Follower { .. } => Ok(()),
-        }
+    fn check_leader(&self, leader: &LeaderState) -> Result<(), &'static str> {
+        let has_own_vote = self.election.promise().has_durable_vote_for(self.member_id());
+        check(has_own_vote, "the leader's own vote is not durable")?;
+
+        let is_complete = self.log.first_unknown().is_none() && !self.disk.is_truncating();
+        check(is_complete, "the leader's log is incomplete")?;
+
+        let may_lack_state = self.election.data_loss().allows_stateless_leader();
+        check(!self.is_stateless() || may_lack_state, "the leader has no state")?;
+
+        let last_index = self.log.last_index();
+        let start_epoch = self.log.epoch(leader.start_index());
+        let has_first_batch = leader.start_index() <= last_index
+            && start_epoch.is_none_or(|epoch| epoch == self.promised());
+        check(has_first_batch, "the leader's epoch has no first batch")?;
+
+        let is_peer_ahead = self.peers.iter().any(|peer| peer.match_index() > last_index);
+        check(!is_peer_ahead, "a follower has more of this epoch than its leader")
+    }
+
+    fn check_candidate(&self, ballot: &Ballot) -> Result<(), &'static str> {
+        let has_voted = self.vote() == Some(self.member_id());
+        check(ballot.is_resolve_only() || has_voted, "the candidate has not voted for itself")?;
+        check(ballot.epoch() == self.promised(), "the candidate has not promised its own epoch")
     }
 
     fn check_costly_invariants(&self) -> Result<(), &'static str> {
@@ -118,19 +121,20 @@ impl Replica {
         // Consecutive configurations differ by at most one voter.
         let is_complete = log.first_unknown().is_none(); // A lost slot may hide a change.
         for pair in log.configs().windows(2).filter(|_| is_complete) {
-            let before = &pair[0].1;
-            let after = &pair[1].1;
+            let [(_, before), (_, after)] = pair else { continue };
             let has_members = !before.members().is_empty(); // A new node starts without members.
             check(!has_members || after.can_follow(before), "two voters changed at once")?;
         }
 
-        let State::Leader(state) = &self.state else { return Ok(()) };
+        let Some(leader) = self.election.as_leader() else { return Ok(()) };
         let is_pending =
-            |index: Index| index > self.commit && log.epoch(index) == Some(self.promised());
+            |index: Index| index > self.commit() && log.epoch(index) == Some(self.promised());
         let pending_change_count =
             log.configs().iter().filter(|(index, _)| is_pending(*index)).count();
         check(pending_change_count <= 1, "a change was proposed while another was not committed")?;
-        let has_early_read = state.reads.iter().any(|read| read.index < state.start_index);
+
+        let has_early_read =
+            leader.pending_reads().iter().any(|read| read.index < leader.start_index());
         check(!has_early_read, "a read index precedes the epoch's first commit")
     }
 }

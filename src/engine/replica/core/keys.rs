@@ -4,15 +4,15 @@
 
 use quorate_base::{Fingerprint, Incarnation, Member, MemberId, Membership, Role};
 
-use crate::core::Replica;
+use super::Replica;
 
 impl Replica {
     /// Records the directory key with which `node` has authenticated.
     pub fn set_key(&mut self, node: MemberId, key: Fingerprint) {
         if node == self.member_id() {
-            self.key = Some(key);
+            self.incarnations.set_own_key(key);
         } else {
-            self.incarnation_state(node).key = Some(key);
+            self.incarnation_state(node).set_key(key);
         }
     }
 
@@ -63,6 +63,7 @@ impl Replica {
         if member.key.is_some() {
             return None;
         }
+
         let has_incarnation = member.incarnation != Incarnation::UNKNOWN;
         let incarnation = match member.role {
             _ if has_incarnation => member.incarnation,
@@ -71,14 +72,13 @@ impl Replica {
             }
             _ => return None,
         };
+
         let node = MemberId { id: member.id, incarnation };
-        let key = match node == self.member_id() {
-            true => self.key,
-            false => self
-                .incarnations
-                .key(node)
-                .filter(|_| !self.verifies_keys() || self.has_member_key(node)),
-        };
+        if node == self.member_id() {
+            return Some((incarnation, self.incarnations.own_key()?));
+        }
+        let is_authentic = |_: &Fingerprint| !self.verifies_keys() || self.has_member_key(node);
+        let key = self.incarnations.key(node).filter(is_authentic);
         Some((incarnation, key?))
     }
 }

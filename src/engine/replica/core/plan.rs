@@ -5,8 +5,8 @@ use quorate_base::{
     Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step,
 };
 
-use crate::ProposeError;
-use crate::core::Replica;
+use super::Replica;
+use crate::error::ProposeError;
 
 /// Returns the configuration after `step`. `incarnation_of` returns the current incarnation of a
 /// node.
@@ -20,14 +20,13 @@ fn apply_step(
             if config.member(*id).is_none() && config.members().len() == MEMBERS_MAX {
                 return Err(ProposeError::TooManyMembers);
             }
+
             let is_same_incarnation = |old: &&Member| {
                 *incarnation != Incarnation::UNKNOWN && old.incarnation == *incarnation
             };
             let key = config.member(*id).filter(is_same_incarnation).and_then(|old| old.key);
-            config.with_member(Member {
-                key,
-                ..Member::new(*id, *incarnation, Role::Learner, address.clone())
-            })
+            let learner = Member::new(*id, *incarnation, Role::Learner, address.clone());
+            config.with_member(Member { key, ..learner })
         }
         Step::Promote { id } => {
             let member = config.member(*id).ok_or(ProposeError::MemberNotReady)?;
@@ -42,6 +41,15 @@ fn apply_step(
             config.with_member(Member { address: address.clone(), ..member.clone() })
         }
     })
+}
+
+/// Whether a new plan with these `steps` cancels a plan with `pending_steps`. It does if it removes
+/// the nodes that the pending plan adds, for example because they never start. The removals that
+/// the pending plan still contains are then dropped.
+fn cancels_plan(steps: &[Step], pending_steps: &[Step]) -> bool {
+    let is_undone = |step: &Step| steps.contains(&Step::Remove { id: step.id() });
+    pending_steps.first().is_some_and(is_undone)
+        && pending_steps.iter().all(|step| is_undone(step) || matches!(step, Step::Remove { .. }))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,15 +74,7 @@ impl Replica {
         steps: Vec<Step>,
     ) -> Result<Index, ProposeError> {
         let pending_steps = &self.config().plan.steps;
-        // A pending plan can be cancelled by a new plan that removes the nodes that it adds, for
-        // example if they never start. The removals that the pending plan still contains are then
-        // dropped.
-        let is_removed = |id| steps.contains(&Step::Remove { id });
-        let cancels_plan = pending_steps.first().is_some_and(|first| is_removed(first.id()))
-            && pending_steps
-                .iter()
-                .all(|step| is_removed(step.id()) || matches!(step, Step::Remove { .. }));
-        if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan {
+        if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan(&steps, pending_steps) {
             return Err(ProposeError::ChangePending);
         }
         // The id 0 marks local requests. A member with that id would receive the batches that are
@@ -85,15 +85,25 @@ impl Replica {
         if steps.len() > STEPS_MAX {
             return Err(ProposeError::TooManySteps);
         }
-        // Check that all steps are possible, except whether a learner will catch up, which cannot
-        // be known yet.
+        self.check_steps(now, &steps)?;
+
+        let plan = Plan::new(self.last_index().next(), steps);
+        let config = self.next_config(plan)?;
+        self.propose_config(now, wall_ms, &config)
+    }
+
+    /// Checks that all steps are possible, except whether a learner will catch up, which cannot be
+    /// known yet.
+    fn check_steps(&self, now: Nanos, steps: &[Step]) -> Result<(), ProposeError> {
         let mut config = self.config().clone();
         let mut can_check_quorum = true;
-        for step in &steps {
+
+        for step in steps {
             let next_config = apply_step(&config, step, |_| Some(Incarnation(u64::MAX)))?;
             if !next_config.can_follow(&config) {
                 return Err(ProposeError::InvalidVoterChange);
             }
+
             // A removal must leave a quorum of responsive voters. That cannot be checked in advance
             // if a promotion comes first.
             can_check_quorum &= !matches!(step, Step::Promote { .. });
@@ -105,10 +115,7 @@ impl Replica {
             }
             config = next_config;
         }
-        let start_index = self.last_index().next();
-        let plan = Plan::new(start_index, steps);
-        let config = self.next_config(plan)?;
-        self.propose_config(now, wall_ms, &config)
+        Ok(())
     }
 
     /// Continues the leader's plan. First it records the incarnations of the founding members, as
@@ -121,6 +128,7 @@ impl Replica {
         {
             return;
         }
+
         if self.config().has_unknown_incarnations() {
             let config = self.config_with_incarnations();
             if !config.has_unknown_incarnations() {
@@ -161,6 +169,7 @@ impl Replica {
             }
             config = apply_step(&config, &step, |id| self.incarnation_of(id))?;
         }
+
         config.plan = plan;
         Ok(self.with_keys(config, false))
     }
@@ -169,17 +178,14 @@ impl Replica {
     pub fn plan_progress(&self, start_index: Index) -> PlanProgress {
         let commit = self.commit();
         let committed_plans = || {
-            self.log()
-                .configs()
-                .iter()
-                .filter(|(index, _)| *index <= commit)
-                .map(|(_, config)| &config.plan)
+            let entries = self.log.configs().iter().filter(|(index, _)| *index <= commit);
+            entries.map(|(_, config)| &config.plan)
         };
         if committed_plans().any(|plan| plan.start_index == start_index && plan.steps.is_empty()) {
             return PlanProgress::Done;
         }
-        let is_in_log =
-            self.log().configs().iter().any(|(_, config)| config.plan.start_index == start_index);
+
+        let is_in_log = self.log.any_config(|config| config.plan.start_index == start_index);
         let is_replaced = committed_plans().any(|plan| plan.start_index > start_index)
             || (commit >= start_index && !is_in_log);
         if is_replaced {

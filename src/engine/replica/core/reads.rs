@@ -2,42 +2,35 @@
 //! The read is released once a quorum or the lease confirms that this node was still the leader at
 //! that time.
 
-use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
+use quorate_base::{Epoch, Index, MemberId, Nanos};
 
-use crate::Msg;
-use crate::core::{Effect, Replica, State};
-use crate::peer::Peer;
+use super::Replica;
+use crate::effect::Effect;
+use crate::msg::Msg;
+use crate::parts::{LeaderState, Peer, PendingRead, ReadId};
 use crate::trace::TraceEvent;
 
 /// How long reads wait for confirmation by the fastest peers before the leader asks all peers.
 const BROADCAST_DELAY: Nanos = Nanos(2_000_000);
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PendingRead {
-    pub from: MemberId,
-    pub id: u64,
-    pub read_round: u64,
-    pub index: Index,
-    pub received_at: Nanos,
-}
-
 impl Replica {
     /// Starts a linearizable read. It completes with `Effect::ReadReady` or `Effect::ReadFailed`.
     pub fn read(&mut self, now: Nanos, id: u64) {
         if self.leader().is_some() {
-            self.trace.record(|| TraceEvent::ReadBegan(id));
+            self.output.trace(|| TraceEvent::ReadBegan(id));
         }
+
         match self.leader() {
             Some(leader) if leader == self.options.node_id => {
                 self.enqueue_read(now, self.member_id(), id)
             }
             Some(leader) => {
-                self.forwarded_reads.push(now, id);
-                let epoch = self.promised();
-                self.send(leader, Msg::ReadIndex { epoch, id });
+                self.follower.on_read_forwarded(now, id);
+                self.send(leader, Msg::ReadIndex { epoch: self.promised(), id });
             }
-            None => self.effects.push(Effect::ReadFailed { id }),
+            None => self.output.push(Effect::ReadFailed { id }),
         }
+
         self.finish_step(now);
     }
 
@@ -49,48 +42,34 @@ impl Replica {
         }
     }
 
-    pub(super) fn enqueue_read(&mut self, now: Nanos, from: MemberId, id: u64) {
-        let commit = self.commit;
-        let State::Leader(state) = &mut self.state else { return };
-        if commit < state.start_index {
-            // The commit index may still miss commits of earlier epochs.
-            return state.deferred_reads.push((from, id));
+    fn enqueue_read(&mut self, now: Nanos, requester: MemberId, number: u64) {
+        if let Some(leader) = self.election.as_leader_mut() {
+            leader.enqueue_read(now, ReadId { requester, number }, self.log.commit());
         }
-        // One read round serves all reads that arrive before it is sent.
-        state.next_read_round();
-        state.reads.push_back(PendingRead {
-            from,
-            id,
-            read_round: state.read_round,
-            index: commit,
-            received_at: now,
-        });
     }
 
     /// Whether pending reads need a response from `peer`. The leader first contacts only the
     /// fastest majority, because every message costs work on both sides.
-    pub(super) fn is_in_read_quorum(&self, now: Nanos, peer: &Peer) -> bool {
-        let State::Leader(state) = &self.state else { return false };
-        if state.reads.front().is_some_and(|read| now.since(read.received_at) >= BROADCAST_DELAY) {
+    pub(super) fn is_in_read_quorum(&self, now: Nanos, leader: &LeaderState, peer: &Peer) -> bool {
+        let oldest_read = leader.pending_reads().front();
+        if oldest_read.is_some_and(|read| now.since(read.received_at) >= BROADCAST_DELAY) {
             return true;
         }
-        let is_voter = |peer: &Peer| self.config().voters().any(|voter| voter.id == peer.id);
-        let rank = |peer: &Peer| (peer.latency(now), peer.id);
-        let is_faster =
-            |other: &&Peer| other.is_connected && rank(other) < rank(peer) && is_voter(other);
-        is_voter(peer) && self.peers.iter().filter(is_faster).count() + 1 < self.config().majority()
+
+        let is_voter = |peer: &Peer| self.config().voters().any(|voter| voter.id == peer.id());
+        let rank = |peer: &Peer| (peer.latency(now), peer.id());
+        let is_faster = |other: &&Peer| rank(other) < rank(peer) && is_voter(other);
+        is_voter(peer)
+            && self.peers.connected().filter(is_faster).count() + 1 < self.config().majority()
     }
 
     /// The time at which pending reads fall back to contacting all peers.
-    pub(super) fn reads_deadline(&self) -> Nanos {
-        let State::Leader(state) = &self.state else { return Nanos::MAX };
-        let (Some(first), Some(last)) = (state.reads.front(), state.reads.back()) else {
-            return Nanos::MAX;
-        };
-        let is_sent_to_all = self
-            .peers
-            .iter()
-            .all(|peer| !peer.is_connected || peer.read_round_sent >= last.read_round);
+    pub(super) fn reads_deadline(&self, leader: &LeaderState) -> Nanos {
+        let reads = leader.pending_reads();
+        let Some((first, last)) = reads.front().zip(reads.back()) else { return Nanos::MAX };
+
+        let is_sent_to_all =
+            self.peers.connected().all(|peer| peer.read_round_sent() >= last.read_round);
         if is_sent_to_all || self.has_lease(last.received_at) {
             Nanos::MAX
         } else {
@@ -98,83 +77,76 @@ impl Replica {
         }
     }
 
-    /// The newest read round that a majority of voters has acknowledged, given each peer's
-    /// `acked_round`. The leader counts as having acknowledged every round. So does `requester`,
-    /// the member that asked for the reads, because its request proves that it still followed this
-    /// leader after those reads had arrived.
-    pub(super) fn quorum_read_round(
-        &self,
-        requester: MemberId,
-        acked_round: impl Fn(&Peer) -> u64,
-    ) -> u64 {
-        let member_round = |member: &Member| {
-            let is_implicit = member.matches(self.member_id()) || member.matches(requester);
-            Index(if is_implicit { u64::MAX } else { self.peer_of(member).map_or(0, &acked_round) })
-        };
-        self.config().quorum_index(member_round).0
-    }
-
     /// Releases the pending reads that a quorum or the lease has confirmed.
     pub(super) fn confirm_reads(&mut self, now: Nanos) {
+        let self_id = self.member_id();
         let has_lease = self.has_lease(now);
-        let State::Leader(state) = &mut self.state else { return };
-        if state.reads.is_empty() {
+        let Some(leader) = self.election.as_leader_mut() else { return };
+        if leader.pending_reads().is_empty() {
             return;
         }
-        let mut reads = std::mem::take(&mut state.reads);
-        let node_id = self.options.node_id;
-        let confirmed_round =
-            |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
-        let mut confirmed_reads = Vec::new();
-        let mut lease_read_count = 0;
-        let mut last_requester_round = (self.member_id(), confirmed_round(self.member_id()));
-        reads.retain(|read| {
-            if last_requester_round.0 != read.from {
-                last_requester_round = (read.from, confirmed_round(read.from));
+
+        // The leader counts as having acknowledged every round. So does the member that asked for
+        // the reads, because its request proves that it still followed this leader after those
+        // reads had arrived.
+        let config = self.log.config();
+        let quorum_round = |requester: MemberId| {
+            self.peers.quorum_read_round(config, &[self_id, requester], Peer::read_round_acked)
+        };
+        // The lease applies only if `now` was taken after the read arrived.
+        let is_under_lease = |read: &PendingRead| has_lease && now > read.received_at;
+
+        // Consecutive reads of one requester share the computation of the round.
+        let mut requester = self_id;
+        let mut confirmed_round = quorum_round(requester);
+        let confirmed_reads = leader.take_confirmed_reads(|read| {
+            if read.id.requester != requester {
+                requester = read.id.requester;
+                confirmed_round = quorum_round(requester);
             }
-            // The lease applies only if `now` was taken after the read arrived.
-            let has_lease = has_lease && now > read.received_at;
-            let is_confirmed = read.read_round <= last_requester_round.1 || has_lease;
-            lease_read_count += has_lease as u64;
-            if is_confirmed {
-                confirmed_reads.push(*read);
-            }
-            !is_confirmed
+            read.read_round <= confirmed_round || is_under_lease(read)
         });
-        self.stats.lease_reads += lease_read_count;
+
         for read in confirmed_reads {
-            self.trace.record(|| TraceEvent::ReadConfirmed {
-                reader: read.from,
-                id: read.id,
-                index: read.index,
-                has_lease,
-            });
-            self.effects.push(if read.from.id == node_id {
-                self.trace.record(|| TraceEvent::ReadServed { id: read.id, index: read.index });
-                Effect::ReadReady { id: read.id, index: read.index }
-            } else {
-                let msg = Msg::ReadIndexResponse {
-                    epoch: self.promised(),
-                    id: read.id,
-                    index: read.index,
-                };
-                Effect::Send { to: read.from.id, msg }
-            });
+            self.stats.lease_reads += u64::from(is_under_lease(&read));
+            self.release_read(read, has_lease);
         }
-        if let State::Leader(state) = &mut self.state {
-            state.reads = reads;
+    }
+
+    /// Passes the index of a confirmed read to its requester.
+    fn release_read(&mut self, read: PendingRead, has_lease: bool) {
+        let ReadId { requester, number: id } = read.id;
+        let index = read.index;
+        self.output.trace(|| TraceEvent::ReadConfirmed { reader: requester, id, index, has_lease });
+
+        if requester.id == self.options.node_id {
+            self.serve_read(id, index);
+        } else {
+            let msg = Msg::ReadIndexResponse { epoch: self.promised(), id, index };
+            self.output.push(Effect::Send { to: requester.id, msg });
         }
+    }
+
+    fn serve_read(&mut self, id: u64, index: Index) {
+        self.output.trace(|| TraceEvent::ReadServed { id, index });
+        self.output.push(Effect::ReadReady { id, index });
     }
 
     pub(super) fn on_read_index_response(&mut self, epoch: Epoch, id: u64, index: Index) {
         // Ignore a response from an earlier epoch, because a newer leader may have committed more
         // since.
-        if epoch == self.promised()
-            && let Some(lost_reads) = self.forwarded_reads.confirm(id)
-        {
-            self.effects.extend(lost_reads.map(|id| Effect::ReadFailed { id }));
-            self.trace.record(|| TraceEvent::ReadServed { id, index });
-            self.effects.push(Effect::ReadReady { id, index });
+        if epoch != self.promised() {
+            return;
         }
+
+        let Some(lost_reads) = self.follower.confirm_read(id) else { return };
+        self.output.extend(lost_reads.map(|id| Effect::ReadFailed { id }));
+        self.serve_read(id, index);
+    }
+
+    /// Fails the reads that are waiting for a response from the leader.
+    pub(super) fn fail_forwarded_reads(&mut self) {
+        self.output
+            .extend(self.follower.take_forwarded_reads().map(|id| Effect::ReadFailed { id }));
     }
 }

@@ -4,10 +4,10 @@
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
 use quorate_wal::message::Base;
 
-use crate::Msg;
-use crate::core::{Effect, Replica};
-use crate::install::DELTA_LENGTH;
-use crate::peer::{Peer, ReplicationMode};
+use super::Replica;
+use crate::effect::Effect;
+use crate::msg::{DELTA_LENGTH, Msg};
+use crate::parts::{Peer, ReplicationMode, SnapshotInstall};
 use crate::trace::TraceEvent;
 
 /// After this many election timeouts without progress, a fetch no longer delays the recycling of
@@ -20,7 +20,7 @@ impl Replica {
     pub fn on_snapshot_started(&mut self, index: Index) {
         self.snapshots.on_saving(index);
         if !self.is_resetting_log()
-            && self.install.as_ref().is_some_and(|install| install.base.index == index)
+            && self.install.as_ref().is_some_and(|install| install.index() == index)
         {
             self.abandon_install();
         }
@@ -31,10 +31,7 @@ impl Replica {
         if self.is_leader() {
             self.snapshots.request();
         } else if let Some(leader) = self.leader() {
-            self.send(
-                leader,
-                Msg::SnapshotRequest { epoch: self.promised(), newer_than: Index(u64::MAX) },
-            );
+            self.request_snapshot(leader, Index(u64::MAX));
         }
     }
 
@@ -47,14 +44,16 @@ impl Replica {
     pub fn on_snapshot_saved(&mut self, now: Nanos, base: Base) {
         if self.snapshots.on_saved(base) {
             self.stats.snapshots += 1;
-            let is_in_use =
-                |index| self.peers.iter().any(|peer| peer.mode == ReplicationMode::Snapshot(index));
+            let is_in_use = |index| {
+                let mode = ReplicationMode::Snapshot(index);
+                self.peers.iter().any(|peer| peer.progress().mode() == mode)
+            };
             let pruned_indexes = self.snapshots.prune(self.log.base().index, is_in_use);
-            self.effects.extend(pruned_indexes.into_iter().map(Effect::RemoveSnapshot));
+            self.output.extend(pruned_indexes.into_iter().map(Effect::RemoveSnapshot));
             self.send_append_response();
         } else if base.index != self.log.base().index && !self.snapshots().contains(&base) {
             // A peer's newer snapshot was installed meanwhile.
-            self.effects.push(Effect::RemoveSnapshot(base.index));
+            self.output.push(Effect::RemoveSnapshot(base.index));
         }
         self.finish_step(now);
     }
@@ -68,14 +67,14 @@ impl Replica {
     /// the log to be durable up to the snapshot, which a slow disk can delay. The requirement is
     /// dropped if the log is full, because only a snapshot can free space.
     pub fn snapshot_index(&self) -> Index {
-        let is_usable = |snapshot: &Base| snapshot.index <= self.durable() || self.space.is_full();
+        let is_usable = |snapshot: &Base| snapshot.index <= self.durable() || self.disk.is_full();
         self.snapshots.newest(is_usable).map_or(Index(0), |snapshot| snapshot.index)
     }
 
     /// The index up to which a majority of the members has verified snapshots.
     pub fn recyclable(&self) -> Index {
         if !self.is_leader() {
-            return self.retention.recyclable();
+            return self.follower.recyclable();
         }
         self.quorum_snapshot_index(None)
     }
@@ -85,14 +84,15 @@ impl Replica {
     fn quorum_snapshot_index(&self, recipient: Option<NodeId>) -> Index {
         let node_id = self.options.node_id;
         let local_index = self.snapshot_index();
-        let snapshot_index = |member: &Member| match self.peer_of(member) {
+        let snapshot_index = |member: &Member| match self.peers.find_member(member) {
             _ if member.id == node_id => local_index,
-            Some(peer) if recipient != Some(peer.id) => peer.snapshot_index,
+            Some(peer) if recipient != Some(peer.id()) => peer.snapshot_index(),
             Some(_) => local_index,
             None => Index(0),
         };
         // While a membership change is uncommitted, require a majority of both configurations.
-        self.active_configs()
+        self.log
+            .active_configs()
             .map(|config| config.quorum_index(snapshot_index))
             .min()
             .unwrap_or_default()
@@ -101,29 +101,21 @@ impl Replica {
     /// Sets the lowest log indexes that the disk has space to retain. `lag_floor` applies to
     /// lagging members, and `fetch_floor` to followers that fetch a snapshot.
     pub fn set_retention_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
-        self.retention.set_floors(lag_floor, fetch_floor);
+        self.snapshots.set_retention_floors(lag_floor, fetch_floor);
     }
 
     /// On the leader, records the oldest snapshot that any follower is fetching.
     pub(super) fn track_fetches(&mut self, now: Nanos) {
-        let timeout = Nanos(FETCH_TIMEOUTS * self.options.timing.election_timeout.0);
-        let active_fetch = |peer: &Peer| match peer.mode {
-            ReplicationMode::Snapshot(index)
-                if peer.is_connected && now.since(peer.progress_at) < timeout =>
-            {
-                Some(index)
-            }
-            _ => None,
-        };
-        self.retention.set_snapshot_in_transfer(self.peers.iter().filter_map(active_fetch).min());
+        let timeout = self.options.timing.election_timeouts(FETCH_TIMEOUTS);
+        let fetches =
+            self.peers.connected().filter_map(|peer| peer.progress().active_fetch(now, timeout));
+        self.snapshots.set_snapshot_in_transfer(fetches.min());
     }
 
     /// Records that a follower has requested another part of a snapshot, or is still loading it.
     pub fn on_fetch_progress(&mut self, now: Nanos, from: NodeId, index: Index) {
-        if let Some(peer) =
-            self.peer_mut(from).filter(|peer| peer.mode == ReplicationMode::Snapshot(index))
-        {
-            peer.progress_at = now;
+        if let Some(peer) = self.peers.find_mut(from) {
+            peer.progress_mut().on_fetch_progress(now, index);
         }
     }
 
@@ -132,7 +124,7 @@ impl Replica {
     /// durable.
     pub fn begin_loading(&mut self, newest: Index) {
         self.snapshots.begin_loading();
-        self.commit = self.commit.max(newest.min(self.durable()));
+        self.log.commit_to(newest.min(self.durable()));
     }
 
     /// Called when the state has loaded from a local snapshot at or after the log's base. Deletes
@@ -143,11 +135,13 @@ impl Replica {
             self.snapshots.insert(base);
         }
         self.drop_leftovers(base.index);
+
         // Only a sole voter skips a lost batch at once. A node with other voters fetches the batch
         // from them, and keeps its log until a majority has a snapshot that covers it.
         if self.config().majority() == 1 {
             self.rebase_past_lost_slot(now);
         }
+
         self.send_append_response();
         self.finish_step(now);
     }
@@ -156,11 +150,14 @@ impl Replica {
     /// only when its superblock has it. No peer could supply that batch, so no snapshot may hide
     /// it.
     pub fn applicable_index(&self) -> Index {
-        let unsaved_change = self.log.configs().windows(2).find(|pair| {
-            pair[1].0 > self.superblock.saved_config_index
-                && pair[0].1.is_sole_voter(self.member_id())
-        });
-        unsaved_change.map_or(self.commit, |pair| self.commit.min(pair[1].0.prev()))
+        for pair in self.log.configs().windows(2) {
+            let [(_, before), (change_index, _)] = pair else { continue };
+            let is_unsaved = *change_index > self.superblock.saved_config_index();
+            if is_unsaved && before.is_sole_voter(self.member_id()) {
+                return self.commit().min(change_index.prev());
+            }
+        }
+        self.commit()
     }
 
     /// Moves the log's base past the first unknown slot. Used when no peer can supply that batch.
@@ -176,22 +173,21 @@ impl Replica {
                 && self.log.continues_from(snapshot)
                 && (is_alone || !self.log.may_hide_config(snapshot.index))
         };
-        let base = self.snapshots.newest(covers_lost_slot);
-        base.into_iter().for_each(|base| self.rebase(now, base));
-        base.is_some()
+        let Some(base) = self.snapshots.newest(covers_lost_slot) else { return false };
+
+        self.rebase(now, base);
+        true
     }
 
     /// Removes the snapshots left over from before startup, now that the snapshot at `index` is
     /// loaded.
     pub(super) fn drop_leftovers(&mut self, index: Index) {
-        let install_index = self.install.as_ref().map(|install| install.base.index);
+        let install_index = self.install.as_ref().map(SnapshotInstall::index);
         let retained_indexes = [Some(index), Some(self.log.base().index), install_index];
-        let obsolete_indexes = self
-            .snapshots
-            .take_leftovers()
-            .into_iter()
-            .filter(|&index| !retained_indexes.contains(&Some(index)));
-        self.effects.extend(obsolete_indexes.map(Effect::RemoveSnapshot));
+
+        let leftovers = self.snapshots.take_leftovers().into_iter();
+        let obsolete_indexes = leftovers.filter(|&index| !retained_indexes.contains(&Some(index)));
+        self.output.extend(obsolete_indexes.map(Effect::RemoveSnapshot));
     }
 
     /// The match index of the slowest member. All nodes retain the log above it while space allows,
@@ -199,7 +195,7 @@ impl Replica {
     /// leader.
     pub(super) fn min_match(&self) -> Index {
         if !self.is_leader() {
-            return self.retention.min_match();
+            return self.follower.min_match();
         }
         let min_match = self.config().members().iter().map(|member| self.match_index(member)).min();
         min_match.unwrap_or_default()
@@ -210,19 +206,21 @@ impl Replica {
     /// `has_space` is set, it also keeps the batches that members further behind need.
     pub fn next_base(&self, retained_batches: u64, has_space: bool) -> Option<Base> {
         let max_base =
-            if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
+            if has_space { self.snapshots.max_base(self.min_match()) } else { Index(u64::MAX) };
         let up_to = self.recyclable().min(max_base);
-        let retention_limit = self.commit.0.saturating_sub(retained_batches);
+        let retention_limit = self.commit().0.saturating_sub(retained_batches);
+
         // Do not wait for a lost batch that the snapshot covers, because all other logs may have
         // recycled it.
         let lost_index = self.log.first_missing().unwrap_or(Index(u64::MAX));
-        let is_committed = |index: Index| index <= self.commit || lost_index <= index;
+        let is_committed = |index: Index| index <= self.commit() || lost_index <= index;
         let is_eligible = |index: Index| {
             index <= up_to
                 && (index.0 <= retention_limit || lost_index <= index)
                 && index <= self.applied
                 && is_committed(index)
         };
+
         // Skip snapshots that may cover a lost membership change. A snapshot does not hold the
         // configuration, so a peer must supply the configuration, either in the batch or in a
         // snapshot offer.
@@ -240,15 +238,18 @@ impl Replica {
             "the new base {} has no verified snapshot",
             base.index
         );
+
         let obsolete = self.older_snapshots(base.index);
         self.snapshots.remove_below(base.index);
+
         self.log.rebase(base);
-        self.trace.record(|| TraceEvent::Rebased { base, keeps_suffix: true });
+        self.output.trace(|| TraceEvent::Rebased { base, keeps_suffix: true });
         self.update_durable();
         // A lost slot below the base may have blocked the commit index.
         self.advance_commit(base.index);
+
         self.superblock.set_dirty();
-        self.effects.push(Effect::Rebased { base, obsolete });
+        self.output.push(Effect::Rebased { base, obsolete });
         self.finish_step(now);
     }
 
@@ -267,13 +268,14 @@ impl Replica {
     /// Offers a snapshot to a follower that needs batches that are no longer in the log.
     pub(super) fn offer_snapshot(&mut self, now: Nanos, peer_index: usize) {
         let base = self.log.base();
-        let up_to = self.quorum_snapshot_index(Some(self.peers[peer_index].id));
+        let up_to = self.quorum_snapshot_index(Some(self.peers[peer_index].id()));
         let newest_base = self
             .snapshots
             .newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
         let base = newest_base.unwrap_or(base);
-        self.peers[peer_index].begin_snapshot(base.index, now);
-        self.send_snapshot_offer(self.peers[peer_index].id, base);
+
+        self.peers[peer_index].progress_mut().begin_snapshot(base.index, now);
+        self.send_snapshot_offer(self.peers[peer_index].id(), base);
     }
 
     /// Called when a snapshot that a peer requested cannot be read. A new snapshot is needed, but
@@ -281,46 +283,40 @@ impl Replica {
     /// the log's base, this node transfers leadership to a node that has a snapshot.
     pub fn on_unreadable_snapshot(&mut self, now: Nanos, index: Index) {
         self.snapshots.remove(index);
-        if self.is_leader() {
-            self.snapshots.request();
+        if !self.is_leader() {
+            return;
         }
-        let peers_with_snapshot = self
-            .peers
-            .iter()
-            .filter(|peer| peer.is_connected && peer.snapshot_index >= self.log.base().index);
-        if self.is_leader()
-            && index == self.log.base().index
-            && let Some(transferee) = peers_with_snapshot
-                .max_by_key(|peer| (peer.match_index, peer.id))
-                .map(|peer| peer.id)
-        {
-            self.effects.push(Effect::Log(format!(
-                "the checkpoint at {index} cannot be read for a peer; transferring leadership to \
-                 node {transferee}, which has one"
-            )));
-            let _ = self.transfer_leadership(now, transferee);
+
+        self.snapshots.request();
+        if index != self.log.base().index {
+            return;
         }
+
+        let peers_with_snapshot =
+            self.peers.connected().filter(|peer| peer.snapshot_index() >= index);
+        let best_peer = peers_with_snapshot.max_by_key(|peer| (peer.match_index(), peer.id()));
+        let Some(transferee) = best_peer.map(Peer::id) else { return };
+        self.output.push(Effect::Log(format!(
+            "the checkpoint at {index} cannot be read for a peer; transferring leadership to node \
+             {transferee}, which has one"
+        )));
+        let _ = self.transfer_leadership(now, transferee);
     }
 
     fn send_snapshot_offer(&mut self, to: NodeId, base: Base) {
         let (config_index, config) = self.log.config_of_snapshot(base.index).clone();
-        let epoch = self.promised();
-        let is_leader = self.is_leader();
-        self.send(
-            to,
-            Msg::SnapshotOffer {
-                epoch,
-                is_leader,
-                base,
-                length: DELTA_LENGTH,
-                config,
-                config_index,
-            },
-        );
+        let offer = Msg::SnapshotOffer {
+            epoch: self.promised(),
+            is_leader: self.is_leader(),
+            base,
+            length: DELTA_LENGTH,
+            config,
+            config_index,
+        };
+        self.send(to, offer);
     }
 
-    /// Handles a request from a node that has lost its state or a batch. While there is no leader,
-    /// any node may offer a snapshot, because snapshots hold only committed batches.
+    /// Handles a request from a node that has lost its state or a batch.
     pub(super) fn on_snapshot_request(
         &mut self,
         now: Nanos,
@@ -329,36 +325,47 @@ impl Replica {
         newer_than: Index,
     ) {
         if self.leader().is_none() {
-            let safe_index = self.retention.recyclable().max(self.log.base().index);
-            let is_eligible = |snapshot: &Base| {
-                snapshot.index <= safe_index
-                    && snapshot.index > newer_than
-                    && !self.log.may_hide_config(snapshot.index)
-            };
-            if let Some(base) = self.snapshots.newest(is_eligible) {
-                self.send_snapshot_offer(from, base);
-            }
+            return self.offer_snapshot_without_leader(from, newer_than);
+        }
+        if let Some(peer) = self.peers.find_mut(from).filter(|_| newer_than.0 < u64::MAX) {
+            peer.on_snapshot_request();
+        }
+        if !self.is_leader() {
             return;
         }
-        if let Some(peer) = self.peer_mut(from).filter(|_| newer_than.0 < u64::MAX) {
-            peer.needs_snapshot_countdown = 2;
-        }
+
         // Offer only a snapshot that a majority will have once this follower has it, because the
         // follower may drop its log only for such a snapshot. If the follower were not counted, two
         // of three nodes that lost their copies would wait for each other forever.
         let up_to = self.quorum_snapshot_index(Some(from));
         let newest_base = self.snapshots.newest(|snapshot| snapshot.index <= up_to);
-        let newest_base = newest_base.filter(|newest_base| newest_base.index > newer_than);
-        if newest_base.is_none() && newer_than.0 > 0 && self.is_leader() {
-            self.snapshots.request();
-        }
-        let Some(newest_base) = newest_base else { return }; // The follower will retry.
-        if self.is_leader()
-            && epoch == self.promised()
-            && let Some(peer_index) = self.peers.iter().position(|peer| peer.id == from)
+        let Some(base) = newest_base.filter(|base| base.index > newer_than) else {
+            if newer_than.0 > 0 {
+                self.snapshots.request();
+            }
+            return; // The follower will retry.
+        };
+
+        if epoch == self.promised()
+            && let Some(peer) = self.peers.find_mut(from)
         {
-            self.peers[peer_index].begin_snapshot(newest_base.index, now);
-            self.send_snapshot_offer(from, newest_base);
+            peer.progress_mut().begin_snapshot(base.index, now);
+            self.send_snapshot_offer(from, base);
+        }
+    }
+
+    /// While there is no leader, any node may offer a snapshot, because snapshots hold only
+    /// committed batches.
+    fn offer_snapshot_without_leader(&mut self, to: NodeId, newer_than: Index) {
+        let safe_index = self.follower.recyclable().max(self.log.base().index);
+        let is_eligible = |snapshot: &Base| {
+            snapshot.index <= safe_index
+                && snapshot.index > newer_than
+                && !self.log.may_hide_config(snapshot.index)
+        };
+
+        if let Some(base) = self.snapshots.newest(is_eligible) {
+            self.send_snapshot_offer(to, base);
         }
     }
 }

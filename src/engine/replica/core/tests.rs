@@ -20,7 +20,7 @@ use quorate_base::{
 use quorate_wal::message::{Base, HardState, WalIn};
 use quorate_wal::{Batch, BatchBuilder, BatchHeader, SlotState};
 
-use super::*;
+use crate::*;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const NODE_1: MemberId = member_id(1);
@@ -121,11 +121,11 @@ impl Cluster {
                         self.nodes[to.0 as usize - 1].on_message(self.now, sender, msg);
                     }
                     Effect::Log(message) | Effect::Alarm(message) => self.log_lines.push(message),
-                    Effect::Store(WalIn::Append { .. }) if self.stalled_disk == Some(node_id) => {}
-                    Effect::Store(WalIn::Append { batch, .. }) => {
+                    Effect::Wal(WalIn::Append { .. }) if self.stalled_disk == Some(node_id) => {}
+                    Effect::Wal(WalIn::Append { batch, .. }) => {
                         node.on_durable(self.now, batch.index())
                     }
-                    Effect::Store(WalIn::SaveHardState(hard_state))
+                    Effect::Wal(WalIn::SaveHardState(hard_state))
                         if self.superblock_delay > Nanos(0) =>
                     {
                         self.pending_hard_states.push((
@@ -134,19 +134,17 @@ impl Cluster {
                             hard_state,
                         ));
                     }
-                    Effect::Store(WalIn::SaveHardState(hard_state)) => {
+                    Effect::Wal(WalIn::SaveHardState(hard_state)) => {
                         node.on_hard_state_saved(self.now, &hard_state)
                     }
-                    Effect::Store(WalIn::Truncate { after, .. }) => {
+                    Effect::Wal(WalIn::Truncate { after, .. }) => {
                         node.on_truncated(self.now, after)
                     }
-                    Effect::Store(WalIn::Repair { batch }) => {
+                    Effect::Wal(WalIn::Repair { batch }) => {
                         node.on_repaired(self.now, batch.index());
                         node.on_durable(self.now, node.last_index());
                     }
-                    Effect::Store(WalIn::Fetch { request_id, from, .. })
-                        if !self.disk.is_empty() =>
-                    {
+                    Effect::Wal(WalIn::Fetch { request_id, from, .. }) if !self.disk.is_empty() => {
                         self.fetch_count += 1;
                         node.on_fetched(self.now, request_id, &self.disk[from.0 as usize - 1..]);
                         node.flush(self.now);
@@ -334,7 +332,7 @@ fn batch_body(byte: u8) -> BatchBuilder {
 }
 
 /// The first `count` batches of epoch 1.
-pub(super) fn batch_chain(count: u64) -> Vec<Batch> {
+pub(crate) fn batch_chain(count: u64) -> Vec<Batch> {
     let mut prev = Base::default().chain;
     let seal_next = |index| {
         let batch =

@@ -1,7 +1,10 @@
 use quorate_base::{ClusterId, NodeId, Rng};
 use quorate_wal::BatchBuilder;
 
+use quorate_base::Nanos;
+
 use super::*;
+use crate::report::SlotReport;
 
 fn sample_messages() -> Vec<Msg> {
     let mut builder = BatchBuilder::default();

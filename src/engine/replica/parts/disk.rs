@@ -1,9 +1,8 @@
-//! The replica's view of its own disk: how much of the log is durable, when to write the
-//! superblock, and free space.
+//! The replica's view of its own disk.
 
-use quorate_base::{BootCount, Incarnation, Index, Nanos};
+use quorate_base::{Index, Nanos};
 
-/// How much of the log is on this disk.
+/// How much of the log is on this disk, and how much more fits.
 ///
 /// The durable index is never below the base in the superblock. Above the base, it stops at the end
 /// of the completed writes or before the first damaged slot. At most one truncation is in progress.
@@ -15,8 +14,20 @@ pub struct DiskState {
     /// The base in the superblock. A newer base covers missing batches only once the superblock
     /// records it.
     base: Index,
-    /// The index after which the store is truncating the log.
+    /// The index after which the WAL stage is truncating the log.
     truncate_after: Option<Index>,
+    capacity_bytes: u64,
+    is_full: bool,
+    /// Set only while the log is full and has rejected a batch.
+    rejection: Option<Rejection>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Rejection {
+    /// When the full log first rejected a batch.
+    since: Nanos,
+    /// When this node last requested a snapshot to replace the log.
+    requested_at: Nanos,
 }
 
 impl DiskState {
@@ -24,7 +35,15 @@ impl DiskState {
     /// `first_missing`.
     pub fn recover(base: Index, last: Index, first_missing: Option<Index>) -> DiskState {
         let durable_index = first_missing.map_or(last, Index::prev);
-        DiskState { durable_index, written_index: last, base, truncate_after: None }
+        DiskState {
+            durable_index,
+            written_index: last,
+            base,
+            truncate_after: None,
+            capacity_bytes: u64::MAX,
+            is_full: false,
+            rejection: None,
+        }
     }
 
     /// Every batch up to this index is durable.
@@ -40,7 +59,7 @@ impl DiskState {
         self.base
     }
 
-    /// Whether the store is truncating the log. No batch may be appended meanwhile.
+    /// Whether the WAL stage is truncating the log. No batch may be appended meanwhile.
     pub fn is_truncating(&self) -> bool {
         self.truncate_after.is_some()
     }
@@ -57,8 +76,8 @@ impl DiskState {
     pub fn on_written(&mut self, up_to: Index) {
         // A write that completed before the truncation began may cover batches that are now being
         // removed.
-        self.written_index =
-            self.written_index.max(self.truncate_after.map_or(up_to, |after| up_to.min(after)));
+        let up_to = self.truncate_after.map_or(up_to, |after| up_to.min(after));
+        self.written_index = self.written_index.max(up_to);
     }
 
     /// Records that the superblock contains `base`. Returns true if the base has advanced.
@@ -81,6 +100,7 @@ impl DiskState {
             "the log is truncated after {after}, below the durable base {}",
             self.base
         );
+
         self.written_index = self.written_index.min(after);
         self.truncate_after = Some(after);
     }
@@ -89,12 +109,12 @@ impl DiskState {
         assert_eq!(
             self.truncate_after,
             Some(after),
-            "the store completed a truncation that is not in progress"
+            "the WAL stage completed a truncation that is not in progress"
         );
         self.truncate_after = None;
     }
 
-    /// Records that the store has started an empty log after the snapshot at `base`.
+    /// Records that the WAL stage has started an empty log after the snapshot at `base`.
     pub fn on_log_reset(&mut self, base: Index) {
         assert!(
             base >= self.base,
@@ -105,74 +125,8 @@ impl DiskState {
         self.written_index = base;
         self.base = base;
     }
-}
 
-/// Tracks whether the superblock needs to be written. Also holds those of its values that do not
-/// change until the next restart.
-#[derive(Clone, Debug)]
-pub struct SuperblockState {
-    incarnation: Incarnation,
-    boot: BootCount,
-    /// The log index of the configuration that the last write of the superblock included.
-    config_index: Index,
-    /// The same for the last completed write.
-    pub saved_config_index: Index,
-    is_dirty: bool,
-}
-
-impl SuperblockState {
-    pub fn new(incarnation: Incarnation, boot: BootCount, config_index: Index) -> SuperblockState {
-        SuperblockState {
-            incarnation,
-            boot,
-            config_index,
-            saved_config_index: config_index,
-            is_dirty: false,
-        }
-    }
-
-    pub fn incarnation(&self) -> Incarnation {
-        self.incarnation
-    }
-
-    pub fn boot(&self) -> BootCount {
-        self.boot
-    }
-
-    pub fn is_dirty(&self) -> bool {
-        self.is_dirty
-    }
-
-    pub fn set_dirty(&mut self) {
-        self.is_dirty = true;
-    }
-
-    /// Marks the superblock as dirty, unless an earlier write already included the configuration at
-    /// `index`.
-    pub fn require_config(&mut self, index: Index) {
-        self.is_dirty |= index > self.config_index;
-    }
-
-    pub fn begin_write(&mut self, config_index: Index) {
-        self.is_dirty = false;
-        self.config_index = config_index;
-    }
-}
-
-/// The free space on this disk, and how long a full log has been rejecting batches.
-#[derive(Clone, Debug)]
-pub struct SpaceState {
-    capacity_bytes: u64,
-    is_full: bool,
-    /// When the full log first rejected a batch, and when this node last requested a snapshot to
-    /// replace the log. `None` while the log rejects no batches.
-    rejecting_since: Option<(Nanos, Nanos)>,
-}
-
-impl SpaceState {
-    pub fn unlimited() -> SpaceState {
-        SpaceState { capacity_bytes: u64::MAX, is_full: false, rejecting_since: None }
-    }
+    // Free space.
 
     /// The largest state that fits on this disk, in bytes.
     pub fn capacity(&self) -> u64 {
@@ -191,23 +145,23 @@ impl SpaceState {
 
     pub fn set_full(&mut self, is_full: bool) {
         self.is_full = is_full;
-        self.rejecting_since = self.rejecting_since.filter(|_| is_full);
+        self.rejection = self.rejection.filter(|_| is_full);
     }
 
     /// Records that a batch does not fit into the full log. Returns for how long the log has been
     /// rejecting batches.
     pub fn reject_batch(&mut self, now: Nanos) -> Nanos {
-        now.since(self.rejecting_since.get_or_insert((now, now)).0)
+        let rejection = self.rejection.get_or_insert(Rejection { since: now, requested_at: now });
+        now.since(rejection.since)
     }
 
     /// Returns true once per `interval` while batches are being rejected.
     pub fn should_request_snapshot(&mut self, now: Nanos, interval: Nanos) -> bool {
-        match &mut self.rejecting_since {
-            Some((_, requested_at)) if now.since(*requested_at) > interval => {
-                *requested_at = now;
-                true
-            }
-            _ => false,
+        let Some(rejection) = &mut self.rejection else { return false };
+        let is_due = now.since(rejection.requested_at) > interval;
+        if is_due {
+            rejection.requested_at = now;
         }
+        is_due
     }
 }

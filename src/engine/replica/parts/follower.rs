@@ -1,17 +1,24 @@
-//! A follower's knowledge of its leader, and the timer that starts an election when the leader is
-//! silent.
+//! A follower's knowledge of its leader.
 
-use quorate_base::{Index, Nanos, NodeId, Rng};
+use quorate_base::{Index, Nanos, NodeId};
 
-/// What this node has learned from leaders. The field `epoch_state` is reset when a new epoch
-/// begins.
-#[derive(Clone, Debug, Default)]
+use super::lease::LeaseContact;
+use super::requests::ForwardedReads;
+
+/// What this node has learned from leaders, and the reads that wait for the current one.
+///
+/// The field `epoch_state` is reset when a new epoch begins. The indexes `leader_commit` and
+/// `recyclable` never decrease, because they are true in every later epoch.
+#[derive(Clone, Debug)]
 pub struct FollowerState {
     epoch_state: EpochState,
     /// When the last message of any leader arrived.
     last_contact: Nanos,
-    /// The highest commit index that any leader has reported. It may be beyond the local log.
+    lease_contact: LeaseContact,
     leader_commit: Index,
+    recyclable: Index,
+    min_match: Index,
+    forwarded_reads: ForwardedReads,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -23,6 +30,21 @@ struct EpochState {
 }
 
 impl FollowerState {
+    /// Creates the state of a node that a lease may bind from the time `lease_contact` on.
+    pub fn new(lease_contact: Nanos) -> FollowerState {
+        FollowerState {
+            epoch_state: EpochState::default(),
+            last_contact: Nanos(0),
+            lease_contact: LeaseContact::new(lease_contact),
+            leader_commit: Index(0),
+            recyclable: Index(0),
+            min_match: Index(0),
+            forwarded_reads: ForwardedReads::default(),
+        }
+    }
+
+    // The leader.
+
     pub fn begin_epoch(&mut self) {
         self.epoch_state = EpochState::default();
     }
@@ -70,6 +92,22 @@ impl FollowerState {
         self.epoch_state.dead_leader.take_if(|dead_leader| *dead_leader == id);
     }
 
+    // The leader's lease.
+
+    pub fn lease_contact(&self) -> &LeaseContact {
+        &self.lease_contact
+    }
+
+    pub fn on_lease_contact(&mut self, now: Nanos) {
+        self.lease_contact = LeaseContact::new(now);
+    }
+
+    pub fn timestamp_lease_contact(&mut self, now: Nanos) {
+        self.lease_contact.timestamp(now);
+    }
+
+    // The leader's log.
+
     /// The index up to which the local log is known to match the leader's.
     pub fn verified_index(&self) -> Index {
         self.epoch_state.verified_index
@@ -84,6 +122,32 @@ impl FollowerState {
         self.epoch_state.verified_index = Index(0);
     }
 
+    /// The highest commit index that any leader has reported. It may be beyond the local log.
+    pub fn leader_commit(&self) -> Index {
+        self.leader_commit
+    }
+
+    pub fn on_leader_commit(&mut self, commit: Index) {
+        self.leader_commit = self.leader_commit.max(commit);
+    }
+
+    /// The index up to which a majority has verified snapshots, according to a leader.
+    pub fn recyclable(&self) -> Index {
+        self.recyclable
+    }
+
+    /// The match index of the slowest member, as reported by the leader.
+    pub fn min_match(&self) -> Index {
+        self.min_match
+    }
+
+    pub fn on_leader_report(&mut self, recyclable: Index, min_match: Index) {
+        self.recyclable = self.recyclable.max(recyclable);
+        self.min_match = min_match;
+    }
+
+    // Reads.
+
     /// The leader's latest read round, which responses echo.
     pub fn read_round(&self) -> u64 {
         self.epoch_state.read_round
@@ -93,42 +157,20 @@ impl FollowerState {
         self.epoch_state.read_round = self.epoch_state.read_round.max(read_round);
     }
 
-    pub fn leader_commit(&self) -> Index {
-        self.leader_commit
+    pub fn on_read_forwarded(&mut self, now: Nanos, id: u64) {
+        self.forwarded_reads.push(now, id);
     }
 
-    pub fn on_leader_commit(&mut self, commit: Index) {
-        self.leader_commit = self.leader_commit.max(commit);
-    }
-}
-
-/// The election timer, which is the replica's only use of random numbers.
-#[derive(Clone, Debug)]
-pub struct ElectionTimer {
-    rng: Rng,
-    deadline: Nanos,
-}
-
-impl ElectionTimer {
-    pub fn new(seed: u64) -> ElectionTimer {
-        ElectionTimer { rng: Rng::new(seed), deadline: Nanos(0) }
+    pub fn has_read_timed_out(&self, now: Nanos, timeout: Nanos) -> bool {
+        self.forwarded_reads.has_timed_out(now, timeout)
     }
 
-    pub fn deadline(&self) -> Nanos {
-        self.deadline
+    /// See `ForwardedReads::confirm`.
+    pub fn confirm_read(&mut self, id: u64) -> Option<impl Iterator<Item = u64>> {
+        self.forwarded_reads.confirm(id)
     }
 
-    /// Restarts the timer with a random duration of one to two times `timeout`, so that nodes
-    /// rarely campaign together.
-    pub fn reset(&mut self, now: Nanos, timeout: Nanos) {
-        self.deadline = Nanos(now.0 + self.rng.between(timeout.0, 2 * timeout.0));
-    }
-
-    pub fn extend(&mut self, duration: Nanos) {
-        self.deadline = self.deadline.plus(duration);
-    }
-
-    pub fn expire_at(&mut self, deadline: Nanos) {
-        self.deadline = deadline;
+    pub fn take_forwarded_reads(&mut self) -> impl Iterator<Item = u64> {
+        self.forwarded_reads.take_all()
     }
 }

@@ -3,7 +3,7 @@
 use quorate_base::{Epoch, MemberId, Nanos, NodeId};
 use quorate_wal::message::HardState;
 
-use crate::Msg;
+use crate::msg::Msg;
 
 /// The highest epoch that this node has promised, and its vote in that epoch.
 ///
@@ -14,7 +14,8 @@ pub struct Promise {
     epoch: Epoch,
     vote: Option<MemberId>,
     /// The epoch and the vote in the superblock.
-    durable_promise: (Epoch, Option<MemberId>),
+    durable_epoch: Epoch,
+    durable_vote: Option<MemberId>,
     /// The time since which a new promise or vote has been waiting for the disk.
     pending_since: Option<Nanos>,
     deferred_messages: Vec<(NodeId, Msg)>,
@@ -28,7 +29,8 @@ impl Promise {
         Promise {
             epoch: promised.max(last_epoch),
             vote: vote.filter(|_| last_epoch <= promised),
-            durable_promise: (promised, vote),
+            durable_epoch: promised,
+            durable_vote: vote,
             pending_since: None,
             deferred_messages: Vec::new(),
         }
@@ -43,17 +45,17 @@ impl Promise {
     }
 
     pub fn durable_epoch(&self) -> Epoch {
-        self.durable_promise.0
+        self.durable_epoch
     }
 
     /// Whether the superblock has the current epoch and vote.
     pub fn is_durable(&self) -> bool {
-        self.durable_promise == (self.epoch, self.vote)
+        self.durable_epoch == self.epoch && self.durable_vote == self.vote
     }
 
     /// Whether the superblock has a vote for `candidate` in the current epoch.
     pub fn has_durable_vote_for(&self, candidate: MemberId) -> bool {
-        self.durable_promise == (self.epoch, Some(candidate))
+        self.durable_epoch == self.epoch && self.durable_vote == Some(candidate)
     }
 
     /// Whether a promise or vote that was made since startup is still waiting to be written to
@@ -91,10 +93,10 @@ impl Promise {
         self.deferred_messages.len()
     }
 
-    /// Records that the store has written `hard_state` to the superblock.
+    /// Records that the WAL stage has written `hard_state` to the superblock.
     pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
         let saved_epoch = hard_state.promised;
-        let (previous_epoch, previous_vote) = self.durable_promise;
+        let previous_epoch = self.durable_epoch;
         assert!(
             saved_epoch >= previous_epoch,
             "the durable epoch fell from {previous_epoch} to {saved_epoch}"
@@ -104,13 +106,15 @@ impl Promise {
             "epoch {saved_epoch} was saved, but only {} was promised",
             self.epoch
         );
-        if saved_epoch == previous_epoch && previous_vote.is_some() {
+        if saved_epoch == previous_epoch && self.durable_vote.is_some() {
             assert_eq!(
-                hard_state.vote, previous_vote,
+                hard_state.vote, self.durable_vote,
                 "the durable vote of epoch {saved_epoch} changed"
             );
         }
-        self.durable_promise = (hard_state.promised, hard_state.vote);
+
+        self.durable_epoch = saved_epoch;
+        self.durable_vote = hard_state.vote;
     }
 
     /// Returns the deferred messages and the time at which the wait began. The promise must be

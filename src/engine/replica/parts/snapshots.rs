@@ -19,6 +19,18 @@ pub struct Snapshots {
     is_loading: bool,
     is_stateless: bool,
     is_requested: bool,
+    retention: Retention,
+}
+
+/// Decides how much log to retain for other members, within the limits of the local disk.
+#[derive(Clone, Debug, Default)]
+struct Retention {
+    /// On the leader: the index of the oldest snapshot that a follower is fetching.
+    snapshot_in_transfer: Option<Index>,
+    /// The lowest index that the disk has space to retain for a lagging member.
+    lag_floor: Index,
+    /// The lowest index that the disk has space to retain for a member that fetches a snapshot.
+    fetch_floor: Index,
 }
 
 impl Snapshots {
@@ -64,12 +76,14 @@ impl Snapshots {
         if self.is_loading || self.is_stateless {
             return Vec::new(); // The node may still need any of the snapshots to load its state.
         }
+
         let newest_index = self.verified_bases.last().map(|snapshot| snapshot.index);
         let next_index =
             self.verified_bases.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
         let should_keep = |index| {
             index <= base || [next_index, newest_index].contains(&Some(index)) || is_in_use(index)
         };
+
         let pruned_bases =
             self.verified_bases.extract_if(.., |snapshot| !should_keep(snapshot.index));
         pruned_bases.map(|snapshot| snapshot.index).collect()
@@ -157,54 +171,26 @@ impl Snapshots {
     pub fn on_state_installed(&mut self) -> bool {
         std::mem::take(&mut self.is_stateless)
     }
-}
 
-/// Decides how much log to retain for other members, within the limits of the local disk.
-#[derive(Clone, Debug, Default)]
-pub struct Retention {
-    recyclable: Index,
-    min_match: Index,
-    /// On the leader: the index of the oldest snapshot that a follower is fetching.
-    snapshot_in_transfer: Option<Index>,
-    /// The lowest index that the disk has space to retain for a lagging member.
-    lag_floor: Index,
-    /// The lowest index that the disk has space to retain for a member that fetches a snapshot.
-    fetch_floor: Index,
-}
+    // Retaining the log for other members.
 
-impl Retention {
-    /// The index up to which a majority has verified snapshots, according to a leader. It never
-    /// decreases.
-    pub fn recyclable(&self) -> Index {
-        self.recyclable
-    }
-
-    /// The match index of the slowest member, as reported by the leader.
-    pub fn min_match(&self) -> Index {
-        self.min_match
-    }
-
-    pub fn on_leader_report(&mut self, recyclable: Index, min_match: Index) {
-        self.recyclable = self.recyclable.max(recyclable);
-        self.min_match = min_match;
-    }
-
-    pub fn set_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
-        self.lag_floor = lag_floor;
-        self.fetch_floor = fetch_floor;
+    pub fn set_retention_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
+        self.retention.lag_floor = lag_floor;
+        self.retention.fetch_floor = fetch_floor;
     }
 
     pub fn set_snapshot_in_transfer(&mut self, snapshot: Option<Index>) {
-        self.snapshot_in_transfer = snapshot;
+        self.retention.snapshot_in_transfer = snapshot;
     }
 
     /// The highest index to which the log's base may advance, if the slowest member's match index
     /// is `min_match`.
     pub fn max_base(&self, min_match: Index) -> Index {
+        let Retention { snapshot_in_transfer, lag_floor, fetch_floor } = self.retention;
         // If a snapshot were deleted while a follower fetches it, the follower would have to start
         // again, possibly forever.
         let fetch_limit =
-            self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
-        min_match.max(self.lag_floor).min(fetch_limit)
+            snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(fetch_floor));
+        min_match.max(lag_floor).min(fetch_limit)
     }
 }

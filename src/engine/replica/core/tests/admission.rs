@@ -174,8 +174,9 @@ impl Cluster {
         ];
         requests.into_iter().any(|request| node.on_message(now, from, request).is_some())
             || node
-                .effects
-                .iter()
+                .output
+                .clone()
+                .drain()
                 .any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
     }
 
@@ -373,7 +374,7 @@ fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
     );
     let accepts_repair = |node: &mut Replica| {
         node.on_message(Nanos(1), NODE_4, Msg::BatchResponse { batch: batches[3].clone() });
-        node.poll_effects().any(|effect| matches!(effect, Effect::Store(WalIn::Repair { .. })))
+        node.poll_effects().any(|effect| matches!(effect, Effect::Wal(WalIn::Repair { .. })))
     };
     let key = key(4);
     let members = Membership::default();

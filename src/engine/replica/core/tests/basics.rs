@@ -159,8 +159,8 @@ fn deferred_read_fails_when_leader_steps_down() {
     assert_eq!(cluster.reads, [(new_leader, 7, None)]);
 }
 
-/// Checks that a batch that is damaged on disk but still cached is rewritten from memory. The store
-/// stage acknowledges no further writes until that repair.
+/// Checks that a batch that is damaged on disk but still cached is rewritten from memory. The WAL
+/// stage stage acknowledges no further writes until that repair.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -235,10 +235,8 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
     let (mut node, batches) = damaged_replica(&[], &[5, 7]);
     assert_eq!(node.durable(), Index(4));
     let effects = append_from_leader(&mut node, &batches[4..]);
-    let repair_count = effects
-        .iter()
-        .filter(|effect| matches!(effect, Effect::Store(WalIn::Repair { .. })))
-        .count();
+    let repair_count =
+        effects.iter().filter(|effect| matches!(effect, Effect::Wal(WalIn::Repair { .. }))).count();
     assert_eq!(repair_count, 2);
     node.on_repaired(Nanos(2), Index(7));
     node.on_durable(Nanos(2), Index(8));
@@ -278,13 +276,11 @@ fn unreadable_log_tail_is_repaired_not_truncated() {
     let (mut node, batches) = damaged_replica(&[7, 8], &[]);
     let effects = append_from_leader(&mut node, &batches[6..]);
     assert!(
-        !effects.iter().any(|effect| matches!(effect, Effect::Store(WalIn::Truncate { .. }))),
+        !effects.iter().any(|effect| matches!(effect, Effect::Wal(WalIn::Truncate { .. }))),
         "{effects:?}"
     );
-    let repair_count = effects
-        .iter()
-        .filter(|effect| matches!(effect, Effect::Store(WalIn::Repair { .. })))
-        .count();
+    let repair_count =
+        effects.iter().filter(|effect| matches!(effect, Effect::Wal(WalIn::Repair { .. }))).count();
     assert_eq!((repair_count, node.stats.truncations), (2, 0));
 }
 
@@ -314,7 +310,7 @@ fn leader_without_bootstrap_config_commits() {
         replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }
     let as_hard_state = |effect| match effect {
-        Effect::Store(WalIn::SaveHardState(hard_state)) => Some(hard_state),
+        Effect::Wal(WalIn::SaveHardState(hard_state)) => Some(hard_state),
         _ => None,
     };
     let hard_state =

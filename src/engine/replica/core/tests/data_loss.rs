@@ -27,7 +27,7 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     let (mut sender, _) = damaged_replica(&[], &[]);
     let base = base_at(&sender, 6);
     sender.on_snapshot_saved(Nanos(1), base);
-    sender.retention.on_leader_report(base.index, Index(0));
+    sender.follower.on_leader_report(base.index, Index(0));
     sent_messages(&mut sender);
     sender.on_message(
         Nanos(1),
@@ -67,7 +67,7 @@ fn possible_lost_config_change_blocks_rebase() {
         let (mut node, _) = damaged_replica(lost_headers, lost_bodies);
         let base = base_at(&node, 6);
         node.on_snapshot_saved(Nanos(1), base);
-        node.retention.on_leader_report(base.index, base.index);
+        node.follower.on_leader_report(base.index, base.index);
         node.applied = base.index;
         (node, base)
     };

@@ -10,11 +10,16 @@ fn requested_batch_is_sent_after_disk_read() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.on_message(Nanos(1), NODE_1, Msg::BatchRequest { index: Index(5) });
     let starts_fetch =
-        |effect: &Effect| matches!(effect, Effect::Store(WalIn::Fetch { from: Index(5), .. }));
+        |effect: &Effect| matches!(effect, Effect::Wal(WalIn::Fetch { from: Index(5), .. }));
     assert!(node.poll_effects().any(|effect| starts_fetch(&effect)));
     node.on_fetched(Nanos(2), 1, &batches[4..5]);
     node.evict(Index(9));
-    let is_batch_response = |effect: &Effect| matches!(effect, Effect::Send { to: NodeId(1), msg: Msg::BatchResponse { batch } } if batch.index() == Index(5));
+    let is_batch_response = |effect: &Effect| match effect {
+        Effect::Send { to: NodeId(1), msg: Msg::BatchResponse { batch } } => {
+            batch.index() == Index(5)
+        }
+        _ => false,
+    };
     assert!(node.poll_effects().any(|effect| is_batch_response(&effect)));
     node.on_fetched(Nanos(3), 1, &batches[4..5]);
     assert!(
@@ -91,7 +96,10 @@ fn batches_in_a_fetched_snapshot_count_as_received() {
     finish_install(&mut node, Nanos(5), base);
     node.on_log_reset(Nanos(6));
     node.poll_effects().for_each(drop); // The connection breaks.
-    let acks_snapshot = |effect: &Effect| matches!(effect, Effect::Send { msg: Msg::AppendResponse { received, .. }, .. } if *received == base.index);
+    let acks_snapshot = |effect: &Effect| match effect {
+        Effect::Send { msg: Msg::AppendResponse { received, .. }, .. } => *received == base.index,
+        _ => false,
+    };
     assert!(append_from_leader(&mut node, &batches[3..4]).iter().any(acks_snapshot));
 }
 
@@ -139,7 +147,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     let halt_reason = |effects: Vec<Effect>| {
         let as_halt = |effect| match effect {
             Effect::Halt(reason) => Some(reason),
-            Effect::Store(WalIn::Truncate { after, .. }) => {
+            Effect::Wal(WalIn::Truncate { after, .. }) => {
                 panic!("the log is truncated after {after}")
             }
             _ => None,
@@ -208,7 +216,7 @@ fn a_follower_with_a_slow_disk_receives_new_batches() {
         (node.commit(), node.last_index(), node.durable()),
         (Index(101), Index(101), Index(1))
     );
-    let match_index = cluster.node(leader).peer(slow_follower).unwrap().match_index;
+    let match_index = cluster.node(leader).peers.find(slow_follower).unwrap().match_index();
     assert_eq!(match_index, Index(1), "only durable batches count");
     for _ in 0..400 {
         cluster.propose(leader);

@@ -2,8 +2,6 @@
 //! it.
 
 use super::*;
-use crate::core::State;
-use crate::election::Ballot;
 
 fn requested_parts(node: &mut Replica) -> Vec<u64> {
     let as_part_number = |effect| match effect {
@@ -75,7 +73,12 @@ fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
         config_index: Index(0),
     };
     node.on_message(Nanos(2), NODE_1, offer);
-    let is_request = |effect| matches!(effect, Effect::Send { msg: Msg::SnapshotRequest { newer_than, .. }, .. } if newer_than == base.index);
+    let is_request = |effect| match effect {
+        Effect::Send { msg: Msg::SnapshotRequest { newer_than, .. }, .. } => {
+            newer_than == base.index
+        }
+        _ => false,
+    };
     assert!(node.poll_effects().any(is_request) && node.install.is_none());
 }
 
@@ -95,7 +98,7 @@ fn snapshot_in_transfer_is_retained_while_space_allows() {
     node.set_retention_floors(Index(30), Index(10));
     let next_base = |node: &Replica, has_space| node.next_base(0, has_space).map(|base| base.index);
     assert_eq!(next_base(node, true), Some(Index(30)));
-    node.peers[0].begin_snapshot(Index(20), now);
+    node.peers[0].progress_mut().begin_snapshot(Index(20), now);
     node.track_fetches(now);
     assert_eq!(next_base(node, true), Some(Index(20)), "the snapshot in transfer is retained");
     assert_eq!(next_base(node, false), Some(Index(30)), "the log is full");
@@ -127,7 +130,7 @@ fn late_last_snapshot_part_blocks_appends() {
     node.on_message(after_timeout, NODE_1, append_after(last_batch, &[]));
     finish_install(&mut node, after_timeout, base);
     node.on_message(after_timeout, NODE_1, append_after(last_batch, &[next_batch]));
-    let is_append = |effect| matches!(effect, Effect::Store(WalIn::Append { .. }));
+    let is_append = |effect| matches!(effect, Effect::Wal(WalIn::Append { .. }));
     assert!(!node.poll_effects().any(is_append));
 }
 
@@ -143,9 +146,9 @@ fn new_leader_keeps_the_snapshot_it_is_loading() {
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     let epoch = Epoch(node.promised().0 + 1);
     node.advance_epoch(Nanos(5), epoch);
-    node.promise.vote_for(Nanos(5), node.member_id());
-    node.promise.on_hard_state_saved(&node.hard_state());
-    node.state = State::Candidate(Ballot { epoch, ..Ballot::default() });
+    node.election.vote_for(Nanos(5), node.member_id());
+    node.election.on_hard_state_saved(&node.hard_state());
+    node.election.become_candidate(false, false);
     node.become_leader(Nanos(5));
     assert!(!node.poll_effects().any(|effect| matches!(effect, Effect::DiscardSnapshot(_))));
     node.on_snapshot_loaded(Nanos(6), base);

@@ -22,12 +22,12 @@ impl Cluster {
         let now = self.now;
         for (id, address) in members {
             if !self.isolated_nodes.contains(&id) {
-                let key = self.node(id).key;
+                let key = self.node(id).incarnations.own_key();
                 self.node(to).on_key_report(now, KeyReport::Member { id, address, key });
             }
         }
         if let Some(peer) = self.trusted_peer.filter(|peer| !self.isolated_nodes.contains(peer)) {
-            let key = self.node(peer).key;
+            let key = self.node(peer).incarnations.own_key();
             let members = self.node(peer).config().clone();
             self.node(to)
                 .on_key_report(now, KeyReport::Trusted { address: String::new(), key, members });

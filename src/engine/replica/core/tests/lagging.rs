@@ -1,7 +1,7 @@
 //! Tests of lagging members, and of the log that is retained for them.
 
 use super::*;
-use crate::peer::ReplicationMode;
+use crate::parts::ReplicationMode;
 
 /// Returns the cluster, its leader, a follower that has missed 40 batches, and the other follower.
 /// The leader and the other follower have committed and applied those batches.
@@ -50,10 +50,10 @@ fn a_follower_that_ignores_an_offer_is_probed_again() {
         .node(leader)
         .peers
         .iter()
-        .position(|peer| peer.id == lagging_follower)
+        .position(|peer| peer.id() == lagging_follower)
         .expect("a member");
     // Pretend that the follower has reported an empty log.
-    cluster.node(leader).peers[peer_index].probe_from(Index(1));
+    cluster.node(leader).peers[peer_index].progress_mut().probe_from(Index(1));
     cluster.node(leader).offer_snapshot(now, peer_index);
     cluster.run(10); // The offer does not arrive.
     cluster.isolated_nodes.clear();
@@ -72,15 +72,17 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     let from = cluster.node(lagging_follower).member_id();
     let node = cluster.node(leader);
     let peer_index =
-        node.peers.iter().position(|peer| peer.id == lagging_follower).expect("a member");
-    node.peers[peer_index].progress_at = Nanos(0);
-    node.peers[peer_index].match_index = Index(1);
+        node.peers.iter().position(|peer| peer.id() == lagging_follower).expect("a member");
+    // The follower last made progress at time zero, when it acknowledged the first batch.
+    let progress = node.peers[peer_index].progress_mut();
+    progress.reset(Index(2), Nanos(0));
+    progress.on_ack(Nanos(0), Index(1), Index(1));
     let epoch = node.promised();
     node.on_message(now, from, Msg::SnapshotRequest { epoch, newer_than: Index(0) });
-    assert_eq!(node.peers[peer_index].mode, ReplicationMode::Snapshot(Index(20)));
+    assert_eq!(node.peers[peer_index].progress().mode(), ReplicationMode::Snapshot(Index(20)));
     node.on_message(now, from, append_response(epoch, 0, Index(1)));
     assert_eq!(
-        node.peers[peer_index].mode,
+        node.peers[peer_index].progress().mode(),
         ReplicationMode::Snapshot(Index(20)),
         "the offer stands"
     );

@@ -1,8 +1,6 @@
 //! Tests of lease reads, and of the elections that the lease must block.
 
 use super::*;
-use crate::core::State;
-use crate::lease::LeaseContact;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -79,12 +77,12 @@ fn a_restarted_node_waits_before_it_votes() {
     let now = cluster.now;
     cluster.isolated_nodes = vec![leader];
     // Follower A restarts and knows no leader. Follower B requests its vote.
-    cluster.node(follower_a).lease_contact = LeaseContact::new(now);
+    cluster.node(follower_a).follower.on_lease_contact(now);
     let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
     let last_entry = cluster.node(follower_b).last_entry();
     let sender = cluster.node(follower_b).member_id();
     let request = vote_request(epoch, last_entry, false);
-    cluster.node(follower_a).state = State::Follower { leader: None };
+    cluster.node(follower_a).election.become_follower(None);
     cluster.node(follower_a).on_message(now, sender, request.clone());
     assert!(
         cluster.node(follower_a).promised() < epoch,

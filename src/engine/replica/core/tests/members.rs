@@ -20,7 +20,7 @@ impl Cluster {
             for effect in effects {
                 match effect {
                     Effect::Send { msg, .. } => responses.push(msg),
-                    Effect::Store(WalIn::SaveHardState(hard_state)) => {
+                    Effect::Wal(WalIn::SaveHardState(hard_state)) => {
                         node.on_hard_state_saved(now, &hard_state)
                     }
                     _ => {}
@@ -394,7 +394,10 @@ fn committed_config_reaches_superblock_once_locally_durable() {
     assert!(node.commit() >= index && node.durable() < index);
     assert!(node.hard_state().config_index < index);
     node.on_durable(now, index);
-    let saves_config = |effect: &Effect| matches!(effect, Effect::Store(WalIn::SaveHardState(hard_state)) if hard_state.config_index == index);
+    let saves_config = |effect: &Effect| match effect {
+        Effect::Wal(WalIn::SaveHardState(hard_state)) => hard_state.config_index == index,
+        _ => false,
+    };
     assert_eq!(node.poll_effects().filter(saves_config).count(), 1);
     node.on_durable(now, index);
     assert_eq!(
@@ -419,7 +422,7 @@ fn restarted(node: &Replica, hard_state: HardState) -> Replica {
 /// `base`.
 fn offered_config(node: &mut Replica, base: Base) -> (Index, usize) {
     node.snapshots.replace_all(base);
-    node.retention.on_leader_report(base.index, Index(0));
+    node.follower.on_leader_report(base.index, Index(0));
     let requester = followers_of(node.node_id())[0];
     node.on_snapshot_request(Nanos(1), requester, node.promised(), Index(0));
     let as_offer = |msg| match msg {

@@ -6,8 +6,9 @@ use super::*;
 fn read_round_targets(cluster: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
     let (node, now) = cluster.node_and_time(leader);
     node.flush(now);
-    let targets = node.effects.iter().filter_map(|effect| match effect {
-        Effect::Send { to, msg: Msg::Append(append) } if append.needs_response => Some(*to),
+    let mut output = node.output.clone();
+    let targets = output.drain().filter_map(|effect| match effect {
+        Effect::Send { to, msg: Msg::Append(append) } if append.needs_response => Some(to),
         _ => None,
     });
     targets.collect()

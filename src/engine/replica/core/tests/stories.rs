@@ -79,7 +79,7 @@ impl Cluster {
             ["status"] => return Ok(self.nodes.iter().map(format_status).collect()),
             ["wait", ms] => self.run(parse_number(ms)),
             ["timeout", node] => {
-                self.node(parse_id(node)).timer.expire_at(now);
+                self.node(parse_id(node)).election.expire_at(now);
                 self.node(parse_id(node)).on_tick(now);
             }
             ["propose", node] => _ = self.try_propose(parse_id(node))?,
@@ -189,12 +189,12 @@ fn format_effect(effect: &Effect) -> String {
         Effect::Committed(index) => format!("commits up to {index}"),
         Effect::ReadReady { id, index } => format!("may answer read {id} at index {index}"),
         Effect::ReadFailed { id } => format!("fails read {id}"),
-        Effect::Store(WalIn::Append { batch, .. }) => format!("writes {}", format_batch(batch)),
-        Effect::Store(WalIn::Repair { batch }) => format!("repairs {}", format_batch(batch)),
-        Effect::Store(WalIn::Truncate { after, .. }) => {
+        Effect::Wal(WalIn::Append { batch, .. }) => format!("writes {}", format_batch(batch)),
+        Effect::Wal(WalIn::Repair { batch }) => format!("repairs {}", format_batch(batch)),
+        Effect::Wal(WalIn::Truncate { after, .. }) => {
             format!("cuts its log after index {after}")
         }
-        Effect::Store(WalIn::SaveHardState(hard_state)) => {
+        Effect::Wal(WalIn::SaveHardState(hard_state)) => {
             let vote = hard_state.vote.map_or("none".to_owned(), |vote| vote.id.to_string());
             format!("writes its superblock: epoch={} vote={vote}", hard_state.promised)
         }

@@ -100,7 +100,7 @@ fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     assert!(
         effects
             .iter()
-            .any(|effect| matches!(effect, Effect::Store(WalIn::Truncate { after: Index(0), .. })))
+            .any(|effect| matches!(effect, Effect::Wal(WalIn::Truncate { after: Index(0), .. })))
     );
     let effects = restart_single_node(SlotState::Unknown { torn: false });
     assert!(effects.iter().any(
