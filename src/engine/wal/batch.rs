@@ -4,7 +4,9 @@
 //! are identical. Data that differs between nodes, such as the durable index and the batch's
 //! location on disk, is stored separately in a `Frame`.
 
-use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, checksum};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
+
+use crate::bytes::{u16_at, u32_at, u64_at, u128_at};
 
 /// The size of the header. The commands follow directly, each 16-byte aligned.
 pub const BATCH_HEADER_BYTES: usize = 128;
@@ -12,6 +14,7 @@ pub const BATCH_HEADER_BYTES: usize = 128;
 /// The maximum size of a batch in bytes, including the header. Larger batches would take too much
 /// of `Params::window_bytes`, and a smaller limit would make disk writes less efficient.
 pub const BATCH_MAX: usize = 2 << 20;
+const _: () = assert!(BATCH_MAX.is_multiple_of(PAGE));
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QBAT");
 const VERSION: u16 = 1;
@@ -33,9 +36,9 @@ pub mod flag {
 /// The header of a batch. All numbers are encoded little-endian.
 ///
 /// ```text
-///  0 magic u32 | 4 version u16 | 6 flags u16 | 8 cluster u128 | 24 epoch u64 | 32 index u64 | 40 wall_ms u64
-/// 48 ticks u64 | 56 count u32 | 60 length u32 | 64 prev u128 | 80 chain u128 | 96 body crc u32 | 100 header crc u32
-/// 104 zero
+///  0 magic u32 | 4 version u16 | 6 flags u16 | 8 cluster u128 | 24 epoch u64 | 32 index u64
+/// 40 wall_ms u64 | 48 ticks u64 | 56 count u32 | 60 length u32 | 64 prev u128 | 80 chain u128
+/// 96 body crc u32 | 100 header crc u32 | 104 zero
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
@@ -81,38 +84,34 @@ impl BatchHeader {
         let Some(header) = bytes.first_chunk::<BATCH_HEADER_BYTES>() else {
             return Err(BatchError::Length { claimed: BATCH_HEADER_BYTES, actual: bytes.len() });
         };
-        let u32_at =
-            |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
-        let u64_at =
-            |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
-        let u128_at =
-            |offset: usize| u128::from_le_bytes(header[offset..offset + 16].try_into().unwrap());
-        let u16_at = |offset: usize| u16::from_le_bytes([header[offset], header[offset + 1]]);
-        if u32_at(0) != MAGIC {
+
+        if u32_at(header, 0) != MAGIC {
             return Err(BatchError::Magic);
         }
-        if u32_at(100) != checksum::crc32c(&header[..100]) || header[104..] != [0; 24] {
+        if u32_at(header, 100) != checksum::crc32c(&header[..100]) || header[104..] != [0; 24] {
             return Err(BatchError::HeaderChecksum);
         }
-        if u16_at(4) != VERSION {
-            return Err(BatchError::Version(u16_at(4)));
+        if u16_at(header, 4) != VERSION {
+            return Err(BatchError::Version(u16_at(header, 4)));
         }
-        let length = u32_at(60) as usize;
+
+        let length = u32_at(header, 60) as usize;
         if !(BATCH_HEADER_BYTES..=BATCH_MAX).contains(&length) || !length.is_multiple_of(16) {
             return Err(BatchError::Length { claimed: length, actual: bytes.len() });
         }
+
         Ok(BatchHeader {
-            flags: u16_at(6),
-            cluster: ClusterId(u128_at(8)),
-            epoch: Epoch(u64_at(24)),
-            index: Index(u64_at(32)),
-            wall_ms: u64_at(40),
-            ticks: Nanos(u64_at(48)),
-            count: u32_at(56),
-            length: u32_at(60),
-            prev: Chain(u128_at(64)),
-            chain: Chain(u128_at(80)),
-            body_crc: u32_at(96),
+            flags: u16_at(header, 6),
+            cluster: ClusterId(u128_at(header, 8)),
+            epoch: Epoch(u64_at(header, 24)),
+            index: Index(u64_at(header, 32)),
+            wall_ms: u64_at(header, 40),
+            ticks: Nanos(u64_at(header, 48)),
+            count: u32_at(header, 56),
+            length: u32_at(header, 60),
+            prev: Chain(u128_at(header, 64)),
+            chain: Chain(u128_at(header, 80)),
+            body_crc: u32_at(header, 96),
         })
     }
 
@@ -131,6 +130,7 @@ impl BatchHeader {
         header[64..80].copy_from_slice(&self.prev.0.to_le_bytes());
         header[80..96].copy_from_slice(&self.chain.0.to_le_bytes());
         header[96..100].copy_from_slice(&self.body_crc.to_le_bytes());
+
         let crc = checksum::crc32c(&header[..100]);
         header[100..104].copy_from_slice(&crc.to_le_bytes());
         header
@@ -161,12 +161,11 @@ impl Batch {
     /// Runs the same checks as `from_block` on borrowed bytes, and returns the header.
     pub fn verify(bytes: &[u8]) -> Result<BatchHeader, BatchError> {
         let header = BatchHeader::decode(bytes)?;
-        if header.length as usize != bytes.len() {
-            return Err(BatchError::Length {
-                claimed: header.length as usize,
-                actual: bytes.len(),
-            });
+        let claimed = header.length as usize;
+        if claimed != bytes.len() {
+            return Err(BatchError::Length { claimed, actual: bytes.len() });
         }
+
         let body = &bytes[BATCH_HEADER_BYTES..];
         if checksum::crc32c(body) != header.body_crc || header.chain_hash(body) != header.chain {
             return Err(BatchError::BodyChecksum);
@@ -234,6 +233,7 @@ impl BatchBuilder {
             self.len() + commands.len() <= BATCH_MAX,
             "a batch holds at most {BATCH_MAX} bytes"
         );
+
         self.block.extend(commands);
         self.count += count;
     }
@@ -276,6 +276,7 @@ impl BatchBuilder {
             chain: Chain::default(),
             body_crc: checksum::crc32c(&self.block.bytes()[BATCH_HEADER_BYTES..]),
         };
+
         header.chain = header.chain_hash(&self.block.bytes()[BATCH_HEADER_BYTES..]);
         self.block.bytes_mut()[..BATCH_HEADER_BYTES].copy_from_slice(&header.encode());
         Batch { header, block: self.block.freeze() }

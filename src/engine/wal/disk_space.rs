@@ -90,12 +90,11 @@ impl DiskSpace {
     /// Returns `params` with as many segments as fit beside a state of `state_bytes`. The margin is
     /// wide, because the log needs several checkpoints to shrink, and the state may grow meanwhile.
     pub fn fit_log(disk_limit: u64, params: &Params, state_bytes: u64) -> Params {
-        let log_bytes = disk_limit
-            .saturating_sub(state_bytes.saturating_mul(4))
-            .max(disk_limit / LOG_MIN_DIVISOR);
-        let file_count = (log_bytes / params.segment_bytes)
-            .max(SEGMENTS_MIN.into())
-            .min(params.files_max().into()) as u32;
+        let spare_bytes = disk_limit.saturating_sub(state_bytes.saturating_mul(4));
+        let log_bytes = spare_bytes.max(disk_limit / LOG_MIN_DIVISOR);
+
+        let fitting_files = (log_bytes / params.segment_bytes).max(SEGMENTS_MIN.into());
+        let file_count = fitting_files.min(params.files_max().into()) as u32;
         let segments_max = params.segments_max.min(file_count);
         Params { segments_max, extra_segments: file_count - segments_max, ..*params }
     }
@@ -115,12 +114,14 @@ impl DiskSpace {
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
         let DiskSpace { segment_bytes, segments_max, .. } = *self;
         let params = Params { segment_bytes, header_slots, segments_max, ..Params::default() };
+
         // The reserved segments must be able to hold the batches that are in flight when the log
         // fills up.
         let reserved_segments =
             (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
         let non_log_bytes = self.disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes());
         let extra_segments = ((non_log_bytes / 10).min(LOG_EXTRA_MAX) / self.segment_bytes) as u32;
+
         // Preallocate two segments in addition to the reserved ones, so that the log can reuse its
         // segments even if the disk has no room for another file.
         Params { reserved_segments, segments: reserved_segments + 2, extra_segments, ..params }

@@ -4,7 +4,7 @@
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BootCount, Build, ClusterId, MemberId, Membership};
 
-use crate::OpenError;
+use crate::error::OpenError;
 use crate::layout::Params;
 use crate::message::{Base, HardState};
 use crate::superblock::{FILE_BYTES, Superblock};
@@ -40,15 +40,18 @@ pub fn format_at_base(
     params: &Params,
 ) -> Result<(), OpenError> {
     params.validate().map_err(OpenError::InvalidParams)?;
+
     let is_checkpoint_file =
         |file| matches!(file, File::Pages(_)) || file == File::Snapshot(base.index);
     if let Some((file, _)) = disk.files()?.into_iter().find(|(file, _)| !is_checkpoint_file(*file))
     {
         return Err(OpenError::Exists { file });
     }
+
     for index in 0..params.segments {
         disk.create(File::Segment(index), params.segment_bytes)?;
     }
+
     let superblock = Superblock {
         cluster,
         node: member_id.id,
@@ -75,6 +78,7 @@ pub fn format_at_base(
             ..HardState::default()
         },
     };
+
     disk.create(File::Superblock, FILE_BYTES)?;
     superblock.write(disk)?;
     // Write the superblock's second generation right away, so that `choose_newest` needs no special

@@ -9,10 +9,11 @@
 
 use std::collections::VecDeque;
 
-use quorate_base::{Block, BlockMut, BootCount, ClusterId, Index, NodeId, PAGE, checksum};
+use quorate_base::{Block, BlockMut, BootCount, ClusterId, Index, NodeId, PAGE};
 
+use crate::batch::{BATCH_HEADER_BYTES, BatchHeader};
+use crate::bytes::{has_valid_checksum, u16_at, u32_at, u64_at, u128_at, write_checksum};
 use crate::layout::BatchLocation;
-use crate::{BATCH_HEADER_BYTES, BatchHeader};
 
 /// The maximum number of batch headers in a frame.
 pub const HEADERS_MAX: usize = 24;
@@ -30,13 +31,11 @@ pub struct Entry([u8; ENTRY_BYTES]);
 impl Entry {
     pub fn new(header: &BatchHeader, location: BatchLocation) -> Entry {
         let mut bytes = [0; ENTRY_BYTES];
-        bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header.encode());
-        bytes[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + 4]
-            .copy_from_slice(&location.file.to_le_bytes());
-        bytes[BATCH_HEADER_BYTES + 4..BATCH_HEADER_BYTES + 8]
-            .copy_from_slice(&location.slot.to_le_bytes());
-        bytes[BATCH_HEADER_BYTES + 8..BATCH_HEADER_BYTES + 12]
-            .copy_from_slice(&location.page.to_le_bytes());
+        let (header_bytes, location_bytes) = bytes.split_at_mut(BATCH_HEADER_BYTES);
+        header_bytes.copy_from_slice(&header.encode());
+        location_bytes[0..4].copy_from_slice(&location.file.to_le_bytes());
+        location_bytes[4..8].copy_from_slice(&location.slot.to_le_bytes());
+        location_bytes[8..12].copy_from_slice(&location.page.to_le_bytes());
         Entry(bytes)
     }
 }
@@ -44,9 +43,10 @@ impl Entry {
 /// The fixed part of a frame.
 ///
 /// ```text
-///  0 magic u32 | 4 crc u32 over the rest | 8 version u16 | 10 kind u16 | 12 count u32 | 16 cluster u128
-/// 32 node u8, zero | 40 boot u64 | 48 sequence u64 | 56 file u32 | 60 slot u32 | 64 era u64
-/// 72 era_start u64 | 80 watermark u64 | 88 index u64 | 96 first_index u64 | 104 generation u64 | 112 commit u64 | 120 zero
+///   0 magic u32 | 4 crc u32 over the rest | 8 version u16 | 10 kind u16 | 12 count u32
+///  16 cluster u128 | 32 node u8, zero | 40 boot u64 | 48 sequence u64 | 56 file u32 | 60 slot u32
+///  64 era u64 | 72 era_start u64 | 80 watermark u64 | 88 index u64 | 96 first_index u64
+/// 104 generation u64 | 112 commit u64 | 120 zero
 /// 128 entries, newest first, each: header 128 | file u32 | slot u32 | page u32 | zero u32
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,6 +110,7 @@ impl Frame {
             Kind::Batch => 1,
             Kind::State => 2,
         };
+
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         out[8..10].copy_from_slice(&VERSION.to_le_bytes());
         out[10..12].copy_from_slice(&kind.to_le_bytes());
@@ -127,11 +128,12 @@ impl Frame {
         out[96..104].copy_from_slice(&self.first_index.0.to_le_bytes());
         out[104..112].copy_from_slice(&self.generation.to_le_bytes());
         out[112..120].copy_from_slice(&self.commit.0.to_le_bytes());
+
         for (index, entry) in headers.iter().rev().take(count).enumerate() {
             out[FIXED_BYTES + index * ENTRY_BYTES..][..ENTRY_BYTES].copy_from_slice(&entry.0);
         }
-        let crc = checksum::crc32c(&out[8..]);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
+
+        write_checksum(out);
         block.freeze()
     }
 
@@ -139,46 +141,42 @@ impl Frame {
     /// location to detect a misdirected write.
     pub fn decode(page: &[u8]) -> Result<Frame, FrameError> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Err(FrameError::Damaged) };
-        let u16_at =
-            |offset: usize| u16::from_le_bytes(page[offset..offset + 2].try_into().unwrap());
-        let u32_at =
-            |offset: usize| u32::from_le_bytes(page[offset..offset + 4].try_into().unwrap());
-        let u64_at =
-            |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
-        if u32_at(0) != MAGIC {
+        if u32_at(page, 0) != MAGIC {
             let is_blank = page.iter().all(|&byte| byte == 0);
             return Err(if is_blank { FrameError::Blank } else { FrameError::Damaged });
         }
-        if u32_at(4) != checksum::crc32c(&page[8..]) {
+        if !has_valid_checksum(page) {
             return Err(FrameError::Damaged);
         }
-        if u16_at(8) != VERSION {
-            return Err(FrameError::Version(u16_at(8)));
+        if u16_at(page, 8) != VERSION {
+            return Err(FrameError::Version(u16_at(page, 8)));
         }
-        let kind = match u16_at(10) {
+
+        let kind = match u16_at(page, 10) {
             1 => Kind::Batch,
             2 => Kind::State,
             _ => return Err(FrameError::Damaged),
         };
-        let count = u32_at(12);
+        let count = u32_at(page, 12);
         if count as usize > HEADERS_MAX || (kind == Kind::Batch && count == 0) {
             return Err(FrameError::Damaged);
         }
+
         Ok(Frame {
             kind,
-            cluster: ClusterId(u128::from_le_bytes(page[16..32].try_into().unwrap())),
+            cluster: ClusterId(u128_at(page, 16)),
             node: NodeId(page[32]),
-            boot: BootCount(u64_at(40)),
-            sequence: u64_at(48),
-            file: u32_at(56),
-            slot: u32_at(60),
-            era: u64_at(64),
-            era_start: Index(u64_at(72)),
-            watermark: Index(u64_at(80)),
-            index: Index(u64_at(88)),
-            first_index: Index(u64_at(96)),
-            generation: u64_at(104),
-            commit: Index(u64_at(112)),
+            boot: BootCount(u64_at(page, 40)),
+            sequence: u64_at(page, 48),
+            file: u32_at(page, 56),
+            slot: u32_at(page, 60),
+            era: u64_at(page, 64),
+            era_start: Index(u64_at(page, 72)),
+            watermark: Index(u64_at(page, 80)),
+            index: Index(u64_at(page, 88)),
+            first_index: Index(u64_at(page, 96)),
+            generation: u64_at(page, 104),
+            commit: Index(u64_at(page, 112)),
             count,
         })
     }
@@ -191,12 +189,13 @@ impl Frame {
     ) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
         let entries = &page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES];
         entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
-            let u32_at =
-                |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
             let header = BatchHeader::decode(entry).ok()?;
-            let file = u32_at(BATCH_HEADER_BYTES);
-            let slot = u32_at(BATCH_HEADER_BYTES + 4);
-            Some((header, BatchLocation { file, slot, page: u32_at(BATCH_HEADER_BYTES + 8) }))
+            let location = BatchLocation {
+                file: u32_at(entry, BATCH_HEADER_BYTES),
+                slot: u32_at(entry, BATCH_HEADER_BYTES + 4),
+                page: u32_at(entry, BATCH_HEADER_BYTES + 8),
+            };
+            Some((header, location))
         })
     }
 

@@ -6,7 +6,7 @@
 
 use quorate_base::{Index, PAGE};
 
-use crate::BATCH_MAX;
+use crate::batch::BATCH_MAX;
 
 /// The number of state frames in a header zone.
 pub const STATE_SLOTS: u32 = 2;
@@ -73,6 +73,7 @@ impl Params {
         if !self.segment_bytes.is_multiple_of(page_bytes) || self.segment_bytes > 1 << 32 {
             return Err("segment_bytes must be whole pages of 4096 bytes, and at most 4 GiB");
         }
+
         if self.header_slots <= STATE_SLOTS
             || u64::from(self.header_slots) * page_bytes >= self.segment_bytes
         {
@@ -80,6 +81,7 @@ impl Params {
                 "header_slots must leave space for a batch in the header zone and in the body zone",
             );
         }
+
         if self.window_batches == 0 || self.segments < 2 || self.segments_max < self.segments {
             return Err(
                 "window_batches must be at least 1, segments at least 2, segments_max at least \
@@ -136,6 +138,11 @@ pub struct BatchLocation {
 }
 
 impl BatchLocation {
+    /// The location of the first batch in the segment file `file`.
+    pub(crate) fn first_in(file: u32, params: &Params) -> BatchLocation {
+        BatchLocation { file, slot: STATE_SLOTS, page: params.header_slots }
+    }
+
     pub fn body_offset(self) -> u64 {
         u64::from(self.page) * PAGE as u64
     }

@@ -4,9 +4,11 @@
 //! Start with [`Batch`], the unit of the log. [`format()`] creates a data directory. [`open`]
 //! recovers one and returns its [`Log`], which maps batches to positions in the segment files. The
 //! [`superblock`] stores the promised epoch, the vote and the log's base. [`message`] defines the
-//! requests and responses of the store stage, which performs the writes.
+//! requests and responses of the WAL stage, which performs the writes.
 
 mod batch;
+mod bytes;
+mod classify;
 mod disk_space;
 mod error;
 mod format;
@@ -25,14 +27,13 @@ pub mod test_disk;
 pub use batch::{
     BATCH_HEADER_BYTES, BATCH_MAX, Batch, BatchBuilder, BatchError, BatchHeader, flag,
 };
+pub use classify::Truncation;
 pub use disk_space::{DiskSpace, LimitTooSmall};
 pub use error::OpenError;
 pub use format::{format, format_at_base};
 pub use frame::{Entry as FrameEntry, Frame, FrameError, Kind};
 pub use layout::{BatchLocation, Params};
 pub use log::{Log, PlacementError, Slot, SlotState, Write};
-pub use recover::{
-    ExpectedOwner, OpenedWal, RecoveryPlan, RecoveryReport, Truncation, examine, open,
-};
+pub use recover::{ExpectedOwner, OpenedWal, RecoveryPlan, RecoveryReport, examine, open};
 pub use scan::FileScan;
 pub use superblock::{COPIES, COPY_BYTES, Superblock};

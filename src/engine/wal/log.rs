@@ -1,19 +1,19 @@
 //! The in-memory index of the log. It tracks the location of each batch and the segment files in
 //! use.
 //!
-//! [`Log`] assigns locations and encodes frames. It does no I/O and does not track writes in
-//! flight. The store stage schedules the writes, and `recover` rebuilds the index from disk.
+//! [`Log`] assigns locations and encodes frames. It writes nothing and does not track writes in
+//! flight. The WAL stage schedules the writes, and `recover` rebuilds the index from disk.
 
 use std::collections::{BTreeSet, VecDeque};
 
-use quorate_base::ports::File;
-use quorate_base::{Block, ClusterId, Index};
+use quorate_base::ports::{BlockingDisk, DiskFault, File};
+use quorate_base::{Block, BlockMut, Chain, ClusterId, Index, PAGE};
 
+use crate::batch::{Batch, BatchHeader};
 use crate::frame::{Entry, Frame, HEADERS_MAX, Kind};
 use crate::layout::{BatchLocation, Params, STATE_SLOTS, Segment, page_count};
 use crate::message::Base;
 use crate::superblock::Superblock;
-use crate::{Batch, BatchHeader};
 
 /// What this node knows about the batch at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +54,16 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
+    pub(crate) fn file(&self) -> Option<u32> {
+        self.location.map(|location| location.file)
+    }
+
     pub(crate) fn is_in_file(&self, file: u32) -> bool {
-        self.location.is_some_and(|location| location.file == file)
+        self.file() == Some(file)
+    }
+
+    pub(crate) fn chain(&self) -> Option<Chain> {
+        self.slot.header.map(|header| header.chain)
     }
 
     /// The first page after the batch's body, or `None` if its location or header is unknown.
@@ -82,37 +90,91 @@ pub enum PlacementError {
     NeighbourUnknown,
 }
 
+/// What recovery has found of a log. `Log` describes the fields.
+pub(crate) struct RecoveredLog {
+    pub start: Base,
+    pub entries: Vec<LogEntry>,
+    pub segments: Vec<Segment>,
+    pub next_sequence: u64,
+    pub watermark: Index,
+    pub commit: Index,
+}
+
+/// The retained batches and the segment files that hold them.
+///
+/// The entries have consecutive indexes after `start`. Each segment file is either in `segments` or
+/// in `free_files`, and every known location lies in a segment that is in use.
 #[derive(Debug)]
 pub struct Log {
-    pub params: Params,
-    /// The superblock as it is on disk. `Store` replaces it when a newer generation is durable.
-    pub superblock: Superblock,
+    params: Params,
+    /// The superblock as it is on disk. The WAL stage replaces it when a newer one is durable.
+    superblock: Superblock,
     /// The log position just before the first retained batch.
-    pub start: Base,
+    start: Base,
     pub entries: VecDeque<LogEntry>,
     /// The segments in use, sorted by their first index.
-    pub segments: VecDeque<Segment>,
-    pub free_files: VecDeque<u32>,
+    segments: VecDeque<Segment>,
+    free_files: VecDeque<u32>,
     /// The number of segment files. They are numbered from 0 without gaps.
-    pub file_count: u32,
+    file_count: u32,
     /// Whether the next batch opens a new segment.
-    pub is_segment_closed: bool,
-    pub next_sequence: u64,
+    is_segment_closed: bool,
+    next_sequence: u64,
     /// The sequence number of the first segment that held batches above the base when the log was
     /// opened. `used_bytes` counts from it.
-    pub first_sequence: u64,
+    first_sequence: u64,
     /// The headers of the newest batches. Each new frame includes a copy of them.
-    pub recent_headers: VecDeque<Entry>,
-    /// Every batch up to this index is durable and intact. The store stage advances this field.
+    recent_headers: VecDeque<Entry>,
+    /// Every batch up to this index is durable and intact. The WAL stage advances this field.
     pub durable: Index,
     /// The highest index that the disk recorded as durable, as found by recovery. A damaged batch
     /// at or below it is not a torn write.
-    pub recovered_watermark: Index,
-    /// Every batch up to this index is known to be committed. The store stage advances this field.
+    recovered_watermark: Index,
+    /// Every batch up to this index is known to be committed. The WAL stage advances this field.
     pub commit: Index,
 }
 
 impl Log {
+    /// Creates the log after recovery. Files without a recovered batch become free.
+    pub(crate) fn new(params: Params, superblock: Superblock, recovered: RecoveredLog) -> Log {
+        let RecoveredLog { start, entries, segments, next_sequence, watermark, commit } = recovered;
+        let is_free = |file: &u32| segments.iter().all(|segment| segment.file != *file);
+        let free_files = (0..superblock.file_count).filter(is_free).collect();
+
+        // A segment ends where the next one begins.
+        let after_base = superblock.hard_state.base.index.next();
+        let covered_segments =
+            segments.iter().skip(1).filter(|next| next.first_index <= after_base);
+        let live_segment_count = segments.len() - covered_segments.count();
+
+        let mut log = Log {
+            params,
+            start,
+            entries: entries.into(),
+            segments: segments.into(),
+            free_files,
+            file_count: superblock.file_count,
+            is_segment_closed: false,
+            next_sequence,
+            first_sequence: next_sequence - live_segment_count as u64,
+            recent_headers: VecDeque::new(),
+            durable: Index(0),
+            recovered_watermark: watermark,
+            commit,
+            superblock,
+        };
+        log.durable = log.first_unknown().map_or(log.last_index(), Index::prev);
+        log.recovered_watermark = watermark.min(log.last_index());
+        log.refresh_recent_headers();
+        log
+    }
+
+    /// Adopts the superblock that recovery has written, with this boot's limit on writes in flight.
+    pub(crate) fn begin_boot(&mut self, superblock: Superblock) {
+        self.params.window_batches = superblock.window_batches;
+        self.superblock = superblock;
+    }
+
     pub fn params(&self) -> &Params {
         &self.params
     }
@@ -161,7 +223,7 @@ impl Log {
         self.entries.get(index.0.checked_sub(self.first_index().0)? as usize)
     }
 
-    pub fn entry_mut(&mut self, index: Index) -> Option<&mut LogEntry> {
+    fn entry_mut(&mut self, index: Index) -> Option<&mut LogEntry> {
         let position = index.0.checked_sub(self.first_index().0)? as usize;
         self.entries.get_mut(position)
     }
@@ -188,6 +250,7 @@ impl Log {
             new.recycled_index <= new.hard_state.base.index,
             "the log is recycled above its base"
         );
+
         self.superblock = superblock;
     }
 
@@ -218,6 +281,48 @@ impl Log {
         Some((header, location.file, location.page))
     }
 
+    pub fn first_unknown(&self) -> Option<Index> {
+        self.slots().find(|slot| !slot.is_present()).map(|slot| slot.index)
+    }
+
+    /// Reads batches with a total size of about `max_bytes`, starting at the index `from`. Stops at
+    /// the first slot that is not present. The call blocks, so it is meant for the replay before
+    /// the event loop starts.
+    pub fn read(
+        &self,
+        disk: &mut impl BlockingDisk,
+        from: Index,
+        max_bytes: usize,
+    ) -> Result<Vec<Batch>, DiskFault> {
+        let mut batches: Vec<Batch> = Vec::new();
+        let mut index = from;
+        let mut total_bytes = 0;
+
+        while total_bytes < max_bytes
+            && let Some((header, file, page)) = self.locate_present(index)
+        {
+            let file = File::Segment(file);
+            let offset = u64::from(page) * PAGE as u64;
+            let mut block = BlockMut::zeroed(page_count(header.length) as usize * PAGE);
+            disk.read(file, offset, block.bytes_mut())?;
+
+            let batch =
+                Batch::from_block(Block::from_slice(&block.bytes()[..header.length as usize]));
+            let Some(batch) = batch.ok().filter(|batch| *batch.header() == header) else {
+                let reason =
+                    format!("batch {index} was intact a moment ago and now fails its checksum");
+                return Err(DiskFault { operation: "read", file, offset, reason });
+            };
+
+            total_bytes += batch.block().len();
+            batches.push(batch);
+            index = index.next();
+        }
+        Ok(batches)
+    }
+
+    // Segment files.
+
     pub fn has_segment(&self) -> bool {
         !self.segments.is_empty()
     }
@@ -247,16 +352,17 @@ impl Log {
         {
             return false;
         }
+
         self.free_files.make_contiguous().sort_unstable();
         if self.free_files.back() == Some(&(self.file_count - 1)) {
             self.free_files.pop_back();
             self.file_count -= 1;
             return true;
         }
-        self.is_segment_closed = self
-            .segments
-            .back()
-            .is_some_and(|segment| segment.file >= kept_count.max(self.free_files[0]));
+
+        let first_surplus_file = kept_count.max(self.free_files[0]);
+        self.is_segment_closed =
+            self.segments.back().is_some_and(|segment| segment.file >= first_surplus_file);
         false
     }
 
@@ -289,80 +395,79 @@ impl Log {
     /// or of free pages, whichever is smaller.
     fn segment_free_bytes(&self) -> u64 {
         let Some(segment) = self.segments.back() else { return 0 };
-        let used_slot_bytes = self.last_index().next().0.saturating_sub(segment.first_index.0)
-            * self.params.segment_bytes
-            / u64::from(self.params.slots());
+        let Params { segment_bytes, header_slots, .. } = self.params;
+
+        let used_slots = self.last_index().next().0.saturating_sub(segment.first_index.0);
+        let used_slot_bytes = used_slots * segment_bytes / u64::from(self.params.slots());
+
         let last_entry = self.entries.back().filter(|entry| entry.is_in_file(segment.file));
-        let end = last_entry.and_then(LogEntry::end_page).unwrap_or(0);
-        let used_page_bytes = u64::from(end.saturating_sub(self.params.header_slots))
-            * self.params.segment_bytes
-            / u64::from(self.params.segment_pages() - self.params.header_slots);
-        self.params.segment_bytes.saturating_sub(used_slot_bytes.max(used_page_bytes))
+        let end_page = last_entry.and_then(LogEntry::end_page).unwrap_or(0);
+        let used_pages = u64::from(end_page.saturating_sub(header_slots));
+        let body_pages = u64::from(self.params.segment_pages() - header_slots);
+        let used_page_bytes = used_pages * segment_bytes / body_pages;
+
+        segment_bytes.saturating_sub(used_slot_bytes.max(used_page_bytes))
     }
+
+    // Appending.
 
     /// Assigns a location to the next batch and returns the required writes. The batch may be
     /// acknowledged once all of them are durable.
     pub fn append(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
+        self.assert_is_next(batch);
         let header = *batch.header();
-        assert_eq!(header.index, self.last_index().next(), "a batch would leave a gap in the log");
-        assert_eq!(
-            header.cluster,
-            self.cluster(),
-            "batch {} belongs to another cluster",
-            header.index
-        );
-        assert!(
-            batch.block().len() <= self.params.batch_max(),
-            "batch {} does not fit a segment",
-            header.index
-        );
-        if let Some(prev) = self
-            .entries
-            .back()
-            .map_or(Some(self.start.chain), |entry| Some(entry.slot.header?.chain))
-        {
-            assert_eq!(prev, header.prev, "batch {} does not continue this log", header.index);
-        }
+        let index = header.index;
+
         let mut writes = Vec::with_capacity(3);
         let is_closed = std::mem::take(&mut self.is_segment_closed);
-        let location = match self.next_location(header.index, header.length).filter(|_| !is_closed)
-        {
-            Some(location) => location,
-            None => {
-                let segment = self.open_segment(header.index).ok_or(PlacementError::Full)?;
+        let location = match self.next_location(index, header.length) {
+            Some(location) if !is_closed => location,
+            _ => {
+                let segment = self.open_segment(index).ok_or(PlacementError::Full)?;
                 self.segments.push_back(segment);
                 writes.push(self.state_frame());
-                BatchLocation {
-                    file: segment.file,
-                    slot: STATE_SLOTS,
-                    page: self.params.header_slots,
-                }
+                BatchLocation::first_in(segment.file, &self.params)
             }
         };
+        self.push_entry(header, location);
+
+        let segment_index = self.segments.len() - 1;
+        writes.push(body_write(location, batch));
+        writes.push(self.frame_write(index, location, segment_index, &self.recent_headers));
+        Ok(writes)
+    }
+
+    fn assert_is_next(&self, batch: &Batch) {
+        let BatchHeader { index, cluster, prev, .. } = *batch.header();
+        assert_eq!(index, self.last_index().next(), "a batch would leave a gap in the log");
+        assert_eq!(cluster, self.cluster(), "batch {index} belongs to another cluster");
+        assert!(
+            batch.block().len() <= self.params.batch_max(),
+            "batch {index} does not fit a segment"
+        );
+
+        if let Some(last_chain) =
+            self.entries.back().map_or(Some(self.start.chain), LogEntry::chain)
+        {
+            assert_eq!(last_chain, prev, "batch {index} does not continue this log");
+        }
+    }
+
+    fn push_entry(&mut self, header: BatchHeader, location: BatchLocation) {
+        let index = header.index;
         assert!(
             location.slot >= STATE_SLOTS,
-            "the frame of batch {} would overwrite a state frame",
-            header.index
+            "the frame of batch {index} would overwrite a state frame"
         );
-        assert!(
-            location.page >= self.params.header_slots,
-            "batch {} would overwrite frames",
-            header.index
-        );
-        let slot = Slot { index: header.index, header: Some(header), state: SlotState::Present };
+        assert!(location.page >= self.params.header_slots, "batch {index} would overwrite frames");
+
+        let slot = Slot { index, header: Some(header), state: SlotState::Present };
         self.entries.push_back(LogEntry { slot, location: Some(location) });
+
         self.recent_headers.push_back(Entry::new(&header, location));
         if self.recent_headers.len() > HEADERS_MAX {
             self.recent_headers.pop_front();
         }
-        writes.push(body_write(location, batch));
-        writes.push(self.frame_write(
-            header.index,
-            location,
-            self.segments.len() - 1,
-            &self.recent_headers,
-        ));
-        Ok(writes)
     }
 
     /// Returns the disk write for a new state frame, which records the current watermark. It
@@ -371,10 +476,11 @@ impl Log {
         let segment_index = self.segments.len() - 1;
         let slot = self.segments[segment_index].state_slot;
         self.segments[segment_index].state_slot = 1 - slot;
+
         let frame = Frame { slot, ..self.frame(Kind::State, self.last_index(), segment_index) };
         Write {
             file: File::Segment(frame.file),
-            offset: u64::from(slot) * quorate_base::PAGE as u64,
+            offset: u64::from(slot) * PAGE as u64,
             block: frame.encode(&self.recent_headers),
         }
     }
@@ -406,6 +512,7 @@ impl Log {
             _ if segment.first_index == index => self.params.header_slots,
             _ => return None,
         };
+
         let slot = segment.slot_of(index, &self.params)?;
         let fits = page + page_count(length) <= self.params.segment_pages();
         fits.then_some(BatchLocation { file: segment.file, slot, page })
@@ -419,10 +526,13 @@ impl Log {
             None,
             "the free segment file {file} is still in use"
         );
+
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         Some(Segment { file, sequence, first_index, state_slot: 0 })
     }
+
+    // Repair.
 
     /// Returns the disk writes that restore the lost `batch` in its slot. The caller must have
     /// checked it with `matches_slot`.
@@ -432,9 +542,11 @@ impl Log {
             Some(location) => location,
             None => self.infer_location(header.index, header.length)?,
         };
+
         let entry = self.entry_mut(header.index).expect("checked by the caller");
         entry.location = Some(location);
         entry.slot.header = Some(header);
+
         let frame = self.rebuild_frame(header.index);
         self.refresh_recent_headers();
         Ok(vec![body_write(location, batch), frame])
@@ -447,8 +559,9 @@ impl Log {
         if let Some(known_header) = entry.slot.header {
             return known_header == *header;
         }
+
         let chain_at = |index: Index| match self.entry(index) {
-            Some(entry) => entry.slot.header.map(|header| header.chain),
+            Some(entry) => entry.chain(),
             None => (index == self.start.index).then_some(self.start.chain),
         };
         let next_header = self.entry(header.index.next()).and_then(|entry| entry.slot.header);
@@ -460,7 +573,7 @@ impl Log {
 
     /// Returns the disk write that re-creates the frame of batch `index`. The frame includes the
     /// headers of the preceding batches, back to the first one whose header or location is unknown.
-    pub fn rebuild_frame(&self, index: Index) -> Write {
+    pub(crate) fn rebuild_frame(&self, index: Index) -> Write {
         let location = self.location(index).expect("only a batch with a location has a frame");
         let segment_index =
             self.segment_position(location.file).expect("a location lies in a segment in use");
@@ -497,7 +610,7 @@ impl Log {
     }
 
     /// Recomputes `recent_headers` after the end of the log has changed.
-    pub fn refresh_recent_headers(&mut self) {
+    fn refresh_recent_headers(&mut self) {
         self.recent_headers = self.headers_up_to(self.last_index());
     }
 
@@ -512,44 +625,49 @@ impl Log {
         index: Index,
         length: u32,
     ) -> Result<BatchLocation, PlacementError> {
-        let params = self.params;
-        let segment_and_slot = self
-            .segments
-            .iter()
-            .rev()
-            .find_map(|segment| Some((*segment, segment.slot_of(index, &params)?)));
-        if let Some((segment, slot)) = segment_and_slot {
-            let previous_entry =
-                self.entry(index.prev()).filter(|entry| entry.is_in_file(segment.file));
-            let next_location =
-                self.location(index.next()).filter(|location| location.file == segment.file);
-            let page = match previous_entry.and_then(LogEntry::end_page) {
-                Some(page) => Some(page),
-                None if segment.first_index == index => Some(params.header_slots),
-                None => {
-                    next_location.and_then(|location| location.page.checked_sub(page_count(length)))
-                }
-            };
-            // The body must end before the next batch of this segment, or before the end of the
-            // segment.
-            let page_limit = next_location.map_or(params.segment_pages(), |location| location.page);
-            match page {
-                Some(page)
-                    if page >= params.header_slots && page + page_count(length) <= page_limit =>
-                {
-                    return Ok(BatchLocation { file: segment.file, slot, page });
-                }
-                // Either the neighbouring batches' locations are inconsistent, or this segment was
-                // full and the batch was in another segment.
-                Some(_) => {}
-                None => return Err(PlacementError::NeighbourUnknown),
-            }
+        if let Some(location) = self.location_among_neighbours(index, length)? {
+            return Ok(location);
         }
+
         let segment = self.open_segment(index).ok_or(PlacementError::Full)?;
         let position = self.segments.partition_point(|segment| segment.first_index <= index);
         self.segments.insert(position, segment);
-        Ok(BatchLocation { file: segment.file, slot: STATE_SLOTS, page: params.header_slots })
+        Ok(BatchLocation::first_in(segment.file, &self.params))
     }
+
+    /// The location of a lost batch in an existing segment, or `None` if no segment has room there.
+    fn location_among_neighbours(
+        &self,
+        index: Index,
+        length: u32,
+    ) -> Result<Option<BatchLocation>, PlacementError> {
+        let params = &self.params;
+        let mut segments = self.segments.iter().rev();
+        let covering =
+            segments.find_map(|segment| Some((segment, segment.slot_of(index, params)?)));
+        let Some((segment, slot)) = covering else { return Ok(None) };
+        let file = segment.file;
+
+        let previous_entry = self.entry(index.prev()).filter(|entry| entry.is_in_file(file));
+        let next_location = self.location(index.next()).filter(|location| location.file == file);
+        let next_page = next_location.map(|location| location.page);
+        let page = match previous_entry.and_then(LogEntry::end_page) {
+            Some(page) => page,
+            None if segment.first_index == index => params.header_slots,
+            None => next_page
+                .and_then(|page| page.checked_sub(page_count(length)))
+                .ok_or(PlacementError::NeighbourUnknown)?,
+        };
+
+        // The body must end before the next batch of this segment, or before the end of the
+        // segment. If it does not, either the neighbouring batches' locations are inconsistent, or
+        // this segment was full and the batch was in another segment.
+        let page_limit = next_page.unwrap_or(params.segment_pages());
+        let fits = page >= params.header_slots && page + page_count(length) <= page_limit;
+        Ok(fits.then_some(BatchLocation { file, slot, page }))
+    }
+
+    // Removing batches.
 
     /// Drops all batches above `after`. The truncation must be durable in the superblock before
     /// another batch is appended.
@@ -569,6 +687,7 @@ impl Log {
             "the log restarts at {}, below its start",
             base.index
         );
+
         self.entries.clear();
         self.start = base;
         self.durable = base.index;
@@ -581,19 +700,17 @@ impl Log {
     /// freed segments.
     pub fn recycle(&mut self, below: Index) -> usize {
         let free_count_before = self.free_files.len();
+
         // A segment ends where the next one begins.
-        let ends = self
-            .segments
-            .iter()
-            .skip(1)
-            .map(|segment| segment.first_index)
-            .take_while(|end| *end <= below);
+        let ends = self.segments.iter().skip(1).map(|segment| segment.first_index);
+        let ends = ends.take_while(|end| *end <= below);
         // The new start of the log is derived from a segment's last header. If that is lost, the
         // segment waits for a later one.
         if let Some(header) = ends.filter_map(|end| self.entry(end.prev())?.slot.header).last() {
             self.entries.drain(..(header.index.0 - self.start.index.0) as usize);
             self.start = Base::from_header(&header);
         }
+
         if self.segments.get(1).is_some_and(|segment| segment.first_index <= below) {
             self.release_segments();
         }
@@ -601,9 +718,8 @@ impl Log {
     }
 
     /// Moves the segments that hold no retained batch to the free list.
-    pub fn release_segments(&mut self) {
-        let used_files: BTreeSet<u32> =
-            self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
+    fn release_segments(&mut self) {
+        let used_files: BTreeSet<u32> = self.entries.iter().filter_map(LogEntry::file).collect();
         self.segments.retain(|segment| {
             let is_in_use = used_files.contains(&segment.file);
             if !is_in_use {

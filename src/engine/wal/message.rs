@@ -1,11 +1,11 @@
-//! The messages between the order stage and the store stage.
+//! The messages between the order stage and the WAL stage.
 
 use quorate_base::ports::DiskFault;
 use quorate_base::{BootCount, Chain, Epoch, Incarnation, Index, MemberId, Membership, Nanos};
 
-use crate::{Batch, BatchHeader};
+use crate::batch::{Batch, BatchHeader};
 
-/// Requests from the order stage to the store stage.
+/// Requests from the order stage to the WAL stage.
 #[derive(Clone, Debug)]
 pub enum WalIn {
     /// Write the next batch. `epoch` is the epoch of the leader that sent it, and is echoed in the
@@ -14,14 +14,14 @@ pub enum WalIn {
         epoch: Epoch,
         batch: Batch,
     },
-    /// Drop all batches above `after`. The store waits for writes in flight, and appends nothing
-    /// until the truncation completes.
+    /// Drop all batches above `after`. The WAL stage waits for writes in flight, and appends
+    /// nothing until the truncation completes.
     Truncate {
         epoch: Epoch,
         after: Index,
     },
-    /// All batches up to this index are committed. The store records the index in later frames, so
-    /// that it is known after a restart.
+    /// All batches up to this index are committed. The WAL stage records the index in later frames,
+    /// so that it is known after a restart.
     Committed(Index),
     /// Persist the hard state in the superblock.
     SaveHardState(HardState),
@@ -72,7 +72,7 @@ pub enum CheckpointPacing {
     End,
 }
 
-/// Responses from the store stage to the order stage.
+/// Responses from the WAL stage to the order stage.
 #[derive(Debug)]
 pub enum WalOut {
     /// Every batch up to `up_to` is durable. `epoch` comes from the `Append` of the last of these
@@ -98,7 +98,7 @@ pub enum WalOut {
     /// Whether unrelated files have filled the file system, so that a segment could not be written
     /// although it was within this node's quota.
     DiskFull(bool),
-    /// The disk has failed. The store has stopped.
+    /// The disk has failed. The WAL stage has stopped.
     Failed(DiskFault),
 }
 

@@ -6,8 +6,9 @@
 //! has the same footer as a snapshot. A slot is free if no root on disk lists it.
 //!
 //! ```text
-//! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 extent size u32 | 20 extents u32 | 24 manifest length u32
-//!       28 zero u32 | 32 crc u32 of the body | 36 crc u32 of bytes 0..36 | 40 extents | manifest
+//! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 extent size u32
+//!       20 extents u32 | 24 manifest length u32 | 28 zero u32 | 32 crc u32 of the body
+//!       36 crc u32 of bytes 0..36 | 40 extents | manifest
 //! extent 0 number u64 | 8 checksum u64 | 16 slot u32
 //! ```
 //! The root's header has the same magic number and checksum layout as a snapshot's chunks. An older
@@ -20,7 +21,8 @@
 use quorate_base::ports::File;
 use quorate_base::{Block, BlockMut, ClusterId, Index, PAGE, checksum};
 
-use crate::Params;
+use crate::bytes::{u32_at, u64_at};
+use crate::layout::Params;
 use crate::message::Base;
 use crate::snapshot::{Trailer, decode_seal, encode_footer};
 
@@ -49,8 +51,8 @@ pub struct Root {
     pub extent_bytes: u64,
     /// The extents, sorted by number.
     pub extents: Vec<Extent>,
-    /// The description of the checkpoint's contents, which the crate `state` encodes. It is opaque
-    /// to this crate.
+    /// The description of the checkpoint's contents, which the crate `tables` encodes. It is
+    /// opaque to this crate.
     pub manifest: Vec<u8>,
 }
 
@@ -73,14 +75,6 @@ pub fn locate(slot: u32, extent_bytes: u64) -> (File, u64) {
     (File::Pages(slot / file_slots), u64::from(slot % file_slots) * extent_bytes)
 }
 
-fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
-}
-
-fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
-}
-
 impl Root {
     pub fn encode(&self) -> Block {
         let mut block = BlockMut::with_capacity(self.encoded_len());
@@ -91,6 +85,7 @@ impl Root {
             block.extend(&slot.to_le_bytes());
         }
         block.extend(&self.manifest);
+
         let (header, rest) = block.bytes_mut().split_at_mut(HEADER_BYTES);
         header[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         header[4..6].copy_from_slice(&VERSION.to_le_bytes());
@@ -98,6 +93,7 @@ impl Root {
         header[16..20].copy_from_slice(&(self.extent_bytes as u32).to_le_bytes());
         header[20..24].copy_from_slice(&(self.extents.len() as u32).to_le_bytes());
         header[24..28].copy_from_slice(&(self.manifest.len() as u32).to_le_bytes());
+
         header[32..36].copy_from_slice(&checksum::crc32c(rest).to_le_bytes());
         let crc = checksum::crc32c(&header[..36]);
         header[36..40].copy_from_slice(&crc.to_le_bytes());
@@ -107,20 +103,22 @@ impl Root {
     /// Returns the contents of the root's file, up to the last footer.
     pub fn encode_twice(&self, cluster: ClusterId, base: &Base) -> Block {
         let root = self.encode();
-        Block::from_slice(
-            &[root.padded(), &encode_footer(cluster, base, root.padded()), root.padded()].concat(),
-        )
+        let footer = encode_footer(cluster, base, root.padded());
+        Block::from_slice(&[root.padded(), &footer, root.padded()].concat())
     }
 
     /// Decodes one half of a root file.
     pub fn decode_half(cluster: ClusterId, half: &[u8]) -> Option<(Base, Root)> {
         let (root, footer) = half.split_last_chunk::<{ 2 * PAGE }>()?;
-        let trailer =
-            Trailer::decode(&footer[PAGE..]).ok()?.filter(|trailer| trailer.cluster == cluster)?;
-        let seal = footer
-            .get(..trailer.seal_length as usize)
-            .filter(|seal| checksum::hash128(seal) == trailer.seal_hash)?;
-        decode_seal(seal).zip(Root::decode(root)).filter(|(base, root)| base.index == root.index)
+        let trailer = Trailer::decode(&footer[PAGE..]).ok()??;
+        let seal = footer.get(..trailer.seal_length as usize)?;
+        if trailer.cluster != cluster || checksum::hash128(seal) != trailer.seal_hash {
+            return None;
+        }
+
+        let base = decode_seal(seal)?;
+        let root = Root::decode(root)?;
+        (base.index == root.index).then_some((base, root))
     }
 
     /// Returns the encoded length of the root, or `None` if `bytes` does not start with a valid
@@ -128,17 +126,18 @@ impl Root {
     pub fn peek_len(bytes: &[u8]) -> Option<usize> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let is_root = u32_at(header, 0) == MAGIC && u32_at(header, 4) == u32::from(VERSION);
-        (is_root && u32_at(header, 36) == checksum::crc32c(&header[..36])).then(|| {
-            HEADER_BYTES
-                + EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize
-                + u32_at(header, 24) as usize
-        })
+        let is_intact = is_root && u32_at(header, 36) == checksum::crc32c(&header[..36]);
+
+        let extent_count = u32_at(header, 20) as usize;
+        let manifest_len = u32_at(header, 24) as usize;
+        is_intact.then(|| HEADER_BYTES + EXTENT_ENTRY_BYTES * extent_count + manifest_len)
     }
 
     /// Returns `None` if `bytes` does not start with a valid root.
     pub fn decode(bytes: &[u8]) -> Option<Root> {
         let (header, rest) = bytes.get(..Root::peek_len(bytes)?)?.split_at(HEADER_BYTES);
         let (extents, manifest) = rest.split_at(EXTENT_ENTRY_BYTES * u32_at(header, 20) as usize);
+
         let decode_extent = |bytes: &[u8]| Extent {
             number: u64_at(bytes, 0),
             checksum: u64_at(bytes, 8),
@@ -150,6 +149,7 @@ impl Root {
             extents: extents.chunks(EXTENT_ENTRY_BYTES).map(decode_extent).collect(),
             manifest: manifest.to_vec(),
         };
+
         let is_valid = u32_at(header, 32) == checksum::crc32c(rest)
             && root.extent_bytes.is_power_of_two()
             && (PAGE as u64..=EXTENT_MAX).contains(&root.extent_bytes)
@@ -167,10 +167,8 @@ impl Root {
     }
 
     pub fn extent(&self, number: u64) -> Option<Extent> {
-        self.extents
-            .binary_search_by_key(&number, |extent| extent.number)
-            .ok()
-            .map(|index| self.extents[index])
+        let position = self.extents.binary_search_by_key(&number, |extent| extent.number).ok()?;
+        Some(self.extents[position])
     }
 
     /// Maps `len` bytes at `position` in the checkpoint's stream to disk reads. Returns `None` if
@@ -179,10 +177,12 @@ impl Root {
         let extent_bytes = self.extent_bytes;
         let end = position + len as u64;
         let mut reads = Vec::new();
+
         while position < end {
             let extent = self.extent(position / extent_bytes)?;
             let extent_offset = position % extent_bytes;
             let len = (extent_bytes - extent_offset).min(end - position) as usize;
+
             let (file, start) = locate(extent.slot, extent_bytes);
             let skip = extent_offset as usize % PAGE;
             let offset = start + extent_offset - skip as u64;

@@ -1,15 +1,16 @@
-//! Scans the header zones on disk and collects the contents of all frames. `recover` interprets the
-//! result.
+//! Scans the header zones on disk and collects the contents of all frames. `classify` interprets
+//! the result.
 
 use std::collections::{BTreeMap, HashSet};
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BlockMut, Chain, Index, PAGE};
 
+use crate::batch::BatchHeader;
+use crate::error::OpenError;
 use crate::frame::{self, Frame, FrameError, HEADERS_MAX, Kind};
 use crate::layout::{BatchLocation, Params, STATE_SLOTS};
 use crate::superblock::Superblock;
-use crate::{BatchHeader, OpenError};
 
 /// The minimum number of bytes that `BufferedReader` reads at once.
 const READ_AHEAD_BYTES: usize = 1 << 20;
@@ -61,6 +62,7 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
             let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
             self.fill(file, start, count.min(file_pages.saturating_sub(start)));
         }
+
         let offset = (page - self.first_page) as usize * PAGE;
         &self.buffer.bytes()[offset..offset + count as usize * PAGE]
     }
@@ -73,10 +75,12 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
         if self.buffer.len() < bytes {
             self.buffer = BlockMut::zeroed(bytes);
         }
+
         let buf = &mut self.buffer.bytes_mut()[..bytes];
         if self.disk.read(file, u64::from(page) * PAGE as u64, buf).is_ok() {
             return;
         }
+
         // Retry page by page, so that one bad sector does not fail the whole range.
         for i in 0..count as usize {
             let buf = &mut self.buffer.bytes_mut()[i * PAGE..(i + 1) * PAGE];
@@ -98,6 +102,14 @@ pub(crate) struct BatchRecord {
     pub rank: (u64, Index),
 }
 
+/// The frame that was written together with a batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OwnFrame {
+    pub era: u64,
+    /// The chain hash of the batch.
+    pub chain: Chain,
+}
+
 /// The state of a segment file according to its frames.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FileScan {
@@ -117,9 +129,8 @@ pub(crate) struct LogScan {
     /// All known eras (see `Frame::era`), each with the log index after which it began.
     pub eras: BTreeMap<u64, Index>,
     pub records: BTreeMap<Index, BatchRecord>,
-    /// For each batch whose own frame is intact: the frame's era and the batch's chain hash, by the
-    /// batch's index.
-    pub own_frames: BTreeMap<Index, (u64, Chain)>,
+    /// The latest intact frame of each batch, by the batch's index.
+    pub own_frames: BTreeMap<Index, OwnFrame>,
     /// The chain hashes of truncated batches.
     pub truncated_chains: HashSet<Chain>,
     /// Every batch up to this index was once durable, even if it is damaged now.
@@ -135,67 +146,122 @@ pub(crate) struct LogScan {
 impl LogScan {
     /// The highest index up to which the frames of `era` are still valid. It is the lowest index
     /// after which any later era began.
-    pub fn era_end(&self, era: u64) -> Index {
+    fn era_end(&self, era: u64) -> Index {
         self.eras.range(era + 1..).map(|(_, &era_start)| era_start).min().unwrap_or(Index(u64::MAX))
+    }
+
+    /// Adds what a frame proves. All eras must be known by now.
+    fn record_frame(&mut self, params: &Params, frame: &Frame, headers: &Headers) {
+        let era_end = self.era_end(frame.era);
+        self.watermark = self.watermark.max(frame.watermark.min(era_end));
+        self.commit = self.commit.max(frame.commit.min(era_end));
+
+        if frame.kind == Kind::Batch && frame.index <= era_end {
+            self.last_index = self.last_index.max(frame.index);
+            if let Some((header, _)) = headers.first() {
+                self.record_own_frame(
+                    frame.index,
+                    OwnFrame { era: frame.era, chain: header.chain },
+                );
+            }
+        }
+
+        let rank = (frame.era, frame.index);
+        for &(header, location) in headers.iter().filter(|(_, location)| location.is_within(params))
+        {
+            if header.index > era_end {
+                self.truncated_chains.insert(header.chain);
+            } else {
+                self.record_batch(BatchRecord { header, location, rank });
+            }
+        }
+    }
+
+    fn record_own_frame(&mut self, index: Index, own_frame: OwnFrame) {
+        let known_frame = self.own_frames.entry(index).or_insert(own_frame);
+        if own_frame.era > known_frame.era {
+            *known_frame = own_frame;
+        }
+    }
+
+    fn record_batch(&mut self, record: BatchRecord) {
+        if record.location.file as usize >= self.files.len() {
+            return; // The batch was recycled, and its file was removed.
+        }
+
+        let known_record = self.records.entry(record.header.index).or_insert(record);
+        if record.rank > known_record.rank {
+            *known_record = record;
+        }
     }
 }
 
-/// Reads the header zones of all segment files. Unless `full_scan` is true, each zone is read only
-/// up to the end of its frames.
-///
-/// Frames are written in slot order, so a long run of slots without a current frame normally marks
-/// the end. It does not if the disk has lost more adjacent writes than were ever in flight, so two
-/// rules cover that case. A zone is read completely if the first frames of another segment refer to
-/// one of its unread slots. The newest segment has no successor that could do so, and is therefore
-/// always read completely.
+/// Collects the contents of all current frames. Unless `full_scan` is true, each header zone is
+/// read only up to the end of its frames.
 pub(crate) fn scan_log(
     disk: &mut impl BlockingDisk,
     superblock: &Superblock,
     params: &Params,
     full_scan: bool,
 ) -> Result<LogScan, OpenError> {
-    let mut log_scan =
-        LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
-    log_scan.eras.insert(superblock.era, superblock.era_start);
     let mut reader = BufferedReader::new(disk);
+    let zones = read_zones(&mut reader, superblock, params, full_scan)?;
+
+    let hard_state = &superblock.hard_state;
+    let mut log_scan = LogScan {
+        eras: superblock.older_eras.iter().copied().collect(),
+        watermark: superblock.watermark.max(hard_state.commit).max(hard_state.base.index),
+        commit: hard_state.commit,
+        unreadable_pages: reader.unreadable_pages,
+        ..LogScan::default()
+    };
+    log_scan.eras.insert(superblock.era, superblock.era_start);
+
+    // Collect all files and eras first, because they determine which frames are still valid.
+    for zone in &zones {
+        log_scan.bad_frames += u64::from(zone.scan.bad_frames);
+        log_scan.max_sequence = log_scan.max_sequence.max(zone.scan.sequence);
+        log_scan.files.push(zone.scan);
+        log_scan.eras.extend(zone.frames.iter().map(|(frame, _)| (frame.era, frame.era_start)));
+    }
+
+    for (frame, headers) in zones.iter().flat_map(|zone| &zone.frames) {
+        log_scan.record_frame(params, frame, headers);
+    }
+    log_scan.last_index = log_scan.last_index.max(log_scan.watermark);
+    Ok(log_scan)
+}
+
+/// Reads the header zones of all segment files.
+///
+/// Frames are written in slot order, so a long run of slots without a current frame normally marks
+/// the end. It does not if the disk has lost more adjacent writes than were ever in flight, so two
+/// rules cover that case. A zone is read completely if the first frames of another segment refer to
+/// one of its unread slots. The newest segment has no successor that could do so, and is therefore
+/// always read completely.
+fn read_zones<M: BlockingDisk>(
+    reader: &mut BufferedReader<M>,
+    superblock: &Superblock,
+    params: &Params,
+    full_scan: bool,
+) -> Result<Vec<HeaderZone>, OpenError> {
     let max_gap = if full_scan { u32::MAX } else { GAP_WINDOWS * params.window_batches };
-    // Collect all sequence numbers and eras first, because they determine which frames are still
-    // valid.
-    let results = (0..superblock.file_count)
-        .map(|file| read_frames(&mut reader, superblock, params, file, max_gap));
-    let mut zones = results.collect::<Result<Vec<HeaderZone>, _>>()?;
+    let mut zones = Vec::new();
+    for file in 0..superblock.file_count {
+        zones.push(read_frames(reader, superblock, params, file, max_gap)?);
+    }
+
     let max_sequence = zones.iter().map(|zone| zone.scan.sequence).max().unwrap_or_default();
     for i in 0..zones.len() {
         let zone = &zones[i];
         let is_complete = zone.end_slot == params.header_slots;
         let is_newest = zone.scan.sequence == max_sequence;
-        if !is_complete
-            && (is_newest || zones.iter().any(|other| other.references_unread_slot_of(zone)))
-        {
-            zones[i] = read_frames(&mut reader, superblock, params, zone.scan.file, u32::MAX)?;
+        let is_referenced = || zones.iter().any(|other| other.references_unread_slot_of(zone));
+        if !is_complete && (is_newest || is_referenced()) {
+            zones[i] = read_frames(reader, superblock, params, zone.scan.file, u32::MAX)?;
         }
     }
-    let mut frames = Vec::new();
-    for HeaderZone { scan, frames: file_frames, .. } in zones {
-        log_scan.bad_frames += u64::from(scan.bad_frames);
-        log_scan.max_sequence = log_scan.max_sequence.max(scan.sequence);
-        log_scan.files.push(scan);
-        frames.extend(file_frames);
-    }
-    for (frame, _) in &frames {
-        log_scan.eras.insert(frame.era, frame.era_start);
-    }
-    log_scan.watermark = superblock
-        .watermark
-        .max(superblock.hard_state.commit)
-        .max(superblock.hard_state.base.index);
-    log_scan.commit = superblock.hard_state.commit;
-    for (frame, headers) in &frames {
-        record_frame(&mut log_scan, params, frame, headers);
-    }
-    log_scan.last_index = log_scan.last_index.max(log_scan.watermark);
-    log_scan.unreadable_pages = reader.unreadable_pages;
-    Ok(log_scan)
+    Ok(zones)
 }
 
 type Headers = Vec<(BatchHeader, BatchLocation)>;
@@ -209,6 +275,44 @@ struct HeaderZone {
 }
 
 impl HeaderZone {
+    fn new(file: u32) -> HeaderZone {
+        let scan = FileScan { file, newest_state_slot: 1, ..FileScan::default() };
+        HeaderZone { scan, frames: Vec::new(), end_slot: 0 }
+    }
+
+    /// Adds the intact frame from the slot `slot`, which `page` holds. Returns whether the frame is
+    /// current.
+    fn add_frame(&mut self, slot: u32, frame: Frame, page: &[u8]) -> bool {
+        if frame.file != self.scan.file || frame.slot != slot {
+            // The write was misdirected, or a part of the file was copied.
+            self.scan.bad_frames += 1;
+            return false;
+        }
+        if frame.sequence < self.scan.sequence {
+            return false;
+        }
+
+        if frame.sequence > self.scan.sequence {
+            // The file was reused, so the frames collected so far are stale.
+            self.frames.clear();
+            let Frame { sequence, first_index, .. } = frame;
+            self.scan =
+                FileScan { sequence, first_index, frames: 0, newest_state_slot: 1, ..self.scan };
+        }
+
+        if slot < STATE_SLOTS && (frame.era, frame.index) >= self.newest_state_rank() {
+            self.scan.newest_state_slot = slot;
+        }
+        self.scan.frames += 1;
+        self.frames.push((frame, frame.headers(page).collect()));
+        true
+    }
+
+    fn newest_state_rank(&self) -> (u64, Index) {
+        let state_frames = self.frames.iter().filter(|(frame, _)| frame.kind == Kind::State);
+        state_frames.map(|(frame, _)| (frame.era, frame.index)).max().unwrap_or_default()
+    }
+
     /// Whether the first frames of this segment locate a batch in `other`, in a slot that the scan
     /// of `other` has not read.
     fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
@@ -233,115 +337,65 @@ fn read_frames<M: BlockingDisk>(
     max_gap: u32,
 ) -> Result<HeaderZone, OpenError> {
     let segment = File::Segment(file);
-    let empty_scan = FileScan { file, newest_state_slot: 1, ..FileScan::default() };
-    let mut scan = empty_scan;
-    let mut frames: Vec<(Frame, Headers)> = Vec::new();
+    let mut zone = HeaderZone::new(file);
     let unreadable_pages_before = reader.unreadable_pages;
     // The slot that follows the last current frame so far.
     let mut gap_start = 0;
+
     for slot in 0..params.header_slots {
-        if slot - gap_start >= max_gap
-            && scan.bad_frames == 0
-            && reader.unreadable_pages == unreadable_pages_before
-        {
-            return Ok(HeaderZone { scan, frames, end_slot: slot });
+        let has_damage =
+            zone.scan.bad_frames > 0 || reader.unreadable_pages > unreadable_pages_before;
+        if slot - gap_start >= max_gap && !has_damage {
+            break;
         }
+        zone.end_slot = slot + 1;
+
         let page = reader.read_pages(segment, params.segment_pages(), slot, 1);
         let offset = u64::from(slot) * PAGE as u64;
-        let frame = match Frame::decode(page) {
-            Ok(frame) => frame,
-            Err(FrameError::Blank) => continue,
-            Err(FrameError::Damaged) => {
-                scan.bad_frames += 1;
-                continue;
+        match Frame::decode(page) {
+            Ok(frame) => {
+                check_origin(superblock, &frame, segment, offset)?;
+                if zone.add_frame(slot, frame, page) {
+                    gap_start = slot + 1;
+                }
             }
+            Err(FrameError::Blank) => {}
+            Err(FrameError::Damaged) => zone.scan.bad_frames += 1,
             Err(FrameError::Version(found)) => {
+                let build = superblock.build;
                 return Err(OpenError::unsupported_format(
                     segment,
                     offset,
                     found,
                     frame::VERSION,
-                    superblock.build,
+                    build,
                 ));
             }
-        };
-        if frame.cluster != superblock.cluster {
-            let found = frame.cluster;
-            let expected = superblock.cluster;
-            return Err(OpenError::WrongCluster { file: segment, offset, found, expected });
         }
-        if frame.node != superblock.node {
-            return Err(OpenError::WrongNode {
-                file: segment,
-                offset,
-                found: frame.node,
-                expected: superblock.node,
-            });
-        }
-        if frame.era > superblock.era || frame.generation > superblock.generation {
-            return Err(OpenError::RolledBack { file: segment, offset });
-        }
-        if (frame.file, frame.slot) != (file, slot) {
-            scan.bad_frames += 1; // The write was misdirected, or a part of the file was copied.
-            continue;
-        }
-        if frame.sequence > scan.sequence {
-            // The file was reused, so the frames collected so far are stale.
-            frames.clear();
-            let Frame { sequence, first_index, .. } = frame;
-            scan = FileScan { sequence, first_index, bad_frames: scan.bad_frames, ..empty_scan };
-        }
-        if frame.sequence < scan.sequence {
-            continue;
-        }
-        scan.frames += 1;
-        gap_start = slot + 1;
-        if slot < STATE_SLOTS && (frame.era, frame.index) >= newest_state_rank(&frames) {
-            scan.newest_state_slot = slot;
-        }
-        let headers = frame.headers(page).collect();
-        frames.push((frame, headers));
     }
-    Ok(HeaderZone { scan, frames, end_slot: params.header_slots })
+    Ok(zone)
 }
 
-fn newest_state_rank(frames: &[(Frame, Headers)]) -> (u64, Index) {
-    let state_frames = frames.iter().filter(|(frame, _)| frame.kind == Kind::State);
-    state_frames.map(|(frame, _)| (frame.era, frame.index)).max().unwrap_or_default()
-}
-
-fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers: &Headers) {
-    let era_end = log_scan.era_end(frame.era);
-    log_scan.watermark = log_scan.watermark.max(frame.watermark.min(era_end));
-    log_scan.commit = log_scan.commit.max(frame.commit.min(era_end));
-    if frame.kind == Kind::Batch && frame.index <= era_end {
-        log_scan.last_index = log_scan.last_index.max(frame.index);
-        if let Some((header, _)) = headers.first() {
-            let own_frame =
-                log_scan.own_frames.entry(frame.index).or_insert((frame.era, header.chain));
-            if frame.era > own_frame.0 {
-                *own_frame = (frame.era, header.chain);
-            }
-        }
+/// Checks that this node wrote the frame at `offset` of `file`, and that the superblock is not
+/// older than the frame.
+fn check_origin(
+    superblock: &Superblock,
+    frame: &Frame,
+    file: File,
+    offset: u64,
+) -> Result<(), OpenError> {
+    if frame.cluster != superblock.cluster {
+        let expected = superblock.cluster;
+        return Err(OpenError::WrongCluster { file, offset, found: frame.cluster, expected });
     }
-    for (header, location) in headers {
-        if !location.is_within(params) {
-            continue;
-        }
-        if header.index > era_end {
-            log_scan.truncated_chains.insert(header.chain);
-            continue;
-        }
-        if location.file as usize >= log_scan.files.len() {
-            continue; // The batch was recycled, and its file was removed.
-        }
-        let rank = (frame.era, frame.index);
-        let record = BatchRecord { header: *header, location: *location, rank };
-        let existing_record = log_scan.records.entry(header.index).or_insert(record);
-        if rank > existing_record.rank {
-            *existing_record = record;
-        }
+    if frame.node != superblock.node {
+        let expected = superblock.node;
+        return Err(OpenError::WrongNode { file, offset, found: frame.node, expected });
     }
+    if frame.era > superblock.era || frame.generation > superblock.generation {
+        return Err(OpenError::RolledBack { file, offset });
+    }
+    Ok(())
 }
 
 /// Whether any segment was ever written, judging by its first frames.

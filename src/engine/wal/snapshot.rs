@@ -10,6 +10,7 @@
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
 
+use crate::bytes::{has_valid_checksum, u16_at, u32_at, u64_at, u128_at, write_checksum};
 use crate::message::Base;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
@@ -22,7 +23,8 @@ const BUILD_OFFSET: usize = 96;
 /// The last page of a snapshot file.
 /// ```text
 ///  0 magic u32 | 4 crc u32 over the rest | 8 version u16, zero | 16 cluster u128 | 32 index u64
-/// 40 length u64 | 48 seal_length u64 | 56 zero | 64 data hash u128 | 80 seal hash u128 | 96 build, 24 bytes | 120 zero
+/// 40 length u64 | 48 seal_length u64 | 56 zero | 64 data hash u128 | 80 seal hash u128
+/// 96 build, 24 bytes | 120 zero
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trailer {
@@ -62,6 +64,19 @@ pub enum SnapshotFileError {
 type Result<T, E = SnapshotFileError> = std::result::Result<T, E>;
 
 impl Trailer {
+    /// The trailer for `length` bytes of data with this hash, which `seal` follows.
+    fn new(cluster: ClusterId, index: Index, length: u64, data_hash: u128, seal: &[u8]) -> Trailer {
+        Trailer {
+            cluster,
+            index,
+            length,
+            seal_length: seal.len() as u64,
+            data_hash,
+            seal_hash: checksum::hash128(seal),
+            build: Build::current(),
+        }
+    }
+
     pub fn encode(&self) -> Block {
         let mut block = BlockMut::zeroed(PAGE);
         let out = block.bytes_mut();
@@ -74,8 +89,8 @@ impl Trailer {
         out[64..80].copy_from_slice(&self.data_hash.to_le_bytes());
         out[80..96].copy_from_slice(&self.seal_hash.to_le_bytes());
         out[BUILD_OFFSET..BUILD_OFFSET + Build::LENGTH].copy_from_slice(self.build.bytes());
-        let crc = checksum::crc32c(&out[8..]);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
+
+        write_checksum(out);
         block.freeze()
     }
 
@@ -84,25 +99,22 @@ impl Trailer {
     /// build that wrote the file.
     pub fn decode(page: &[u8]) -> Result<Option<Trailer>, (u16, Build)> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Ok(None) };
-        let u64_at =
-            |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
-        let u128_at =
-            |offset: usize| u128::from_le_bytes(page[offset..offset + 16].try_into().unwrap());
-        let crc = u32::from_le_bytes(page[4..8].try_into().unwrap());
-        if page[..4] != MAGIC.to_le_bytes() || crc != checksum::crc32c(&page[8..]) {
+        if u32_at(page, 0) != MAGIC || !has_valid_checksum(page) {
             return Ok(None);
         }
-        let version = u16::from_le_bytes([page[8], page[9]]);
+
+        let version = u16_at(page, 8);
         if version != VERSION {
             return Err((version, Build::from_bytes(&page[BUILD_OFFSET..])));
         }
+
         Ok(Some(Trailer {
-            cluster: ClusterId(u128_at(16)),
-            index: Index(u64_at(32)),
-            length: u64_at(40),
-            seal_length: u64_at(48),
-            data_hash: u128_at(64),
-            seal_hash: u128_at(80),
+            cluster: ClusterId(u128_at(page, 16)),
+            index: Index(u64_at(page, 32)),
+            length: u64_at(page, 40),
+            seal_length: u64_at(page, 48),
+            data_hash: u128_at(page, 64),
+            seal_hash: u128_at(page, 80),
             build: Build::from_bytes(&page[BUILD_OFFSET..]),
         }))
     }
@@ -135,15 +147,8 @@ pub fn encode_seal(base: &Base) -> Block {
 /// Returns the seal and the trailer that follow `data`.
 pub fn encode_footer(cluster: ClusterId, base: &Base, data: &[u8]) -> Block {
     let seal = encode_seal(base);
-    let trailer = Trailer {
-        cluster,
-        index: base.index,
-        length: data.len() as u64,
-        seal_length: seal.len() as u64,
-        data_hash: checksum::hash128(data),
-        seal_hash: checksum::hash128(&seal),
-        build: Build::current(),
-    };
+    let trailer =
+        Trailer::new(cluster, base.index, data.len() as u64, checksum::hash128(data), &seal);
     Block::from_slice(&[seal.padded(), &trailer.encode()].concat())
 }
 
@@ -153,12 +158,11 @@ const SEAL_BYTES: usize = 40;
 /// position.
 pub fn decode_seal(seal: &[u8]) -> Option<Base> {
     let seal: &[u8; SEAL_BYTES] = seal.try_into().ok()?;
-    let u64_at = |offset: usize| u64::from_le_bytes(seal[offset..offset + 8].try_into().unwrap());
     Some(Base {
-        index: Index(u64_at(0)),
-        epoch: Epoch(u64_at(8)),
-        ticks: Nanos(u64_at(16)),
-        chain: Chain(u128::from_le_bytes(seal[24..40].try_into().unwrap())),
+        index: Index(u64_at(seal, 0)),
+        epoch: Epoch(u64_at(seal, 8)),
+        ticks: Nanos(u64_at(seal, 16)),
+        chain: Chain(u128_at(seal, 24)),
     })
 }
 
@@ -198,21 +202,12 @@ pub fn write(
         hasher.update(&chunk);
         length += chunk.len() as u64;
     }
-    let data_hash = hasher.digest();
-    let seal = self::encode_seal(&base);
-    let seal_length = seal.len() as u64;
-    let seal_hash = checksum::hash128(&seal);
-    let trailer = Trailer {
-        cluster,
-        index: base.index,
-        length,
-        seal_length,
-        data_hash,
-        seal_hash,
-        build: Build::current(),
-    };
+
+    let seal = encode_seal(&base);
+    let trailer = Trailer::new(cluster, base.index, length, hasher.digest(), &seal);
     disk.write(file, trailer.seal_offset(), &seal)?;
     disk.write(file, trailer.offset(), &trailer.encode())?;
+
     verify_file(disk, cluster, file, |_| {})?;
     Ok(())
 }
@@ -234,34 +229,21 @@ fn read_trailer(
     file: File,
 ) -> Result<(Trailer, Vec<u8>)> {
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
-    let file_len =
-        disk.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, file_len)| *file_len);
-    let page_bytes = PAGE as u64;
-    if file_len < page_bytes || !file_len.is_multiple_of(page_bytes) {
+    let files = disk.files()?;
+    let file_len = files.iter().find(|(name, _)| *name == file).map_or(0, |(_, len)| *len);
+    if file_len < PAGE as u64 || !file_len.is_multiple_of(PAGE as u64) {
         return Err(SnapshotFileError::Unsealed(file));
     }
-    let mut last_page = BlockMut::zeroed(PAGE);
-    disk.read(file, file_len - page_bytes, last_page.bytes_mut())?;
-    let trailer = match Trailer::decode(last_page.bytes()) {
-        Ok(Some(trailer)) => trailer,
-        Ok(None) => return Err(SnapshotFileError::Unsealed(file)),
-        Err((found, written_by)) => {
-            let supported = VERSION;
-            let current_build = Build::current();
-            return Err(SnapshotFileError::UnsupportedVersion {
-                file,
-                found,
-                supported,
-                written_by,
-                current_build,
-            });
-        }
-    };
-    if (trailer.cluster, Some(trailer.index), trailer.offset())
-        != (cluster, file.snapshot_index(), file_len - page_bytes)
-    {
+
+    let offset = file_len - PAGE as u64;
+    let trailer = read_trailer_at(disk, file, offset)?;
+    let is_for_file = trailer.cluster == cluster
+        && Some(trailer.index) == file.snapshot_index()
+        && trailer.offset() == offset;
+    if !is_for_file {
         return Err(damage_error("its trailer belongs to another file"));
     }
+
     let mut seal = BlockMut::zeroed(round_up_to_page(trailer.seal_length) as usize);
     disk.read(file, trailer.seal_offset(), seal.bytes_mut())?;
     let seal = seal.bytes()[..trailer.seal_length as usize].to_vec();
@@ -269,6 +251,22 @@ fn read_trailer(
         return Err(damage_error("its trailer does not match the recorded hash"));
     }
     Ok((trailer, seal))
+}
+
+fn read_trailer_at(disk: &mut impl BlockingDisk, file: File, offset: u64) -> Result<Trailer> {
+    let mut page = BlockMut::zeroed(PAGE);
+    disk.read(file, offset, page.bytes_mut())?;
+
+    match Trailer::decode(page.bytes()) {
+        Ok(trailer) => trailer.ok_or(SnapshotFileError::Unsealed(file)),
+        Err((found, written_by)) => Err(SnapshotFileError::UnsupportedVersion {
+            file,
+            found,
+            supported: VERSION,
+            written_by,
+            current_build: Build::current(),
+        }),
+    }
 }
 
 /// Reads the whole snapshot at `index`, passes its data to `on_data` piece by piece, and verifies
@@ -297,6 +295,7 @@ pub fn verify_file(
     mut on_data: impl FnMut(&[u8]),
 ) -> Result<VerifiedSnapshot> {
     let (trailer, seal) = read_trailer(disk, cluster, file)?;
+
     let mut hasher = checksum::Hasher::default();
     let mut chunk = BlockMut::zeroed(1 << 20);
     let mut offset = 0;
@@ -305,11 +304,13 @@ pub fn verify_file(
             (round_up_to_page(trailer.length) - offset).min(chunk.len() as u64) as usize;
         let buf = &mut chunk.bytes_mut()[..read_bytes];
         disk.read(file, offset, buf)?;
+
         let data = &buf[..read_bytes.min((trailer.length - offset) as usize)];
         hasher.update(data);
         on_data(data);
         offset += read_bytes as u64;
     }
+
     if hasher.digest() != trailer.data_hash {
         let reason = "its data do not match the recorded hash";
         return Err(SnapshotFileError::Damaged { file, reason });

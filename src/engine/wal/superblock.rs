@@ -10,10 +10,11 @@
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{
     Block, BlockMut, BootCount, Build, Chain, ClusterId, Epoch, Incarnation, Index, MemberId,
-    Membership, NodeId, PAGE, checksum,
+    Membership, Nanos, NodeId, PAGE, checksum,
 };
 
-use crate::OpenError;
+use crate::bytes::{has_valid_checksum, u16_at, u32_at, u64_at, u128_at, write_checksum};
+use crate::error::OpenError;
 use crate::layout::Params;
 use crate::message::{Base, HardState};
 
@@ -40,13 +41,15 @@ const FIXED_BYTES: usize = BUILD_OFFSET + 32;
 ///
 /// ```text
 ///   0 magic u32 | 4 crc u32 over the rest | 8 version u16 | 10 copy u16 | 12 length u32 in use
-///  16 cluster u128 | 32 node u8, vote u8, zero | 40 generation u64 | 48 parent_hash u128 | 64 era u64 | 72 era_start u64
-///  80 segment_bytes u64 | 88 header_slots u32 | 92 window_batches u32 | 96 promised u64 | 104 last_epoch u64
-/// 112 commit u64 | 120 base index u64 | 128 base epoch u64 | 136 base ticks u64 | 144 base chain u128
+///  16 cluster u128 | 32 node u8, vote u8, zero | 40 generation u64 | 48 parent_hash u128
+///  64 era u64 | 72 era_start u64 | 80 segment_bytes u64 | 88 header_slots u32
+///  92 window_batches u32 | 96 promised u64 | 104 last_epoch u64 | 112 commit u64
+/// 120 base index u64 | 128 base epoch u64 | 136 base ticks u64 | 144 base chain u128
 /// 160 config_index u64 | 168 boot u64 | 176 recycled_index u64 | 184 watermark u64
 /// 192 files u32 | 196 eras u32 | 200 incarnation u64 | 208 vote's incarnation u64 | 216 zero
 /// 224 eras: (era u64, era_start u64) x 8 | 352 build, 24 bytes | 376 zero | 384 configuration
-///     after the length in use, for the base's configuration: its size u16, or zero | its index u64 | the configuration
+///     after the length in use, for the base's configuration:
+///     its size u16, or zero | its index u64 | the configuration
 /// ```
 ///
 /// Releases before 0.4.1 skip the base's configuration, and do not write it back.
@@ -103,129 +106,77 @@ impl Superblock {
             "a configuration of {} bytes does not fit the superblock",
             config.len()
         );
+        let version = if self.hard_state.rejects_old_releases { VERSION } else { OLD_VERSION };
+
         let mut block = BlockMut::zeroed(COPY_BYTES);
         let out = block.bytes_mut();
-        let hard_state = &self.hard_state;
         out[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        let version = if hard_state.rejects_old_releases { VERSION } else { OLD_VERSION };
         out[8..10].copy_from_slice(&version.to_le_bytes());
         out[10..12].copy_from_slice(&copy.to_le_bytes());
         out[12..16].copy_from_slice(&(length as u32).to_le_bytes());
-        out[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
-        out[32] = self.node.0;
-        let vote = hard_state.vote.unwrap_or_default();
-        out[33] = vote.id.0;
-        out[48..64].copy_from_slice(&self.parent_hash.to_le_bytes());
-        out[88..92].copy_from_slice(&self.header_slots.to_le_bytes());
-        out[196..200].copy_from_slice(&(self.older_eras.len() as u32).to_le_bytes());
-        for (i, (era, era_start)) in self.older_eras.iter().enumerate() {
-            out[ERAS_OFFSET + i * 16..][..8].copy_from_slice(&era.to_le_bytes());
-            out[ERAS_OFFSET + i * 16 + 8..][..8].copy_from_slice(&era_start.0.to_le_bytes());
-        }
-        out[192..196].copy_from_slice(&self.file_count.to_le_bytes());
-        out[92..96].copy_from_slice(&self.window_batches.to_le_bytes());
-        out[144..160].copy_from_slice(&hard_state.base.chain.0.to_le_bytes());
-        let u64_fields = [
-            (40, self.generation),
-            (64, self.era),
-            (72, self.era_start.0),
-            (80, self.segment_bytes),
-            (96, hard_state.promised.0),
-            (104, hard_state.last_epoch.0),
-            (112, hard_state.commit.0),
-            (120, hard_state.base.index.0),
-            (128, hard_state.base.epoch.0),
-            (136, hard_state.base.ticks.0),
-            (160, hard_state.config_index.0),
-            (168, hard_state.boot.0),
-            (176, self.recycled_index.0),
-            (184, self.watermark.0),
-            (200, hard_state.incarnation.0),
-            (208, vote.incarnation.0),
-        ];
-        for (offset, number) in u64_fields {
-            out[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
-        }
-        out[BUILD_OFFSET..BUILD_OFFSET + Build::LENGTH].copy_from_slice(self.build.bytes());
+        self.encode_own_fields(out);
+        encode_hard_state(&self.hard_state, out);
         out[FIXED_BYTES..length].copy_from_slice(&config);
-        encode_base_config(hard_state, &mut out[length..]);
-        let crc = checksum::crc32c(&out[8..]);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
+        encode_base_config(&self.hard_state, &mut out[length..]);
+
+        write_checksum(out);
         block.freeze()
     }
 
-    pub fn decode(bytes: &[u8], copy: u16) -> Result<Superblock, CopyError> {
-        let Some(bytes) = bytes.first_chunk::<COPY_BYTES>() else { return Err(CopyError::Damaged) };
-        let u16_at =
-            |offset: usize| u16::from_le_bytes(bytes[offset..offset + 2].try_into().unwrap());
-        let u32_at =
-            |offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
-        let u64_at =
-            |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap());
-        let u128_at =
-            |offset: usize| u128::from_le_bytes(bytes[offset..offset + 16].try_into().unwrap());
-        if u32_at(0) != MAGIC {
-            let is_blank = bytes.iter().all(|&byte| byte == 0);
-            return Err(if is_blank { CopyError::Blank } else { CopyError::BadMagic });
-        }
-        if u32_at(4) != checksum::crc32c(&bytes[8..]) {
-            return Err(CopyError::Damaged);
-        }
-        if ![OLD_VERSION, VERSION].contains(&u16_at(8)) {
-            return Err(CopyError::UnsupportedVersion(
-                u16_at(8),
-                Build::from_bytes(&bytes[BUILD_OFFSET..]),
-            ));
-        }
-        let length = u32_at(12) as usize;
-        let era_count = u32_at(196) as usize;
-        if u16_at(10) != copy
-            || !(FIXED_BYTES..=COPY_BYTES).contains(&length)
-            || era_count > ERAS_MAX
+    /// Writes the fields that are not part of the hard state.
+    fn encode_own_fields(&self, out: &mut [u8]) {
+        out[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
+        out[32] = self.node.0;
+        out[40..48].copy_from_slice(&self.generation.to_le_bytes());
+        out[48..64].copy_from_slice(&self.parent_hash.to_le_bytes());
+        out[64..72].copy_from_slice(&self.era.to_le_bytes());
+        out[72..80].copy_from_slice(&self.era_start.0.to_le_bytes());
+        out[80..88].copy_from_slice(&self.segment_bytes.to_le_bytes());
+        out[88..92].copy_from_slice(&self.header_slots.to_le_bytes());
+        out[92..96].copy_from_slice(&self.window_batches.to_le_bytes());
+        out[176..184].copy_from_slice(&self.recycled_index.0.to_le_bytes());
+        out[184..192].copy_from_slice(&self.watermark.0.to_le_bytes());
+        out[192..196].copy_from_slice(&self.file_count.to_le_bytes());
+
+        out[196..200].copy_from_slice(&(self.older_eras.len() as u32).to_le_bytes());
+        for ((era, era_start), entry) in
+            self.older_eras.iter().zip(out[ERAS_OFFSET..].chunks_mut(16))
         {
+            entry[..8].copy_from_slice(&era.to_le_bytes());
+            entry[8..].copy_from_slice(&era_start.0.to_le_bytes());
+        }
+
+        out[BUILD_OFFSET..][..Build::LENGTH].copy_from_slice(self.build.bytes());
+    }
+
+    pub fn decode(bytes: &[u8], copy: u16) -> Result<Superblock, CopyError> {
+        let bytes = bytes.first_chunk::<COPY_BYTES>().ok_or(CopyError::Damaged)?;
+        check_format(bytes)?;
+
+        let length = u32_at(bytes, 12) as usize;
+        let era_count = u32_at(bytes, 196) as usize;
+        let is_in_bounds = (FIXED_BYTES..=COPY_BYTES).contains(&length) && era_count <= ERAS_MAX;
+        if u16_at(bytes, 10) != copy || !is_in_bounds {
             return Err(CopyError::Damaged);
         }
-        let mut rest = &bytes[FIXED_BYTES..length];
-        let config = Membership::decode(&mut rest).ok_or(CopyError::Damaged)?;
+
+        let decode_era = |entry| (u64_at(entry, 0), Index(u64_at(entry, 8)));
         Ok(Superblock {
-            cluster: ClusterId(u128_at(16)),
+            cluster: ClusterId(u128_at(bytes, 16)),
             node: NodeId(bytes[32]),
-            generation: u64_at(40),
-            parent_hash: u128_at(48),
-            era: u64_at(64),
-            era_start: Index(u64_at(72)),
-            older_eras: (0..era_count)
-                .map(|n| (u64_at(ERAS_OFFSET + n * 16), Index(u64_at(ERAS_OFFSET + n * 16 + 8))))
-                .collect(),
-            segment_bytes: u64_at(80),
-            header_slots: u32_at(88),
-            window_batches: u32_at(92),
-            recycled_index: Index(u64_at(176)),
-            watermark: Index(u64_at(184)),
-            file_count: u32_at(192),
+            generation: u64_at(bytes, 40),
+            parent_hash: u128_at(bytes, 48),
+            era: u64_at(bytes, 64),
+            era_start: Index(u64_at(bytes, 72)),
+            older_eras: bytes[ERAS_OFFSET..].chunks(16).take(era_count).map(decode_era).collect(),
+            segment_bytes: u64_at(bytes, 80),
+            header_slots: u32_at(bytes, 88),
+            window_batches: u32_at(bytes, 92),
+            recycled_index: Index(u64_at(bytes, 176)),
+            watermark: Index(u64_at(bytes, 184)),
+            file_count: u32_at(bytes, 192),
             build: Build::from_bytes(&bytes[BUILD_OFFSET..]),
-            hard_state: HardState {
-                promised: Epoch(u64_at(96)),
-                vote: Some(MemberId {
-                    id: NodeId(bytes[33]),
-                    incarnation: Incarnation(u64_at(208)),
-                })
-                .filter(|vote| vote.id.0 != 0),
-                last_epoch: Epoch(u64_at(104)),
-                commit: Index(u64_at(112)),
-                base: Base {
-                    index: Index(u64_at(120)),
-                    epoch: Epoch(u64_at(128)),
-                    chain: Chain(u128_at(144)),
-                    ticks: quorate_base::Nanos(u64_at(136)),
-                },
-                config,
-                config_index: Index(u64_at(160)),
-                base_config: decode_base_config(&bytes[length..]),
-                incarnation: Incarnation(u64_at(200)),
-                boot: BootCount(u64_at(168)),
-                rejects_old_releases: u16_at(8) == VERSION,
-            },
+            hard_state: decode_hard_state(bytes, length).ok_or(CopyError::Damaged)?,
         })
     }
 
@@ -261,9 +212,10 @@ impl Superblock {
     /// part of the log.
     pub fn begin_era(&mut self, era_start: Index) {
         self.older_eras.push((self.era, self.era_start));
-        self.older_eras.retain(|era| era.1 < era_start);
+        self.older_eras.retain(|&(_, older_start)| older_start < era_start);
         let excess_count = self.older_eras.len().saturating_sub(ERAS_MAX);
         self.older_eras.drain(..excess_count);
+
         self.era += 1;
         self.era_start = era_start;
     }
@@ -293,14 +245,18 @@ impl Superblock {
     /// copies torn.
     pub fn repair(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
         let copies = read(disk);
-        for copy in self
-            .target_copies()
-            .into_iter()
-            .filter(|copy| copies[usize::from(*copy)].as_ref() != Ok(self))
-        {
-            disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
+        for copy in self.target_copies() {
+            if copies[usize::from(copy)].as_ref() != Ok(self) {
+                disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
+            }
         }
         Ok(())
+    }
+
+    /// Whether this node was the only voter when this generation was written.
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        let member_id = MemberId { id: self.node, incarnation: self.hard_state.incarnation };
+        self.hard_state.config.is_sole_voter(member_id)
     }
 
     pub fn params(&self, configured: &Params) -> Params {
@@ -311,6 +267,66 @@ impl Superblock {
             ..*configured
         }
     }
+}
+
+/// Checks that a copy is intact and has a format that this build reads.
+fn check_format(bytes: &[u8]) -> Result<(), CopyError> {
+    if u32_at(bytes, 0) != MAGIC {
+        let is_blank = bytes.iter().all(|&byte| byte == 0);
+        return Err(if is_blank { CopyError::Blank } else { CopyError::BadMagic });
+    }
+    if !has_valid_checksum(bytes) {
+        return Err(CopyError::Damaged);
+    }
+
+    match u16_at(bytes, 8) {
+        OLD_VERSION | VERSION => Ok(()),
+        version => {
+            Err(CopyError::UnsupportedVersion(version, Build::from_bytes(&bytes[BUILD_OFFSET..])))
+        }
+    }
+}
+
+/// Writes the fields of the hard state that have a fixed offset.
+fn encode_hard_state(hard_state: &HardState, out: &mut [u8]) {
+    let vote = hard_state.vote.unwrap_or_default();
+    out[33] = vote.id.0;
+    out[96..104].copy_from_slice(&hard_state.promised.0.to_le_bytes());
+    out[104..112].copy_from_slice(&hard_state.last_epoch.0.to_le_bytes());
+    out[112..120].copy_from_slice(&hard_state.commit.0.to_le_bytes());
+    out[120..128].copy_from_slice(&hard_state.base.index.0.to_le_bytes());
+    out[128..136].copy_from_slice(&hard_state.base.epoch.0.to_le_bytes());
+    out[136..144].copy_from_slice(&hard_state.base.ticks.0.to_le_bytes());
+    out[144..160].copy_from_slice(&hard_state.base.chain.0.to_le_bytes());
+    out[160..168].copy_from_slice(&hard_state.config_index.0.to_le_bytes());
+    out[168..176].copy_from_slice(&hard_state.boot.0.to_le_bytes());
+    out[200..208].copy_from_slice(&hard_state.incarnation.0.to_le_bytes());
+    out[208..216].copy_from_slice(&vote.incarnation.0.to_le_bytes());
+}
+
+/// Decodes the hard state from a copy whose configuration ends at the offset `length`.
+fn decode_hard_state(bytes: &[u8], length: usize) -> Option<HardState> {
+    let vote = MemberId { id: NodeId(bytes[33]), incarnation: Incarnation(u64_at(bytes, 208)) };
+    let base = Base {
+        index: Index(u64_at(bytes, 120)),
+        epoch: Epoch(u64_at(bytes, 128)),
+        ticks: Nanos(u64_at(bytes, 136)),
+        chain: Chain(u128_at(bytes, 144)),
+    };
+
+    Some(HardState {
+        promised: Epoch(u64_at(bytes, 96)),
+        vote: (vote.id != NodeId(0)).then_some(vote),
+        last_epoch: Epoch(u64_at(bytes, 104)),
+        commit: Index(u64_at(bytes, 112)),
+        base,
+        config: Membership::decode(&mut &bytes[FIXED_BYTES..length])?,
+        config_index: Index(u64_at(bytes, 160)),
+        base_config: decode_base_config(&bytes[length..]),
+        incarnation: Incarnation(u64_at(bytes, 200)),
+        boot: BootCount(u64_at(bytes, 168)),
+        rejects_old_releases: u16_at(bytes, 8) == VERSION,
+    })
 }
 
 /// Writes the base's configuration to `out`, the unused rest of a copy, if it fits there.
@@ -356,6 +372,34 @@ pub fn read(disk: &mut impl BlockingDisk) -> Copies {
 /// second boot did not see it. The copy with the higher boot count then wins, both for the newest
 /// generation and for its parent.
 pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
+    check_file(copies)?;
+
+    let intact_copies = || copies.iter().flatten();
+    let damage_error =
+        |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
+    let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
+    let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
+
+    if intact_copies().any(|copy| rank(&copy) == rank(&newest) && !copy.is_copy_of(newest)) {
+        return Err(damage_error("two copies of one generation differ"));
+    }
+
+    let parent =
+        intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
+    if parent.is_some_and(|parent| parent.hash() != newest.parent_hash) {
+        return Err(damage_error("the newest generation does not continue the one before"));
+    }
+
+    let newest_count = intact_copies().filter(|copy| copy.is_copy_of(newest)).count();
+    match newest_count {
+        2 => Ok(newest.clone()),
+        1 if parent.is_some() => Ok(newest.clone()),
+        _ => Err(damage_error("too few copies are intact to know which is the newest")),
+    }
+}
+
+/// Checks that the file is a superblock in a format that this build reads.
+fn check_file(copies: &Copies) -> Result<(), OpenError> {
     for (copy, result) in (0..).zip(copies) {
         if let Err(CopyError::UnsupportedVersion(found, build)) = result {
             let offset = Superblock::offset(copy);
@@ -368,31 +412,14 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
             ));
         }
     }
+
     if copies.iter().all(|copy| copy == &Err(CopyError::Blank)) {
         return Err(OpenError::FormatInterrupted);
     }
     if copies.iter().all(|copy| matches!(copy, Err(CopyError::BadMagic | CopyError::Blank))) {
         return Err(OpenError::ForeignFile { file: File::Superblock, offset: 0 });
     }
-    let intact_copies = || copies.iter().flatten();
-    let damage_error =
-        |reason| OpenError::SuperblockDamaged { offset: first_bad_offset(copies), reason };
-    let rank = |copy: &&Superblock| (copy.generation, copy.hard_state.boot);
-    let newest = intact_copies().max_by_key(rank).ok_or(damage_error("no copy is intact"))?;
-    let newest_count = intact_copies().filter(|copy| copy.is_copy_of(newest)).count();
-    if intact_copies().any(|copy| rank(&copy) == rank(&newest) && !copy.is_copy_of(newest)) {
-        return Err(damage_error("two copies of one generation differ"));
-    }
-    let parent =
-        intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
-    if parent.is_some_and(|parent| parent.hash() != newest.parent_hash) {
-        return Err(damage_error("the newest generation does not continue the one before"));
-    }
-    match newest_count {
-        2 => Ok(newest.clone()),
-        1 if parent.is_some() => Ok(newest.clone()),
-        _ => Err(damage_error("too few copies are intact to know which is the newest")),
-    }
+    Ok(())
 }
 
 fn first_bad_offset(copies: &Copies) -> u64 {

@@ -88,13 +88,7 @@ impl TestDisk {
                 DiskEvent::Read { token, result }
             }
             DiskRequest::Create { file, len } => {
-                let result = BlockingDisk::create(self, file, len);
-                if result.is_ok()
-                    && let Some(spare_file) =
-                        self.spare_file.take_if(|_| file.snapshot_index().is_some())
-                {
-                    self.files.insert(file, spare_file);
-                }
+                let result = self.create_or_reuse(file, len);
                 DiskEvent::Created { token, result }
             }
             DiskRequest::Truncate { file, len } => {
@@ -104,19 +98,30 @@ impl TestDisk {
                 DiskEvent::Written { token, result: Ok(()) }
             }
             DiskRequest::Remove { file } => {
-                let removed_snapshot =
-                    self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
-                self.spare_file = removed_snapshot
-                    .map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
+                self.remove_and_keep_spare(file);
                 DiskEvent::Removed { token, result: Ok(()) }
             }
         }
+    }
+
+    fn create_or_reuse(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
+        BlockingDisk::create(self, file, len)?;
+        if let Some(spare_file) = self.spare_file.take_if(|_| file.snapshot_index().is_some()) {
+            self.files.insert(file, spare_file);
+        }
+        Ok(())
+    }
+
+    fn remove_and_keep_spare(&mut self, file: File) {
+        let snapshot = self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
+        self.spare_file = snapshot.map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
     }
 
     /// Makes the request `self.in_flight[index]` fail, and returns its completion event.
     pub fn fail(&mut self, index: usize, reason: &str) -> DiskEvent {
         let (token, request) = self.in_flight.remove(index);
         let make_fault = |operation, file, offset| fault(operation, file, offset, reason);
+
         match request {
             DiskRequest::Write { file, offset, .. } => {
                 DiskEvent::Written { token, result: Err(make_fault("write", file, offset)) }
@@ -145,6 +150,7 @@ impl TestDisk {
                     if sample < model.loss_probability {
                         continue;
                     }
+
                     let is_torn = sample < model.loss_probability + model.tear_probability;
                     self.write_sectors(rng, file, offset, block.padded(), is_torn);
                 }
@@ -237,6 +243,7 @@ impl BlockingDisk for TestDisk {
         if self.read_only {
             return Err(fault("write", file, offset, "read-only file system"));
         }
+
         self.writes += 1;
         if self.writes_left == Some(1) {
             // The last write tears: only its odd sectors are written.
@@ -244,6 +251,7 @@ impl BlockingDisk for TestDisk {
                 self.write_at(file, offset + (index * SECTOR) as u64, sector);
             }
         }
+
         self.writes_left = self.writes_left.map(|count| count.saturating_sub(1));
         if self.writes_left == Some(0) {
             return Err(fault("write", file, offset, "the power is gone"));

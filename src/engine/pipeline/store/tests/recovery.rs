@@ -91,7 +91,7 @@ fn startup_reads_only_existing_frames() {
     };
     let mut harness = Harness::format(params);
     harness.append_durably(200, 40_000);
-    let file_count = harness.store.log().segments.len() as u64;
+    let file_count = harness.store.log().segment_counts().0 as u64;
     harness.disk.bytes_read = 0;
     let (reopened, report) = harness.reopen();
     assert_eq!((file_count, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
