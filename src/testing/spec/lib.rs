@@ -14,6 +14,7 @@ mod steps;
 
 pub use safety::PROPERTIES;
 pub use state::{
-    ANY_INCARNATION, Cluster, Disk, Entry, Epoch, Log, Loss, Message, Node, Promise, Role, Voters,
+    ANY_INCARNATION, Cluster, Disk, Entry, Epoch, Log, Loss, Message, Node, Promise, Role, Rule,
+    Voters,
 };
-pub use steps::{Rule, Step};
+pub use steps::Step;

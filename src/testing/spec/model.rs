@@ -71,8 +71,9 @@ impl Choices<'_> {
     fn elections(&mut self) {
         let cluster = self.cluster;
         let id = self.id;
-        let node = &self.cluster.nodes[self.id];
+        let node = &cluster.nodes[id];
         let epoch = node.promise.epoch;
+
         if let Some(campaigns) =
             self.budget.campaigns.strip_prefix(['*', char::from(b'0' + id as u8)])
         {
@@ -80,6 +81,7 @@ impl Choices<'_> {
             let promise = Step::Promise(Promise { epoch: epoch + 1, vote });
             self.offer([Step::Campaign, promise], Budget { campaigns, ..self.budget });
         }
+
         let epochs = cluster
             .nodes
             .iter()
@@ -87,6 +89,7 @@ impl Choices<'_> {
             .chain(cluster.leaders.keys().copied());
         (epoch + 1..=epochs.max().unwrap())
             .for_each(|epoch| self.free(Step::Promise(Promise { epoch, vote: None })));
+
         for candidate in
             cluster.senders(epoch, |message| matches!(message, Message::VoteRequest(_)))
         {
@@ -95,6 +98,7 @@ impl Choices<'_> {
                 self.offer([promise, Step::Send(Message::Vote(candidate))], self.budget);
             }
         }
+
         if node.saved != node.promise {
             self.free(Step::Save);
         }
@@ -117,30 +121,36 @@ impl Choices<'_> {
                 });
             }
         }
+
         let Some(leader) = cluster.leaders.get(&node.promise.epoch) else { return };
         for (index, entry) in leader.entries.iter().enumerate().skip(1) {
             self.free(Step::Accept(index, *entry));
             self.free(Step::Truncate(index));
         }
         self.limited(Step::BeginRead(self.budget.reads.into()), |budget| &mut budget.reads);
-        if node.role != Role::Leader {
-            return;
+        if node.role == Role::Leader {
+            self.leader_steps(leader.commit);
         }
+    }
+
+    fn leader_steps(&mut self, commit: usize) {
+        let cluster = self.cluster;
+        let log = &cluster.nodes[self.id].log;
         self.limited(Step::Propose(None), |budget| &mut budget.writes);
-        (leader.commit + 1..=node.log.end()).for_each(|index| self.free(Step::Commit(index)));
+        (commit + 1..=log.end()).for_each(|index| self.free(Step::Commit(index)));
+
         for (other_id, other) in cluster.nodes.iter().enumerate() {
             for (read_id, read) in other.reads.iter().filter(|(_, read)| read.index.is_none()) {
-                let indexes = read.began.2..=leader.commit;
-                indexes.for_each(|index| {
-                    self.free(Step::ConfirmRead((other_id, *read_id), index, false))
-                });
+                for index in read.commit..=commit {
+                    self.free(Step::ConfirmRead((other_id, *read_id), index, false));
+                }
             }
-            let mut voters = node.log.voters();
+
+            let mut voters = log.voters();
             if voters.contains(&ANY_INCARNATION) {
-                voters
-                    .iter_mut()
-                    .zip(&cluster.nodes)
-                    .for_each(|(voter, founder)| *voter = founder.incarnation);
+                for (voter, founder) in voters.iter_mut().zip(&cluster.nodes) {
+                    *voter = founder.incarnation;
+                }
             } else {
                 voters[other_id] = if voters[other_id] == 0 { other.incarnation } else { 0 };
             }
@@ -152,6 +162,7 @@ impl Choices<'_> {
         let cluster = self.cluster;
         let log = &self.cluster.nodes[self.id].log;
         self.limited(Step::ReplaceDisk, |budget| &mut budget.lost_disks);
+
         for index in 1..=log.end() {
             if log.lost.contains_key(&index) {
                 self.free(Step::Resolve(index, None));
@@ -162,6 +173,7 @@ impl Choices<'_> {
                 }
                 continue;
             }
+
             // The protocol assumes that damage does not make a whole quorum of complete copies look
             // torn.
             for is_torn in
@@ -180,6 +192,8 @@ impl Choices<'_> {
         let cluster = self.cluster;
         let node = &self.cluster.nodes[self.id];
         let Some(restarts) = self.budget.restarts.checked_sub(1) else { return };
+        let budget = Budget { restarts, ..self.budget };
+
         let older_logs =
             cluster.leaders.range(..=node.promise.epoch).map(|(_, leader)| &leader.entries);
         let logs = older_logs.chain([&node.log.entries]);
@@ -187,33 +201,32 @@ impl Choices<'_> {
             logs.flat_map(|log| (node.durable..log.len()).map(|end| &log[..=end])).collect();
         prefixes.sort();
         prefixes.dedup();
+
         for entries in prefixes {
-            let mut restart = |torn_write: Option<(usize, Loss)>| {
-                let Some(torn_writes) =
-                    self.budget.torn_writes.checked_sub(torn_write.is_some().into())
-                else {
-                    return;
-                };
-                let lost =
-                    node.log.lost.range(..entries.len()).map(|(index, loss)| (*index, *loss));
-                let log = Log { entries: entries.into(), lost: lost.chain(torn_write).collect() };
-                let epoch = log.last(0).0;
-                let promise = if epoch > node.saved.epoch {
-                    Promise { epoch, vote: None }
-                } else {
-                    node.saved
-                };
-                self.offer(
-                    [Step::Restart(promise, log)],
-                    Budget { restarts, torn_writes, ..self.budget },
-                );
-            };
-            restart(None);
+            self.restart(budget, entries, None);
             for index in node.durable + 1..entries.len() {
-                restart(Some((index, Loss { is_torn: true, has_header: true })));
-                restart(Some((index, Loss { is_torn: true, has_header: false })));
+                for has_header in [true, false] {
+                    let loss = Loss { is_torn: true, has_header };
+                    self.restart(budget, entries, Some((index, loss)));
+                }
             }
         }
+    }
+
+    /// Offers a restart that finds these entries, and perhaps a torn write among them.
+    fn restart(&mut self, budget: Budget, entries: &[Entry], torn_write: Option<(usize, Loss)>) {
+        let node = &self.cluster.nodes[self.id];
+        let Some(torn_writes) = budget.torn_writes.checked_sub(torn_write.is_some().into()) else {
+            return;
+        };
+
+        let lost = node.log.lost.range(..entries.len()).map(|(index, loss)| (*index, *loss));
+        let log = Log { entries: entries.into(), lost: lost.chain(torn_write).collect() };
+        let (epoch, _) = log.last(0);
+        let promise =
+            if epoch > node.saved.epoch { Promise { epoch, vote: None } } else { node.saved };
+
+        self.offer([Step::Restart(promise, log)], Budget { torn_writes, ..budget });
     }
 }
 
@@ -248,6 +261,7 @@ impl Cluster {
         let epoch = self.nodes[id].promise.epoch;
         let last = node.log.last(epoch);
         let round = self.leaders.get(&epoch).map_or(0, |leader| leader.round);
+
         let needs_report = self.is_useful(epoch, id, &Message::Report(Log::default()));
         let report = needs_report.then(|| Message::Report(node.log.clone()));
         let acks = (1..=last.1).map(Message::Ack);
@@ -257,6 +271,7 @@ impl Cluster {
                 _ = self.take(id, Step::Send(message));
             }
         }
+
         if !self.nodes[id].outbox.is_empty() {
             self.apply(id, Step::Release);
         }
@@ -272,19 +287,22 @@ impl State {
                 cluster.apply(id, Step::Save);
                 while cluster.take(id, Step::Flush(cluster.nodes[id].durable + 1)).is_ok() {}
             }
+
             let reads = cluster.nodes.iter().flat_map(|node| node.reads.values());
             let rounds = reads
-                .filter(|read| read.began.0 == cluster.nodes[id].promise.epoch)
-                .map(|read| read.began.1);
+                .filter(|read| read.epoch == cluster.nodes[id].promise.epoch)
+                .map(|read| read.round);
             if let Some(round) = rounds.max() {
                 _ = cluster.take(id, Step::Heartbeat(round + 1));
             }
         }
+
         for id in 0..cluster.nodes.len() {
             if cluster.check(id, &Step::Release).is_ok() {
                 cluster.send_all(id);
             }
         }
+
         let mut network = std::mem::take(&mut cluster.network);
         network.retain(|epoch, messages| {
             messages.retain(|(sender, message)| cluster.is_useful(*epoch, sender.0, message));

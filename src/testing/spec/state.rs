@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Rule;
-
 pub type Epoch = u32;
 /// A node and the incarnation of its disk, which counts from 1.
 pub type Disk = (usize, u8);
@@ -128,9 +126,11 @@ impl Message {
 /// A linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Read {
-    /// The reader's epoch when the read began, and the heartbeat round and the commit index of that
-    /// epoch's leader.
-    pub began: (Epoch, u64, usize),
+    /// The reader's epoch when the read began.
+    pub epoch: Epoch,
+    /// The heartbeat round and the commit index of that epoch's leader at that time.
+    pub round: u64,
+    pub commit: usize,
     /// The highest commit index of any leader at that time.
     pub must_see: usize,
     /// The read index, once the leader has confirmed it.
@@ -156,7 +156,10 @@ impl Node {
         self.log.lost.remove(&index);
         match self.log.entries.get_mut(index) {
             Some(old) if *old == entry => {}
-            Some(old) => (*old, self.durable) = (entry, self.durable.min(index - 1)),
+            Some(old) => {
+                *old = entry;
+                self.durable = self.durable.min(index - 1);
+            }
             None => self.log.entries.push(entry),
         }
     }
@@ -165,6 +168,32 @@ impl Node {
         self.log.entries.truncate(index);
         self.log.lost.retain(|at, _| *at < index);
         self.durable = self.durable.min(index - 1);
+    }
+
+    /// Promises a higher epoch. The unsent messages of the previous epoch are dropped.
+    pub(crate) fn begin_epoch(&mut self, promise: Promise, role: Role) {
+        self.promise = promise;
+        self.role = role;
+        self.outbox.clear();
+    }
+
+    pub(crate) fn lose(&mut self, index: usize, loss: Loss) {
+        self.log.lost.insert(index, loss);
+        self.role = Role::Follower;
+    }
+
+    pub(crate) fn restart(&mut self, promise: Promise, log: Log) {
+        self.promise = promise;
+        self.log = log;
+        self.role = Role::Follower;
+        self.outbox.clear();
+        self.reads.clear();
+    }
+
+    pub(crate) fn replace_disk(&mut self) {
+        self.truncate(1);
+        let incarnation = self.incarnation + 1;
+        *self = Node { incarnation, log: self.log.clone(), ..Node::default() };
     }
 }
 
@@ -175,6 +204,38 @@ pub struct Broadcast {
     /// 0 until an entry of this epoch is committed.
     pub commit: usize,
     pub round: u64,
+}
+
+/// The name of a condition for a step. `docs/protocol.md` explains each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Rule {
+    Role,
+    OneVote,
+    SaveFirst,
+    TrueReport,
+    UpToDate,
+    Incarnation,
+    ElectionQuorum,
+    LogMatch,
+    Conflict,
+    DurableAck,
+    OwnEpoch,
+    CommitQuorum,
+    OneChange,
+    Committed,
+    KeepSuffix,
+    ReadIndex,
+    ReadQuorum,
+    SameEntry,
+    ProvenLoss,
+    Recovery,
+}
+
+/// How many voters are among some disks, and how many are not.
+#[derive(Clone, Copy, Debug)]
+pub struct Tally {
+    pub present: usize,
+    pub absent: usize,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -223,8 +284,7 @@ impl Cluster {
         self.messages(epoch).filter(move |(_, message)| test(message)).map(|(sender, _)| *sender)
     }
 
-    /// Returns how many voters are among `disks`, and how many are not.
-    pub fn tally(&self, voters: Voters, disks: impl IntoIterator<Item = Disk>) -> (usize, usize) {
+    pub fn tally(&self, voters: Voters, disks: impl IntoIterator<Item = Disk>) -> Tally {
         let mut absent = voters;
         for (id, incarnation) in disks {
             if [incarnation, ANY_INCARNATION].contains(&voters[id])
@@ -233,14 +293,14 @@ impl Cluster {
                 absent[id] = 0;
             }
         }
-        let [total, absent] =
-            [voters, absent].map(|set| set.iter().filter(|voter| **voter != 0).count());
-        (total - absent, absent)
+
+        let count = |set: Voters| set.iter().filter(|voter| **voter != 0).count();
+        Tally { present: count(voters) - count(absent), absent: count(absent) }
     }
 
     /// A quorum is a majority. While the incarnation of a founder is unknown, it is all voters.
     pub fn is_quorum(&self, voters: Voters, disks: impl IntoIterator<Item = Disk>) -> bool {
-        let (present, absent) = self.tally(voters, disks);
+        let Tally { present, absent } = self.tally(voters, disks);
         present > absent && (absent == 0 || !voters.contains(&ANY_INCARNATION))
     }
 }
