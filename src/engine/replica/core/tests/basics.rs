@@ -160,7 +160,7 @@ fn deferred_read_fails_when_leader_steps_down() {
 }
 
 /// Checks that a batch that is damaged on disk but still cached is rewritten from memory. The WAL
-/// stage stage acknowledges no further writes until that repair.
+/// stage acknowledges no further writes until that repair.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
     let (mut cluster, leader) = Cluster::with_leader(3);
