@@ -8,9 +8,9 @@ use quorate_pipeline::apply::COMMANDS_PER_TURN;
 use quorate_runtime as runtime;
 use quorate_tables::snapshot::{EncodeStep, SnapshotEncoder};
 use quorate_kv::ops::{Op, Put, Write};
-use quorate_api::{ApplyResult, Machine, ApplyContext, Effects};
 use quorate_tables::{Command, Envelope};
 use quorate_kv::{Kv, self as kv};
+use quorate_api::{StateSize, ApplyResult, Machine, ApplyContext, Effects};
 
 use crate::cpu_time;
 
@@ -167,7 +167,7 @@ impl ApplyHarness<'_> {
         let quantile_us = |quantile: f64| {
             turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6
         };
-        let (record_count, size_bytes) = self.machine.size();
+        let StateSize { records: record_count, bytes: size_bytes } = self.machine.size();
         println!(
             "{label}: {mean_ns:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, \
              longest {:.0}; {record_count} records of {size_bytes} bytes in all",

@@ -165,7 +165,7 @@ pub fn run(args: Args) -> Result<()> {
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
             let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), wal, &mut disk, &tuning, 1)
+                CoreStages::new(runtime::now(), wal, &mut disk, &tuning, &quorate_doors::realms(), 1)
                     .expect("the stages start");
             let waker = LoopWaker::new().expect("an eventfd");
             let setup = LoopSetup {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
 const IO_PATHS: &[&str] =
-    &["runtime", "client", "tools", "tls", "search", "sim/command", "main.rs"];
+    &["engine/runtime", "engine/tls", "protocols/native/client", "testing/search", "testing/sim/command", "testing/doors", "tools", "main.rs"];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -55,23 +55,33 @@ fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Optio
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The pipeline and the runtime must not name any door, so that adding a door requires only a new
-/// crate and a line in `doors/all.rs`.
+/// The crates of quorate that a folder's manifest names, including those for its tests.
+fn dependencies(folder: &str) -> BTreeSet<String> {
+    let path = Path::new(ROOT).join("src").join(folder).join("Cargo.toml");
+    let manifest: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
+
+    let sections = ["dependencies", "dev-dependencies"].into_iter();
+    let names = sections.filter_map(|section| manifest.get(section)?.as_table()).flat_map(|table| table.keys());
+    names.filter_map(|name| Some(name.strip_prefix("quorate-")?.to_owned())).collect()
+}
+
+/// The engine knows no protocol, and the protocols share only `kv` and their codecs.
 #[test]
-fn pipeline_and_runtime_mention_no_door() {
-    let sources = all_sources();
-    let folders =
-        sources.keys().filter_map(|file| file.strip_prefix("doors/")?.strip_suffix("/server.rs"));
-    let doors: Vec<&str> = folders.filter(|folder| *folder != "common").collect();
-    assert!(doors.len() > 2, "{doors:?}");
-    let is_selected = |file: &str| file.starts_with("pipeline/") || file.starts_with("runtime/");
-    check_lines(is_selected, |code| {
-        let mut words =
-            code.split(|c: char| !(c.is_alphanumeric() || c == '_')).map(str::to_lowercase);
-        words
-            .find(|word| doors.contains(&word.as_str()))
-            .map(|door| format!("names the door {door}"))
-    });
+fn the_engine_and_the_protocols_depend_on_no_other_protocol() {
+    let protocols = ["consul", "doors", "etcd", "native", "zookeeper"];
+    let shared = ["codecs", "frames", "kv"];
+    let assert_independent = |folder: String, forbidden: &[&str]| {
+        for name in dependencies(&folder) {
+            assert!(!forbidden.contains(&name.as_str()), "{folder} depends on {name}");
+        }
+    };
+
+    for name in ["api", "base", "checkpoint", "observe", "replica", "tables", "tls", "wal"] {
+        assert_independent(format!("engine/{name}"), &[&protocols[..], &shared].concat());
+    }
+    for name in ["codecs", "consul", "etcd", "kv", "native", "zookeeper"] {
+        assert_independent(format!("protocols/{name}"), &protocols);
+    }
 }
 
 #[test]

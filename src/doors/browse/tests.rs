@@ -51,7 +51,7 @@ fn apply_as(
     session: u64,
     payload: &[u8],
 ) -> Vec<u8> {
-    let envelope = Envelope { realm: realm as u8, kind, session, ..Envelope::default() };
+    let envelope = Envelope { realm, kind, session, ..Envelope::default() };
     let command = Command { envelope, payload };
     let mut effects = Effects::new(true);
     while machine.apply(&ApplyContext::default(), &command, true, &mut effects)

@@ -129,6 +129,7 @@ impl MemoryDisk {
         let mut index = CheckpointIndex::new(EXTENT_BYTES);
         let mut saved_tables = SavedTables::default();
         let mut bytes = Vec::new();
+        
         let mut writer = CheckpointWriter::begin(
             &mut index,
             saved_tables.begin_checkpoint(&mut parts),
@@ -138,6 +139,7 @@ impl MemoryDisk {
         while saved_tables.can_collect(&parts) {
             writer.on_changed(saved_tables.collect(&mut parts).unwrap());
         }
+
         loop {
             match writer.step(&mut index) {
                 checkpoint::WriteStep::Extent(_, block) => bytes.extend_from_slice(&block),
@@ -145,6 +147,7 @@ impl MemoryDisk {
                 _ => {}
             }
         }
+        
         let disk = Arc::new(MemoryDisk { bytes, bytes_read: 0.into() });
         let mut cold = ColdLeaves::default();
         saved_tables.commit(&mut parts, Some(disk.clone()));

@@ -81,7 +81,6 @@ pub fn apply(budget_bytes: u64, tuning: &mut Tuning) {
     limits.memory_used = heap::allocated;
     limits.dirty_bytes_max = heap_bytes / 24;
 
-    tuning.kv_auto_compaction = tuning.kv_auto_compaction.map(|max| max.min(budget_bytes / 8));
     tuning.client_bytes = usize::try_from(budget_bytes / 4).unwrap_or(usize::MAX);
 
     let buffer_bytes = usize::try_from(budget_bytes / 64).unwrap_or(usize::MAX);

@@ -17,17 +17,17 @@ use quorate_base::{
     BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange,
     Nanos, NodeId, Origin, Rng,
 };
-use quorate_doors::etcd::{self, Etcd, JobQueue, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
-use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
 use quorate_pipeline::apply::{Apply, ApplyChannels};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
 use quorate_pipeline::message::{ApplyIn, ApplyOut, EdgeIn, EdgeOut, Proposals, Reads};
 use quorate_wal::message::Base;
 use quorate_wal::{BatchBuilder, flag};
-use quorate_api::Machine;
 use quorate_tables::{Command, Envelope};
 use quorate_kv::{Kv, ops};
+use quorate_doors::{Doors, RequestLimits, consul, native, zk};
+use quorate_doors::etcd::{Etcd, JobQueue, metrics, self};
+use quorate_api::{View, WeakView, Machine};
 
 /// The maximum number of exactly-once sessions per client address.
 pub const SESSIONS_MAX: u32 = 100;
@@ -61,7 +61,7 @@ pub struct World {
     /// `member_change_outcome`.
     pub member_changes: Vec<MemberChange>,
     pub member_change_outcome: ChangeOutcome,
-    /// Weak references to all read views of the kv realm that were sent to the edge.
+    /// Weak references to all read views that were sent to the edge.
     pub views: Vec<WeakView>,
     pub cost: Cost,
     /// The bytes sent to each connection.
@@ -141,7 +141,7 @@ impl World {
         };
 
         let mut world = World {
-            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, edge_channels),
+            edge: Edge::new(origin, limits, ConnectionLimits::default(), doors, &quorate_doors::realms(), edge_channels),
             apply_stage: Apply::new(
                 Machine::new(&quorate_doors::realms()),
                 NODE,
@@ -409,9 +409,8 @@ impl World {
             while let Some(message) = self.channels.apply_responses.try_recv() {
                 is_busy = true;
                 if let EdgeOut::ReadResponses(responses) = &message {
-                    self.views.extend(
-                        responses.kv_views.iter().map(|(_, view)| Arc::downgrade(view) as _),
-                    );
+                    let views = (0..responses.items.len()).filter_map(|item| responses.view(item));
+                    self.views.extend(views.map(View::downgrade));
                 }
                 self.channels.apply_to_edge.send_or_queue(message);
             }

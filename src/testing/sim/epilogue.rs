@@ -366,7 +366,7 @@ impl World {
                 let disk = &mut machine.disk;
                 let is_intact = decode_root(&disk.contents()[&file]).is_some_and(|root| {
                     let base = Base { index, ..Base::default() };
-                    quorate_checkpoint::load(base, &root, |file, offset, buf| {
+                    quorate_checkpoint::load( &quorate_doors::realms(),base, &root, |file, offset, buf| {
                         BlockingDisk::read(disk, file, offset, buf)
                     })
                     .is_ok()

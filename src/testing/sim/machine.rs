@@ -338,7 +338,7 @@ impl Machine {
             local_now,
             opened_log,
             &mut self.disk,
-            &tuning,
+            &tuning, &quorate_doors::realms(),
             channel_count,
             waker,
         )?;
@@ -556,7 +556,7 @@ fn build_edge(
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors =
         Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
-    Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)
+    Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, &quorate_doors::realms(), channels)
 }
 
 /// Converts `event` to a `NetEvent` that borrows the bytes, and calls `handler` with the result.

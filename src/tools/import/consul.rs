@@ -40,7 +40,7 @@ pub fn run(args: Args) -> Result<()> {
         Importer::new(&config.doors.consul.datacenters.local_name, servers, false, args.sessions);
     let (catalog, importer) =
         read_snapshot(&args.file, importer).with_context(|| args.file.display().to_string())?;
-    let ready_message = super::create_data_dir(&config, Machine::with_catalog(catalog))?;
+    let ready_message = super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), catalog))?;
     println!("{} up to index {}", format_counts(&importer.imported), importer.last_index);
     if !importer.skipped.is_empty() {
         println!("skipped as unsupported: {}", format_counts(&importer.skipped));

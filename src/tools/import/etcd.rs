@@ -102,7 +102,7 @@ pub fn run(mut args: Args) -> Result<()> {
         }
     };
     let revision = kv.revision();
-    let ready_message = super::create_data_dir(&config, Machine::with_kv(kv))?;
+    let ready_message = super::create_data_dir(&config, Machine::with_realm(&quorate_doors::realms(), kv))?;
     println!(
         "{changes} changes up to revision {revision}, {leases} leases and {users} users; \
          {ready_message}"

@@ -152,7 +152,7 @@ fn newest_state(
             continue;
         };
         let load_result = match root {
-            Some(root) => quorate_checkpoint::load(base, &root, |file, offset, buf| {
+            Some(root) => quorate_checkpoint::load( &quorate_doors::realms(),base, &root, |file, offset, buf| {
                 disk.read(file, offset, buf)
             })
             .with_context(|| format!("cannot load {file}")),

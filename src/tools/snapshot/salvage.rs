@@ -62,7 +62,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
             break;
         };
         if Command::decode_all(batch.body())
-            .any(|command| losses.iter().any(|loss| loss.blocks(&command)))
+            .any(|command| machine.specs().is_blocked(&command, &losses))
         {
             first_affected_index.get_or_insert(index);
         }
@@ -81,7 +81,7 @@ pub fn run(args: &Args) -> Result<ExitCode> {
     println!(
         "{}: {} records, up to batch {}",
         args.to.display(),
-        machine.table_size().0,
+        machine.table_size().records,
         base.index
     );
     Ok(if findings.is_empty() { ExitCode::SUCCESS } else { EXIT_DATA_LOST.into() })
@@ -114,7 +114,7 @@ fn best_state(dir: &Arc<DataDir>, recovery: &RecoveryPlan) -> Result<(Base, Salv
         else {
             continue;
         };
-        match salvage::load(base, root, dir.clone()).map(|state| (base, state)) {
+        match salvage::load( &quorate_doors::realms(),base, root, dir.clone()).map(|state| (base, state)) {
             Ok(state) if cost(&state) == (0, 0) => return Ok(state),
             Ok(state) => best = best.into_iter().chain([state]).min_by_key(cost),
             Err(load_error) => {

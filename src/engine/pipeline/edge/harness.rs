@@ -106,7 +106,7 @@ impl Harness {
             Origin::new(NodeId(1), 2, BootCount(7)),
             request_limits,
             limits,
-            doors,
+            doors, &quorate_doors::realms(),
             channels,
         );
         let (net, received) = Default::default();

@@ -36,9 +36,13 @@ impl MemberReport {
     fn parse(report: &Value) -> Option<MemberReport> {
         let bytes = hex::decode(report["ranges"].as_str()?).ok()?;
         let mut rest = &bytes[..];
+        let mut ranges = Vec::from_iter(std::iter::from_fn(|| LostRange::decode(&mut rest)));
+        let realms = quorate_doors::realms();
+        ranges.iter_mut().for_each(|range| realms.set_style(range));
+
         let command = &report["blocked_command"];
         Some(MemberReport {
-            ranges: std::iter::from_fn(|| LostRange::decode(&mut rest)).collect(),
+            ranges,
             blocked_command: command[0]
                 .as_u64()
                 .zip(command[1].as_u64())

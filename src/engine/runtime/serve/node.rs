@@ -19,7 +19,7 @@ use quorate_pipeline::order::OrderLimits;
 use quorate_pipeline::peer::{DirKey, Peers};
 use quorate_replica::Replica;
 use quorate_wal::Params;
-use quorate_api::WorkLimits;
+use quorate_api::{Realms, WorkLimits};
 
 use super::Storage;
 use super::security::Security;
@@ -75,6 +75,7 @@ impl<'a> Node<'a> {
         }
         let memory_budget = config.memory_limit.unwrap_or_else(budget::default);
         let tuning = tuning(config, &params, memory_budget);
+        let realms = realms(config, memory_budget);
         let loops = &config.loops;
         let edge_count = layout::edge_count(loops);
         let wakers = loops.iter().map(|_| new_waker()).collect::<Result<Vec<_>, _>>()?;
@@ -89,8 +90,7 @@ impl<'a> Node<'a> {
                     clock::now(),
                     wal,
                     &mut disk,
-                    &tuning,
-                    edge_count,
+                    &tuning, &realms, edge_count,
                     channel_waker,
                 )
             })
@@ -112,13 +112,13 @@ impl<'a> Node<'a> {
         };
         let account = Arc::new(MemoryAccount::new(tuning.client_bytes, edge_count));
         let host = Host {
-            mover: mover.as_ref().map(|mover| mover.channels.clone()),
+            
             forward_budget: account.forward_budget.clone(),
             ..start::host(wakers[..edge_count].to_vec())
         };
-        let doors = open_doors(config, &host)?;
+        let doors = open_doors(config, &host, mover.as_ref())?;
         let balancers = Balancer::for_edges(&wakers[..edge_count], start::clients_max(config));
-        let edges = build_edges(edge_channels, &balancers, core.order.replica(), &doors, &account);
+        let edges = build_edges(edge_channels, &balancers, core.order.replica(), &doors, &realms, &account);
         core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
         let edge_counters = edges.iter().map(Edge::counters).collect();
         doors.set_node_metrics(&Arc::new(metric_sources::node_metrics(
@@ -336,6 +336,12 @@ fn new_waker() -> Result<Arc<LoopWaker>, StartError> {
     LoopWaker::new().map_err(StartError::Thread)
 }
 
+fn realms(config: &Config, memory_budget: u64) -> Realms {
+    let mut settings = quorate_doors::RealmSettings::default();
+    settings.kv.auto_compact_limit = config.kv_auto_compact.then_some(memory_budget / 8);
+    settings.realms()
+}
+
 fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
     let mut tuning =
         Tuning { seed: random(), order: OrderLimits::from_params(params), ..Tuning::default() };
@@ -346,7 +352,7 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
         tuning.order.proposal_timeout.0.max(3 * config.election_timeout.0);
     tuning.timing.lease = config.lease_reads;
     tuning.level_cap = config.hold_feature_level;
-    tuning.kv_auto_compaction = config.kv_auto_compact.then_some(u64::MAX);
+    
     budget::apply(memory_budget, &mut tuning);
     tuning.checkpoints.sleep = sleep;
     tuning.order.replay_bytes = config.replay_bytes.unwrap_or(tuning.order.replay_bytes);
@@ -396,12 +402,15 @@ fn configure_peers(
     Ok(())
 }
 
-fn open_doors(config: &Config, host: &Host) -> Result<Servers, StartError> {
+fn open_doors(config: &Config, host: &Host, mover: Option<&PreparedMover>) -> Result<Servers, StartError> {
     // A Unix socket has no IP address, so the doors see it as a loopback listener.
     let unix_listeners =
         config.listen_unix.iter().map(|(door, _)| (*door, ([127, 0, 0, 1], 0).into()));
     let listeners: Vec<_> = config.listen.iter().copied().chain(unix_listeners).collect();
-    Ok(Servers::open(&config.doors, &listeners, host)?)
+    
+    let mut configs = config.doors.clone();
+    configs.etcd.mover = mover.map(|mover| mover.channels.clone());
+    Ok(Servers::open(&configs, &listeners, host)?)
 }
 
 fn build_edges(
@@ -409,6 +418,7 @@ fn build_edges(
     balancers: &[Balancer],
     replica: &Replica,
     doors: &Servers,
+    realms: &Realms,
     account: &Arc<MemoryAccount>,
 ) -> Vec<Edge> {
     let build_edge = |(index, channels): (usize, EdgeChannels)| {
@@ -418,7 +428,7 @@ fn build_edges(
             ..Default::default()
         };
         let mut edge =
-            Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), channels);
+            Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), realms, channels);
         edge.set_account(account.clone(), index);
         edge
     };

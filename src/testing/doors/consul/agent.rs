@@ -3,6 +3,7 @@
 use quorate_observe::recent_log::{self, LogLine};
 use tracing::Level;
 use quorate_consul::realm::{Catalog, QUERY_STATE};
+use quorate_tables::RealmId;
 
 use super::*;
 
@@ -32,11 +33,11 @@ fn an_unchanged_refresh_is_not_logged() {
     let [(realm, timer)] = keep_alives[..] else {
         panic!("expected one keep-alive: {keep_alives:?}")
     };
-    assert!(world.apply_stage.machine_mut().keep_alive(realm, timer, world.now));
+    assert!(world.apply_stage.machine_mut().keep_alive(RealmId(realm), timer, world.now));
     // The leader now reports that the check's TTL had already expired. The door has acknowledged
     // the update, so it must write the update to the log after all.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
-    world.send_to_edge(EdgeOut::Expired(vec![(Catalog::ID, timer)]));
+    world.send_to_edge(EdgeOut::Expired(vec![(Catalog::ID.0, timer)]));
     world.run_until_idle();
     assert_eq!(world.logged_commands.len(), 1, "{:?}", world.logged_commands);
     put(&mut world, conn, "check/warn/service:web", "");

@@ -7,16 +7,18 @@ use quorate_codecs::gzip::{Compressor, GzipStream};
 use quorate_codecs::hpack;
 use quorate_codecs::http2::{frame, put_frame_header};
 use quorate_doors::ClusterView;
+use quorate_kv::Kv;
+use quorate_api::Realm;
 
 use super::users::enable_auth;
 use super::*;
 
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 
-/// Notifies the doors that authentication is enabled, as the apply stage does.
+/// Notifies the doors that authentication is enabled, as the apply stage does during recovery.
 pub(super) fn publish_auth_enabled(world: &mut World) {
     let cluster_view = ClusterView::default();
-    cluster_view.live.auth_revision.set(1);
+    Kv::new().publish(cluster_view.live.gauges(Kv::ID), false);
     world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
     world.run_until_idle();
     world.logged_commands.clear();

@@ -264,7 +264,7 @@ fn writes_and_events_happen_exactly_once() {
             let query =
                 Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
             let mut reply = Vec::new();
-            world.machine().read(1, &query, &mut reply);
+            world.machine().read(Kv::ID, &query, &mut reply);
             let body = Reply::decode(&mut &reply[..]).unwrap().body;
             let version = Record::decode_all(&body[16..]).next().map_or(0, |record| record.version);
             assert_eq!(version, client.put_count, "seed {seed} client {slot}");

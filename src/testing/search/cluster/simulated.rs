@@ -195,7 +195,7 @@ impl SimCluster {
             order: OrderLimits::from_params(&wal_params()),
             ..Tuning::default()
         };
-        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_wal, disk, &tuning, 1)?;
+        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
@@ -255,7 +255,7 @@ impl SimCluster {
             origin,
             Default::default(),
             ConnectionLimits::default(),
-            doors,
+            doors, &quorate_doors::realms(),
             edges.remove(0),
         );
         Ok(Process {

@@ -7,8 +7,12 @@ use std::path::Path;
 use quorate_base::Rng;
 use regex::Regex;
 
-const CRATES: [&str; 8] =
-    ["base", "doors", "journal", "pipeline", "protocol", "realms", "state", "wire"];
+/// The code that serves requests, relative to `src`.
+const SOURCES: [&str; 17] = [
+    "doors", "engine/api", "engine/base", "engine/pipeline", "engine/tables", "engine/wal", "protocols/codecs", "protocols/consul",
+    "protocols/etcd/door", "protocols/etcd/door.rs", "protocols/etcd/v2", "protocols/etcd/v2.rs", "protocols/kv", "protocols/native/door", "protocols/native/door.rs",
+    "protocols/native/frames", "protocols/zookeeper",
+];
 
 /// Returns a random number from 1 to `max`. Each order of magnitude is equally likely.
 pub fn log_uniform(rng: &mut Rng, max: usize) -> usize {
@@ -28,7 +32,7 @@ impl SizeGenerator {
         let pattern = Regex::new(r"const [A-Z0-9_]+: (?:usize|[ui][0-9]+) = ([^;]+);")
             .expect("a valid pattern");
         let mut paths =
-            CRATES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).to_vec();
+            SOURCES.map(|name| Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name)).to_vec();
         let mut constants = BTreeSet::new();
         while let Some(path) = paths.pop() {
             if let Ok(entries) = path.read_dir() {

@@ -173,7 +173,7 @@ pub(crate) fn build_core(
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
     let (core, channels, _) =
-        CoreStages::new(now, opened_wal, disk, &tuning, 2).expect("an empty log");
+        CoreStages::new(now, opened_wal, disk, &tuning, &quorate_doors::realms(), 2).expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
@@ -213,7 +213,7 @@ pub(crate) fn build_edge(
     };
     let account = Arc::new(MemoryAccount::new(CLIENT_BYTES, 1));
     let mut edge =
-        Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, channels);
+        Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors, &quorate_doors::realms(), channels);
     edge.set_account(account, 0);
     edge
 }

@@ -221,7 +221,7 @@ impl Node {
         let mut commands = Vec::new();
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
             let envelope = Envelope {
-                realm: realm as u8,
+                realm,
                 kind: *kind,
                 origin,
                 sequence,

@@ -101,7 +101,7 @@ impl Oracles {
             }
         }
         let Some(root) = root_at(newest_base.index) else { return Ok(()) };
-        let load_result = quorate_checkpoint::load(newest_base, &root, |file, offset, buf| {
+        let load_result = quorate_checkpoint::load( &quorate_doors::realms(),newest_base, &root, |file, offset, buf| {
             disk.extent_store.read_intact(file, offset, buf)
         });
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;

@@ -41,7 +41,7 @@ impl Script<'_> {
             let sequence = process.in_flight[0].next_sequence;
             let mut commands = Vec::new();
             process.in_flight[0].next_sequence += 1;
-            Envelope { realm: realm as u8, kind, origin, sequence, session, ..Envelope::default() }
+            Envelope { realm, kind, origin, sequence, session, ..Envelope::default() }
                 .write(payload, &mut commands);
             process.edges[0].to_order.send(EdgeIn::Proposals(Proposals {
                 origin,

@@ -80,7 +80,7 @@ impl Process {
             ..Tuning::default()
         };
         let (mut core, mut channels, admin) =
-            CoreStages::new(ports.now, opened_wal, &mut ports, &tuning, 1).expect("an intact log");
+            CoreStages::new(ports.now, opened_wal, &mut ports, &tuning, &quorate_doors::realms(), 1).expect("an intact log");
         let (requests, page_requests) = channel(1);
         core.set_signing_key(Some(KEYS[index].clone()), [index as u8; 32]);
         core.peers.set_secrets(SECRETS.clone());

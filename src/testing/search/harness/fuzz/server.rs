@@ -100,7 +100,7 @@ impl Server {
                 limits.output_high_water_bytes = 1024;
                 limits.stall_timeout = Nanos::from_millis(5000);
             }
-            let mut edge = Edge::new(origin, edge_limits, limits, doors, channels);
+            let mut edge = Edge::new(origin, edge_limits, limits, doors, &quorate_doors::realms(), channels);
             edge.set_account(account, 0);
             edge
         });
