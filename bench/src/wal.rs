@@ -11,7 +11,7 @@ use quorate_base::{
     Block, BootCount, Chain, ClusterId, Epoch, Incarnation, Index, MemberId, Membership, Nanos,
     NodeId, PAGE, checksum,
 };
-use quorate_pipeline::store::Store;
+use quorate_pipeline::wal_writer::WalWriter;
 use quorate_wal::message::{WalIn, WalOut};
 use quorate_wal::{self as wal, Batch, BatchBuilder, ExpectedOwner, Params};
 
@@ -155,7 +155,7 @@ impl Disk for MemoryDisk {
     }
 }
 
-/// Writes a log to an in-memory disk through the `store` stage, then measures how long it takes to
+/// Writes a log to an in-memory disk through the WAL stage, then measures how long it takes to
 /// recover that log.
 pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
@@ -163,9 +163,9 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
     wal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), &params)?;
     let opened_wal = wal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
-    let (mut to_store, store_input) = channel(64);
-    let (store_output, mut from_store) = channel(64);
-    let mut store = Store::new(opened_wal.log, store_input, store_output);
+    let (mut to_wal, wal_input) = channel(64);
+    let (wal_output, mut from_wal) = channel(64);
+    let mut wal = WalWriter::new(opened_wal.log, wal_input, wal_output);
     let body = vec![3u8; args.batch.next_multiple_of(16) - wal::BATCH_HEADER_BYTES];
     let mut previous_chain = Chain(0);
     let mut index = Index(1);
@@ -173,20 +173,20 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let batch_count =
         (args.mib << 20) / (body.len() + wal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
     while durable_index.0 < batch_count as u64 {
-        while to_store.free_slots() > 1 && index.0 <= batch_count as u64 {
+        while to_wal.free_slots() > 1 && index.0 <= batch_count as u64 {
             let mut builder = BatchBuilder::with_capacity(args.batch);
             builder.push(&body, 1);
             let batch: Batch =
                 builder.seal(CLUSTER, Epoch(1), index, previous_chain, 0, 1, Nanos(1));
             previous_chain = batch.chain();
             index = index.next();
-            to_store.send(WalIn::Append { epoch: Epoch(1), batch });
+            to_wal.send(WalIn::Append { epoch: Epoch(1), batch });
         }
-        store.turn(Nanos(1), &mut disk);
+        wal.turn(Nanos(1), &mut disk);
         for event in std::mem::take(&mut disk.events) {
-            store.on_disk(Nanos(1), event, &mut disk);
+            wal.on_disk(Nanos(1), event, &mut disk);
         }
-        while let Some(message) = from_store.try_recv() {
+        while let Some(message) = from_wal.try_recv() {
             match message {
                 WalOut::Durable { up_to, .. } => durable_index = up_to,
                 WalOut::Failed(error) => bail!("the store failed: {error}"),
@@ -194,7 +194,7 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
             }
         }
     }
-    drop(store);
+    drop(wal);
     let image_bytes: usize = disk.files.values().map(Vec::len).sum();
     let mut recovery_secs = Vec::new();
     for _ in 0..3 {

@@ -214,7 +214,7 @@ fn describe_slot(recovery: &RecoveryPlan, slot: &Slot) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_pipeline::store::harness::{Harness, new_disk};
+    use quorate_pipeline::wal_writer::harness::{Harness, new_disk};
     use quorate_wal::test_disk::TestDisk;
     use testkit::assert_contains;
 

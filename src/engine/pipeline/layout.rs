@@ -7,16 +7,16 @@ mod topology;
 
 pub use topology::{Cpu, Topology};
 
-/// A pipeline stage to be assigned to a thread. `Store` and `Storage` use the disk through their
+/// A pipeline stage to be assigned to a thread. `Wal` and `Checkpoint` use the disk through their
 /// event loops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Edge,
     Order,
-    Store,
+    Wal,
     Peer,
     Apply,
-    Storage,
+    Checkpoint,
 }
 
 /// One event loop thread, with its stages in execution order.
@@ -45,6 +45,8 @@ impl Endpoint {
     /// The name of this endpoint in the metrics of channels.
     pub fn name(self) -> String {
         match self {
+            Endpoint::Stage(Stage::Wal) => "store".into(),
+            Endpoint::Stage(Stage::Checkpoint) => "storage".into(),
             Endpoint::Stage(stage) => format!("{stage:?}").to_lowercase(),
             Endpoint::Edge(ordinal) => format!("edge{ordinal}"),
         }
@@ -78,8 +80,8 @@ pub enum PinPolicy {
 /// are reserved.
 pub const EDGES_MAX: usize = 64;
 
-/// With at least this many cores, the storage stage gets its own thread.
-const STORAGE_THREAD_CORES_MIN: usize = 4;
+/// With at least this many cores, the checkpoint stage gets its own thread.
+const CHECKPOINT_THREAD_CORES_MIN: usize = 4;
 /// With at least this many cores, the order stage gets its own thread.
 const ORDER_THREAD_CORES_MIN: usize = 8;
 /// With at least this many cores, three cores get no event loop, so that the kernel can use them.
@@ -102,18 +104,20 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     };
     // The number is the position of the thread's CPU in `cpus_by_preference`.
     let serial_threads = match cores {
-        0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply, Storage], 0)],
+        0 | 1 => vec![("node", vec![Edge, Order, Wal, Peer, Apply, Checkpoint], 0)],
         2 => vec![
-            ("order", vec![Edge, Order, Store, Peer], 1),
-            ("apply", vec![Edge, Apply, Storage], 0),
+            ("order", vec![Edge, Order, Wal, Peer], 1),
+            ("apply", vec![Edge, Apply, Checkpoint], 0),
         ],
-        3 => vec![("order", vec![Edge, Order, Store, Peer], 1), ("apply", vec![Apply, Storage], 0)],
-        STORAGE_THREAD_CORES_MIN..ORDER_THREAD_CORES_MIN => {
-            vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply], 0)]
+        3 => {
+            vec![("order", vec![Edge, Order, Wal, Peer], 1), ("apply", vec![Apply, Checkpoint], 0)]
+        }
+        CHECKPOINT_THREAD_CORES_MIN..ORDER_THREAD_CORES_MIN => {
+            vec![("order", vec![Order, Wal, Peer], 1), ("apply", vec![Apply], 0)]
         }
         _ => vec![
             ("order", vec![Order], 1),
-            ("store", vec![Store, Peer], 2),
+            ("store", vec![Wal, Peer], 2),
             ("apply", vec![Apply], 0),
         ],
     };
@@ -146,14 +150,14 @@ pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec
     let others = serial_threads
         .into_iter()
         .map(|(name, stages, position)| new_loop(name.into(), stages, position));
-    // The storage thread sleeps most of the time, so it gets no CPU of its own. The kernel runs it
+    // The checkpoint thread sleeps most of the time, so it gets no CPU of its own. The kernel runs it
     // on the least busy CPU.
-    let storage = (cores >= STORAGE_THREAD_CORES_MIN).then(|| LoopSpec {
+    let checkpoint = (cores >= CHECKPOINT_THREAD_CORES_MIN).then(|| LoopSpec {
         name: "storage".into(),
-        stages: vec![Storage],
+        stages: vec![Checkpoint],
         cpu: None,
     });
-    edges.chain(others).chain(storage).collect()
+    edges.chain(others).chain(checkpoint).collect()
 }
 
 /// Lists one CPU of each physical core, and then their siblings. The siblings of the first two CPUs

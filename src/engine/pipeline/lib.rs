@@ -7,10 +7,10 @@
 //! |---|---|
 //! | [`edge`] | serves client connections through the doors, and short reads through the [`gate`] |
 //! | [`order`] | gathers commands into batches and drives the consensus algorithm |
-//! | [`store`] | writes the log |
+//! | [`wal_writer`] | writes the log |
 //! | [`peer`] | exchanges messages with other nodes |
 //! | [`apply`] | applies committed batches to the state and serves the other reads |
-//! | [`storage`](quorate_checkpoint) | writes checkpoints, and reads evicted leaves |
+//! | [`checkpoint`](quorate_checkpoint) | writes checkpoints, and reads evicted leaves |
 //!
 //! A stage is a plain struct: its `on_*` methods take input, and `turn` does a bounded amount of
 //! work. Stages send each other [`message`]s through bounded queues, the
@@ -33,5 +33,5 @@ pub mod order;
 pub mod peer;
 pub mod stage_group;
 pub mod stages;
-pub mod store;
 pub mod unauthenticated;
+pub mod wal_writer;

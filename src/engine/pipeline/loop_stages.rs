@@ -15,7 +15,7 @@ use crate::order::Order;
 use crate::peer::Peers;
 use crate::stage_group::{Ports, StageGroup};
 use crate::stages::{LastTurns, Stages};
-use crate::store::Store;
+use crate::wal_writer::WalWriter;
 
 /// How long a loop that is stopping waits for work in progress.
 const STOP_TIMEOUT: Nanos = Nanos(1_000_000_000);
@@ -26,10 +26,10 @@ const STOP_TIMEOUT: Nanos = Nanos(1_000_000_000);
 pub struct LoopStages {
     edge: Option<Edge>,
     order: Option<Order>,
-    store: Option<Store>,
+    wal: Option<WalWriter>,
     peers: Option<Peers>,
     apply: Option<Apply>,
-    storage: Option<Storage>,
+    checkpoint: Option<Storage>,
     last_turns: LastTurns,
     /// Set only in the apply stage's loop, which publishes the state and the cluster view to the
     /// doors.
@@ -58,11 +58,11 @@ impl LoopStages {
         }
         let loop_index = |stage| Endpoint::Stage(stage).loop_index(loops);
         stage_groups[loop_index(Stage::Order)].order = Some(core.order);
-        stage_groups[loop_index(Stage::Store)].store = Some(core.store);
+        stage_groups[loop_index(Stage::Wal)].wal = Some(core.wal);
         stage_groups[loop_index(Stage::Peer)].peers = Some(core.peers);
         stage_groups[loop_index(Stage::Apply)].apply = Some(core.apply);
         stage_groups[loop_index(Stage::Apply)].doors = Some(doors);
-        stage_groups[loop_index(Stage::Storage)].storage = Some(core.storage);
+        stage_groups[loop_index(Stage::Checkpoint)].checkpoint = Some(core.checkpoint);
         stage_groups
     }
 
@@ -81,10 +81,10 @@ impl LoopStages {
         Stages {
             edge: self.edge.as_mut(),
             order: self.order.as_mut(),
-            store: self.store.as_mut(),
+            wal: self.wal.as_mut(),
             peers: self.peers.as_mut(),
             apply: self.apply.as_mut(),
-            storage: self.storage.as_mut(),
+            checkpoint: self.checkpoint.as_mut(),
             last_turns: &mut self.last_turns,
         }
     }
@@ -128,9 +128,9 @@ impl StageGroup for LoopStages {
             return turn;
         }
         let deadline = *deadline;
-        let is_closed = self.store.as_mut().is_none_or(|store| {
-            store.close();
-            store.is_closed()
+        let is_closed = self.wal.as_mut().is_none_or(|wal| {
+            wal.close();
+            wal.is_closed()
         });
         self.is_done |= is_closed || now >= deadline;
         Turn { has_more_work: !self.is_done, ..turn }

@@ -23,15 +23,15 @@ use crate::message::{AdminRequest, AdminResponse, EdgeOut};
 use crate::order::{EdgeChannelPair, Order, OrderChannels, OrderLimits};
 use crate::peer::{DirKey, MemberList, Peers};
 use crate::stages::{LastTurns, Stages};
-use crate::store::Store;
+use crate::wal_writer::WalWriter;
 
 /// All stages of a node except the edges.
 pub struct CoreStages {
     pub peers: Peers,
     pub order: Order,
-    pub store: Store,
+    pub wal: WalWriter,
     pub apply: Apply,
-    pub storage: Storage,
+    pub checkpoint: Storage,
     pub last_turns: LastTurns,
 }
 
@@ -94,17 +94,17 @@ impl Default for Tuning {
 
 // Channel capacities, in messages. A message holds one turn's output, so a stage can run this many
 // turns ahead of the next stage.
-const STORE_CHANNEL_CAPACITY: usize = 4096;
+const WAL_CHANNEL_CAPACITY: usize = 4096;
 const TO_APPLY_CAPACITY: usize = 256;
 const FROM_APPLY_CAPACITY: usize = 1024;
 const TO_PEER_CAPACITY: usize = 256;
 const FROM_PEER_CAPACITY: usize = 1024;
 const FROM_EDGE_CAPACITY: usize = 64;
 const TO_EDGE_CAPACITY: usize = 1024;
-const STORAGE_CHANNEL_CAPACITY: usize = 256;
+const CHECKPOINT_CHANNEL_CAPACITY: usize = 256;
 const ADMIN_CHANNEL_CAPACITY: usize = 16;
 
-/// The storage stage reads no more leaves while this many bytes of them wait for the apply stage.
+/// The checkpoint stage reads no more leaves while this many bytes of them wait for the apply stage.
 const LOADED_BYTES_MAX: usize = 2 << 20;
 
 /// The admin port's ends of the channels to and from the order stage.
@@ -183,24 +183,22 @@ impl CoreStages {
         let snapshot_indexes = usable.iter().map(|(base, ..)| base.index).chain(unusable);
         let leftover_snapshots = snapshot_indexes.filter(|&index| index != base.index).collect();
 
-        let [order, store, apply, storage, peer] =
-            [Stage::Order, Stage::Store, Stage::Apply, Stage::Storage, Stage::Peer]
+        let [order, wal, apply, checkpoint, peer] =
+            [Stage::Order, Stage::Wal, Stage::Apply, Stage::Checkpoint, Stage::Peer]
                 .map(Endpoint::Stage);
         let mut factory = ChannelFactory { waker, depths: Vec::new() };
-        let (order_to_store, store_from_order) =
-            factory.connect(order, store, STORE_CHANNEL_CAPACITY);
-        let (store_to_order, order_from_store) =
-            factory.connect(store, order, STORE_CHANNEL_CAPACITY);
+        let (order_to_wal, wal_from_order) = factory.connect(order, wal, WAL_CHANNEL_CAPACITY);
+        let (wal_to_order, order_from_wal) = factory.connect(wal, order, WAL_CHANNEL_CAPACITY);
         let (order_to_apply, apply_from_order) = factory.connect(order, apply, TO_APPLY_CAPACITY);
         let (apply_to_order, order_from_apply) = factory.connect(apply, order, FROM_APPLY_CAPACITY);
-        let (order_to_storage, storage_from_order) =
-            factory.connect(order, storage, STORAGE_CHANNEL_CAPACITY);
-        let (storage_to_order, order_from_storage) =
-            factory.connect(storage, order, STORAGE_CHANNEL_CAPACITY);
-        let (apply_to_storage, storage_from_apply) =
-            factory.connect(apply, storage, STORAGE_CHANNEL_CAPACITY);
-        let state_requests = factory.connect(storage, apply, STORAGE_CHANNEL_CAPACITY);
-        let (storage_to_apply, apply_from_storage) =
+        let (order_to_checkpoint, checkpoint_from_order) =
+            factory.connect(order, checkpoint, CHECKPOINT_CHANNEL_CAPACITY);
+        let (checkpoint_to_order, order_from_checkpoint) =
+            factory.connect(checkpoint, order, CHECKPOINT_CHANNEL_CAPACITY);
+        let (apply_to_checkpoint, checkpoint_from_apply) =
+            factory.connect(apply, checkpoint, CHECKPOINT_CHANNEL_CAPACITY);
+        let state_requests = factory.connect(checkpoint, apply, CHECKPOINT_CHANNEL_CAPACITY);
+        let (checkpoint_to_apply, apply_from_checkpoint) =
             limit_bytes(state_requests, LOADED_BYTES_MAX, StateRequest::leaf_bytes);
         let (order_to_peer, peer_from_order) = factory.connect(order, peer, TO_PEER_CAPACITY);
         let (peer_to_order, order_from_peer) = factory.connect(peer, order, FROM_PEER_CAPACITY);
@@ -239,9 +237,9 @@ impl CoreStages {
         let admin = AdminChannels { requests, responses, depths: factory.depths };
         let channels = OrderChannels {
             edges: order_edges,
-            store: (order_to_store, order_from_store),
+            wal: (order_to_wal, order_from_wal),
             apply: (order_to_apply, order_from_apply),
-            storage: (order_to_storage, order_from_storage),
+            checkpoint: (order_to_checkpoint, order_from_checkpoint),
             peer: (order_to_peer, order_from_peer),
             admin_responses: order_responses,
             admin_requests: order_requests,
@@ -249,7 +247,7 @@ impl CoreStages {
         let order = Order::new(replica, tuning.order, channels, usable);
         let channels = ApplyChannels {
             order: (apply_to_order, apply_from_order),
-            storage: (apply_to_storage, apply_from_storage),
+            storage: (apply_to_checkpoint, apply_from_checkpoint),
             edges: apply_edges,
         };
         let mut machine = Machine::new();
@@ -266,10 +264,10 @@ impl CoreStages {
         };
         apply.set_checkpoints(config.clone());
         let channels = StorageChannels {
-            order: (storage_to_order, storage_from_order),
-            apply: (storage_to_apply, storage_from_apply),
+            order: (checkpoint_to_order, checkpoint_from_order),
+            apply: (checkpoint_to_apply, checkpoint_from_apply),
         };
-        let storage = Storage::new(config, cluster, pages, tuning.seed, channels);
+        let checkpoint = Storage::new(config, cluster, pages, tuning.seed, channels);
         // Without a recovered commit index, local reads wait until the order stage learns the
         // commit index from a leader.
         apply.set_min_read_index(if commit.0 > 0 { commit } else { Index(u64::MAX) });
@@ -280,9 +278,9 @@ impl CoreStages {
         // Set the members now, because other nodes may connect before the order stage announces
         // them in its first turn.
         peers.set_members(MemberList::from_replica(order.replica()), order.replica().keys());
-        let store = Store::new(log, store_from_order, store_to_order);
+        let wal = WalWriter::new(log, wal_from_order, wal_to_order);
         Ok((
-            CoreStages { peers, order, store, apply, storage, last_turns: LastTurns::default() },
+            CoreStages { peers, order, wal, apply, checkpoint, last_turns: LastTurns::default() },
             edge_channels,
             admin,
         ))
@@ -297,14 +295,14 @@ impl CoreStages {
 
     /// Borrows all core stages, and `edge` if given, to run them in one loop.
     pub fn stages<'a>(&'a mut self, edge: Option<&'a mut Edge>) -> Stages<'a> {
-        let CoreStages { peers, order, store, apply, storage, last_turns } = self;
+        let CoreStages { peers, order, wal, apply, checkpoint, last_turns } = self;
         Stages {
             edge,
             order: Some(order),
-            store: Some(store),
+            wal: Some(wal),
             peers: Some(peers),
             apply: Some(apply),
-            storage: Some(storage),
+            checkpoint: Some(checkpoint),
             last_turns,
         }
     }
@@ -319,8 +317,8 @@ impl CoreStages {
              links {}",
             self.order.describe_progress(),
             self.apply.describe_progress(),
-            self.storage.describe_progress(),
-            if self.store.is_idle() { "idle".to_owned() } else { self.store.describe_progress() },
+            self.checkpoint.describe_progress(),
+            if self.wal.is_idle() { "idle".to_owned() } else { self.wal.describe_progress() },
             self.peers.describe_links()
         )
     }

@@ -6,23 +6,23 @@
 //! applied locally, and are resent to every new leader until they expire. The apply stage drops
 //! duplicates by origin and sequence.
 
-mod announced;
+mod announcer;
 mod apply_feed;
-mod commands;
 mod digests;
 mod disk_space;
 mod effects;
 mod lease_requests;
 mod level;
+mod loader;
 mod losses;
 mod member_changes;
+mod proposer;
 mod queue;
 mod reads;
 mod reclaim;
 mod shutdown;
 mod snapshots;
 mod status;
-mod storage;
 mod timings;
 mod window;
 
@@ -40,12 +40,13 @@ use quorate_wal::Params;
 use quorate_wal::message::{Base, WalIn, WalOut};
 use quorate_wal::pages::Root;
 
-use self::announced::AnnouncedState;
+use self::announcer::AnnouncedState;
 use self::apply_feed::ApplyFeed;
 use self::digests::Digests;
 use self::disk_space::SpaceMonitor;
 use self::lease_requests::LeaseRequests;
 use self::level::FeatureLevel;
+use self::loader::Transfers;
 use self::losses::Losses;
 use self::member_changes::{ChangeRequest, Requester};
 use self::queue::{Proposal, ProposalQueue, UnappliedProposals};
@@ -53,7 +54,6 @@ use self::reads::ReadIndexQueue;
 use self::reclaim::Reclaimer;
 use self::shutdown::Shutdown;
 use self::snapshots::SnapshotTracker;
-use self::storage::Transfers;
 use self::timings::BatchTimings;
 use crate::message::{
     AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut, ClusterView, EdgeIn, EdgeOut,
@@ -156,9 +156,9 @@ pub struct EdgeChannelPair {
 #[derive(Debug)]
 pub struct OrderChannels {
     pub edges: Vec<EdgeChannelPair>,
-    pub store: (Tx<WalIn>, Rx<WalOut>),
+    pub wal: (Tx<WalIn>, Rx<WalOut>),
     pub apply: (Tx<ApplyIn>, Rx<ApplyOut>),
-    pub storage: (Tx<CheckpointIn>, Rx<CheckpointOut>),
+    pub checkpoint: (Tx<CheckpointIn>, Rx<CheckpointOut>),
     pub peer: (Tx<PeerIn>, Rx<PeerOut>),
     pub admin_responses: Tx<(u64, AdminResponse)>,
     pub admin_requests: Rx<(u64, AdminRequest)>,
@@ -304,15 +304,15 @@ impl Order {
     /// Whether a channel has input, or has a free slot for overflow messages. Input from the apply
     /// stage does not count, because that stage requests a turn itself for urgent messages.
     pub fn has_pending_messages(&self) -> bool {
-        let OrderChannels { edges, store, apply, storage, peer, admin_requests, .. } =
+        let OrderChannels { edges, wal, apply, checkpoint, peer, admin_requests, .. } =
             &self.channels;
-        !(store.1.is_empty()
-            && storage.1.is_empty()
+        !(wal.1.is_empty()
+            && checkpoint.1.is_empty()
             && peer.1.is_empty()
             && admin_requests.is_empty())
-            || store.0.can_flush()
+            || wal.0.can_flush()
             || apply.0.can_flush()
-            || storage.0.can_flush()
+            || checkpoint.0.can_flush()
             || peer.0.can_flush()
             || edges.iter().any(|edge| !edge.rx.is_empty() || edge.tx.can_flush())
     }
@@ -339,9 +339,9 @@ impl Order {
         // Read all input before proposing. Acknowledgements may free space for another batch, and
         // that batch should hold every command that has arrived.
         self.drain_peer_events(now);
-        self.drain_store_events(now);
+        self.drain_wal_events(now);
         self.drain_apply_events(now);
-        self.drain_storage_events(now);
+        self.drain_checkpoint_events(now);
         self.drain_edge_requests(now);
         self.handle_admin_requests(now, wall_ms);
         if now >= self.replica.deadline() {
@@ -389,9 +389,9 @@ impl Order {
         let channels = &mut self.channels;
         let are_edges_flushed =
             channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
-        channels.store.0.flush()
+        channels.wal.0.flush()
             & channels.apply.0.flush()
-            & channels.storage.0.flush()
+            & channels.checkpoint.0.flush()
             & channels.peer.0.flush()
             & are_edges_flushed
     }
@@ -400,8 +400,8 @@ impl Order {
         self.channels.apply.0.send_or_queue(message);
     }
 
-    fn send_to_store(&mut self, message: WalIn) {
-        self.channels.store.0.send_or_queue(message);
+    fn send_to_wal(&mut self, message: WalIn) {
+        self.channels.wal.0.send_or_queue(message);
     }
 
     fn send_to_peer(&mut self, message: PeerIn) {
@@ -474,17 +474,17 @@ impl Order {
                 self.on_delta_request(now, from, index, since, offset)
             }
             Msg::LeafRequest { id, request } => {
-                self.send_to_storage(CheckpointIn::LeafRequest { from, id, request })
+                self.send_to_checkpoint(CheckpointIn::LeafRequest { from, id, request })
             }
             Msg::LeafResponse { id, bytes } => {
-                self.send_to_storage(CheckpointIn::LeafResponse { from, id, bytes })
+                self.send_to_checkpoint(CheckpointIn::LeafResponse { from, id, bytes })
             }
             msg => unreachable!("the replica handles {msg:?}"),
         }
     }
 
-    fn drain_store_events(&mut self, now: Nanos) {
-        while let Some(event) = self.channels.store.1.try_recv() {
+    fn drain_wal_events(&mut self, now: Nanos) {
+        while let Some(event) = self.channels.wal.1.try_recv() {
             match event {
                 WalOut::Durable { up_to, used_bytes, .. } => {
                     self.snapshots.on_log_growth(used_bytes);
@@ -514,7 +514,7 @@ impl Order {
                 WalOut::Repaired { index } => self.replica.on_repaired(now, index),
                 WalOut::LogReset { .. } => self.replica.on_log_reset(now),
                 WalOut::CheckpointDue { attempt_id, bytes } => {
-                    self.send_to_storage(CheckpointIn::CheckpointDue { attempt_id, bytes })
+                    self.send_to_checkpoint(CheckpointIn::CheckpointDue { attempt_id, bytes })
                 }
                 WalOut::LogFull(full) => {
                     self.disk_space.set_log_full(now, full);
@@ -553,7 +553,7 @@ impl Order {
                     self.snapshots.load_candidates.clear();
                     self.snapshots
                         .on_started(base.index, self.replica.log().bytes_above(base.index));
-                    self.send_to_storage(CheckpointIn::KeepRoot(base.index));
+                    self.send_to_checkpoint(CheckpointIn::KeepRoot(base.index));
                     self.replica.on_snapshot_loaded(now, base);
                     self.execute_effects(now);
                 }

@@ -12,7 +12,7 @@ use crate::layout::Stage;
 use crate::order::Order;
 use crate::peer::Peers;
 use crate::stage_group::Ports;
-use crate::store::Store;
+use crate::wal_writer::WalWriter;
 
 /// The result of each stage's last turn. A stage without new input is skipped until its deadline.
 /// Skipping matters because even an empty turn costs microseconds in cache misses, and a single
@@ -21,10 +21,10 @@ use crate::store::Store;
 pub struct LastTurns {
     edge: Turn,
     order: Turn,
-    store: Turn,
+    wal: Turn,
     peers: Turn,
     apply: Turn,
-    storage: Turn,
+    checkpoint: Turn,
 }
 
 impl Default for LastTurns {
@@ -34,10 +34,10 @@ impl Default for LastTurns {
         LastTurns {
             edge: immediate_turn,
             order: immediate_turn,
-            store: immediate_turn,
+            wal: immediate_turn,
             peers: immediate_turn,
             apply: immediate_turn,
-            storage: immediate_turn,
+            checkpoint: immediate_turn,
         }
     }
 }
@@ -46,10 +46,10 @@ impl Default for LastTurns {
 pub struct Stages<'a> {
     pub edge: Option<&'a mut Edge>,
     pub order: Option<&'a mut Order>,
-    pub store: Option<&'a mut Store>,
+    pub wal: Option<&'a mut WalWriter>,
     pub peers: Option<&'a mut Peers>,
     pub apply: Option<&'a mut Apply>,
-    pub storage: Option<&'a mut Storage>,
+    pub checkpoint: Option<&'a mut Storage>,
     pub last_turns: &'a mut LastTurns,
 }
 
@@ -59,10 +59,10 @@ impl Stages<'_> {
         let is_included = |stage| stages.contains(&stage);
         self.edge = self.edge.filter(|_| is_included(Stage::Edge));
         self.order = self.order.filter(|_| is_included(Stage::Order));
-        self.store = self.store.filter(|_| is_included(Stage::Store));
+        self.wal = self.wal.filter(|_| is_included(Stage::Wal));
         self.peers = self.peers.filter(|_| is_included(Stage::Peer));
         self.apply = self.apply.filter(|_| is_included(Stage::Apply));
-        self.storage = self.storage.filter(|_| is_included(Stage::Storage));
+        self.checkpoint = self.checkpoint.filter(|_| is_included(Stage::Checkpoint));
         self
     }
 
@@ -86,15 +86,15 @@ impl Stages<'_> {
     pub fn on_disk<P: Ports>(self, now: Nanos, event: DiskEvent, ports: &mut P) {
         const MESSAGE: &str = "a disk operation completes in the loop that has started it";
         match Storage::owns(&event) {
-            true => self.storage.expect(MESSAGE).on_disk(event),
-            false => self.store.expect(MESSAGE).on_disk(now, event, ports),
+            true => self.checkpoint.expect(MESSAGE).on_disk(event),
+            false => self.wal.expect(MESSAGE).on_disk(now, event, ports),
         }
     }
 
     /// Runs one round of the loop, visiting the stages in the order in which a write passes through
     /// them. The server, the simulator and `bench core` all use this function.
     ///
-    /// The store and edge stages run last, so that results go out in the same round. They also run
+    /// The WAL stage and edge stages run last, so that results go out in the same round. They also run
     /// first if they have input for the order stage, which shortens a request's latency by one
     /// round.
     pub fn run_round<P: Ports>(mut self, now: Nanos, ports: &mut P) -> Turn {
@@ -104,8 +104,8 @@ impl Stages<'_> {
         if edge_has_work {
             self.run_edge(now, ports);
         }
-        if has_order_stage && self.store.as_ref().is_some_and(|store| store.has_work()) {
-            self.run_store(now, ports);
+        if has_order_stage && self.wal.as_ref().is_some_and(|wal| wal.has_work()) {
+            self.run_wal(now, ports);
         }
         if let Some(order) = &mut self.order
             && (order.has_work() || self.last_turns.order.is_due(now))
@@ -120,24 +120,24 @@ impl Stages<'_> {
         if runs_peers_early {
             self.run_peers(now, ports);
         }
-        if let Some(storage) = &mut self.storage
-            && (storage.has_work() || self.last_turns.storage.is_due(now))
+        if let Some(checkpoint) = &mut self.checkpoint
+            && (checkpoint.has_work() || self.last_turns.checkpoint.is_due(now))
         {
-            self.last_turns.storage = storage.turn(now, ports);
+            self.last_turns.checkpoint = checkpoint.turn(now, ports);
         }
         if let Some(apply) = &mut self.apply
             && (apply.has_work() || self.last_turns.apply.is_due(now))
         {
-            if self.store.is_some() && apply.has_large_batch() {
+            if self.wal.is_some() && apply.has_large_batch() {
                 // Start the next batches' writes and messages before this node spends time on
                 // applying the committed batches.
-                self.run_store(now, ports);
+                self.run_wal(now, ports);
                 ports.submit();
             }
             let apply = self.apply.as_mut().expect("checked above");
             self.last_turns.apply = apply.turn(now);
         }
-        self.run_store(now, ports);
+        self.run_wal(now, ports);
         if !edge_has_work || self.edge.as_ref().is_some_and(|edge| edge.has_work()) {
             self.run_edge(now, ports);
         }
@@ -155,11 +155,11 @@ impl Stages<'_> {
         }
     }
 
-    fn run_store<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
-        if let Some(store) = &mut self.store
-            && (store.has_work() || self.last_turns.store.is_due(now))
+    fn run_wal<P: Ports>(&mut self, now: Nanos, ports: &mut P) {
+        if let Some(wal) = &mut self.wal
+            && (wal.has_work() || self.last_turns.wal.is_due(now))
         {
-            self.last_turns.store = store.turn(now, ports);
+            self.last_turns.wal = wal.turn(now, ports);
         }
     }
 
@@ -173,14 +173,14 @@ impl Stages<'_> {
 
     /// Combines the last results of all stages in this loop.
     fn next_turn(&self) -> Turn {
-        let LastTurns { edge, order, store, peers, apply, storage } = *self.last_turns;
+        let LastTurns { edge, order, wal, peers, apply, checkpoint } = *self.last_turns;
         let turns = [
             self.edge.as_ref().map(|_| edge),
             self.order.as_ref().map(|_| order),
-            self.store.as_ref().map(|_| store),
+            self.wal.as_ref().map(|_| wal),
             self.peers.as_ref().map(|_| peers),
             self.apply.as_ref().map(|_| apply),
-            self.storage.as_ref().map(|_| storage),
+            self.checkpoint.as_ref().map(|_| checkpoint),
             Some(Turn { has_more_work: self.has_pending_input(), ..Turn::IDLE }),
         ];
         turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
@@ -189,12 +189,12 @@ impl Stages<'_> {
     /// Whether the order, apply, storage or peer stage has input. The check runs at the end of a
     /// round, because a stage that ran early may have received input since.
     fn has_pending_input(&self) -> bool {
-        let Stages { order, peers, apply, storage, .. } = self;
+        let Stages { order, peers, apply, checkpoint, .. } = self;
         let has_input = order
             .as_ref()
             .is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
             || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
-            || storage.as_ref().is_some_and(|storage| storage.has_work())
+            || checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_work())
             || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
         has_input && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
     }

@@ -1,4 +1,4 @@
-//! The store stage owns the log. It appends batches and acknowledges them when they are durable. It
+//! The WAL stage owns the log. It appends batches and acknowledges them when they are durable. It
 //! also truncates, repairs and recycles the log, and writes the superblock.
 //!
 //! Several batches are in flight at a time. A batch is durable when its body and its frame (a page
@@ -48,7 +48,7 @@ const SEPARATE_WRITES_MAX: usize = 16;
 /// How long to wait for the next attempt after a segment could not be created.
 const CREATE_RETRY_INTERVAL: Nanos = Nanos(1_000_000_000);
 
-pub struct Store {
+pub struct WalWriter {
     log: Log,
     rx: Rx<WalIn>,
     tx: Tx<WalOut>,
@@ -72,7 +72,7 @@ pub struct Store {
     recycle_below: Index,
     superblock: SuperblockWriter,
     space: SpaceState,
-    /// Set while the storage stage writes a checkpoint.
+    /// Set while the checkpoint stage writes a checkpoint.
     pacer: Option<Pacer>,
     /// Whether a disk operation has completed since the last turn.
     has_events: bool,
@@ -82,9 +82,9 @@ pub struct Store {
     has_failed: bool,
 }
 
-impl Store {
-    pub fn new(log: Log, rx: Rx<WalIn>, tx: Tx<WalOut>) -> Store {
-        Store {
+impl WalWriter {
+    pub fn new(log: Log, rx: Rx<WalIn>, tx: Tx<WalOut>) -> WalWriter {
+        WalWriter {
             rx,
             tx,
             outbox: VecDeque::new(),
@@ -250,7 +250,7 @@ impl Store {
         None
     }
 
-    /// Tells the storage stage when the growth of the log makes another extent of the checkpoint
+    /// Tells the checkpoint stage when the growth of the log makes another extent of the checkpoint
     /// due.
     fn pace_checkpoint(&mut self) {
         let Some(pacer) = &mut self.pacer else { return };

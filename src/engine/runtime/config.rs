@@ -371,7 +371,7 @@ impl Args {
     fn busy_poll(&self, loops: &[LoopSpec], topology: &Topology) -> Result<Nanos, ConfigError> {
         let time = Nanos(1000 * u64::from(self.busy_poll_us.unwrap_or(0)));
         let loop_count =
-            loops.iter().filter(|spec| spec.stages != [layout::Stage::Storage]).count();
+            loops.iter().filter(|spec| spec.stages != [layout::Stage::Checkpoint]).count();
         let reason = match self.runtime {
             _ if time == Nanos(0) => return Ok(time),
             Some(Runtime::Glommio) => {

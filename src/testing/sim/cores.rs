@@ -134,7 +134,7 @@ impl SimThreads {
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
                 let runs = |stage| thread.stages.contains(&stage);
-                let may_delay = !thread.is_delayed && !runs(Stage::Order) && !runs(Stage::Store);
+                let may_delay = !thread.is_delayed && !runs(Stage::Order) && !runs(Stage::Wal);
                 thread.is_delayed = may_delay && rng.chance(DELAY_CHANCE);
                 if thread.is_delayed {
                     let is_stalled = !runs(Stage::Edge) && rng.chance(STALL_CHANCE);

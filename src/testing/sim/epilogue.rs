@@ -391,7 +391,7 @@ impl World {
             // On a running node, look only at the batch's location in the log, so that leftovers in
             // a reused segment do not count.
             Some(process) => {
-                process.core.store.log().location(lost_index).is_some_and(|location| {
+                process.core.wal.log().location(lost_index).is_some_and(|location| {
                     machine.disk.has_batch_at(
                         File::Segment(location.file),
                         location.page as usize,

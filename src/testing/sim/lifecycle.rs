@@ -72,7 +72,7 @@ impl World {
                 if machine.disk.fault_stats.misdirected_ops == misdirected_before
                     && let Err(error) = self.oracles.check_recovery(
                         node,
-                        process.core.store.log(),
+                        process.core.wal.log(),
                         report.watermark,
                         &machine.disk,
                     )

@@ -400,9 +400,9 @@ impl Process {
         match io_event {
             IoEvent::Disk(event) => {
                 self.wake(&[if quorate_checkpoint::Storage::owns(&event) {
-                    Stage::Storage
+                    Stage::Checkpoint
                 } else {
-                    Stage::Store
+                    Stage::Wal
                 }]);
                 self.core.stages(None).on_disk(now, event, ports);
             }

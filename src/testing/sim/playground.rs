@@ -102,7 +102,7 @@ impl Playground {
         let machine = &mut self.world.machines[node];
         let Some(process) = &machine.process else { return };
         let index = process.replica().commit().min(process.replica().durable());
-        let Some(location) = process.core.store.log().location(index) else { return };
+        let Some(location) = process.core.wal.log().location(index) else { return };
         machine.disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
         self.world.kill(node, false);
         self.world.start(node);

@@ -282,7 +282,7 @@ impl Script<'_> {
                 let core = &process.core;
                 (
                     disk.allocated_bytes(),
-                    core.store.log().next_file(),
+                    core.wal.log().next_file(),
                     core.order.volume().checkpoints.used_bytes.read(),
                 )
             });

@@ -441,7 +441,7 @@ impl World {
     ) -> bool {
         let machine = &mut self.machines[node];
         let location =
-            machine.process.as_ref().and_then(|process| process.core.store.log().location(index));
+            machine.process.as_ref().and_then(|process| process.core.wal.log().location(index));
         let Some(location) = location else { return false };
         let atlas = &machine.disk.atlas;
         let is_allowed = atlas.allows_region(Region::Body(index.0))

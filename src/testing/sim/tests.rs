@@ -47,7 +47,7 @@ fn process_of(world: &World, node: NodeId) -> &Process {
 
 /// The index of the log's base in the node's superblock.
 fn durable_base(process: &Process) -> Index {
-    process.core.store.log().superblock().hard_state.base.index
+    process.core.wal.log().superblock().hard_state.base.index
 }
 
 /// Limits the node's disk to its current size plus `free_bytes`.
@@ -356,7 +356,7 @@ fn world_with_data_loss(
     });
     let lost_index = base_of(&world, snapshot_holder);
     let location =
-        world.machines[log_holder].process.as_ref()?.core.store.log().location(lost_index)?;
+        world.machines[log_holder].process.as_ref()?.core.wal.log().location(lost_index)?;
     world.kill(log_holder, true);
     world.kill(snapshot_holder, true);
     let disk = &mut world.machines[log_holder].disk;

@@ -581,7 +581,7 @@ impl World {
         };
         let replica = process.replica();
         self.oracles.check_node(replica, &self.machines)?;
-        self.oracles.check_repairs(replica, process.core.store.log(), disk)?;
+        self.oracles.check_repairs(replica, process.core.wal.log(), disk)?;
         self.oracles.check_checkpoints(&process.core, disk)?;
         replica.check_invariants().map_err(|error| anyhow!("A: node {node}: {error}"))?;
         if let Some(conflict) = &disk.write_conflict {

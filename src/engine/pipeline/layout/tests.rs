@@ -106,7 +106,7 @@ fn every_stage_is_placed_within_any_mask() {
         for pin in [PinPolicy::Auto, PinPolicy::Yes] {
             let mut loops = layout(cores, &topology, pin);
             truncate_edges(&mut loops, *rng.pick(&[1, 2, usize::MAX]));
-            for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply, Stage::Storage] {
+            for stage in [Stage::Order, Stage::Wal, Stage::Peer, Stage::Apply, Stage::Checkpoint] {
                 assert_eq!(loops.iter().filter(|spec| spec.runs(stage)).count(), 1);
             }
             assert!(loops.len() <= cores + 1 && (1..=EDGES_MAX).contains(&edge_count(&loops)));

@@ -8,7 +8,7 @@ use quorate_replica::{ConfigVersion, Replica};
 
 use crate::message::{ClusterView, Member};
 
-/// The minimum interval between commit index updates to the store stage.
+/// The minimum interval between commit index updates to the WAL stage.
 const COMMIT_PERSIST_INTERVAL: Nanos = Nanos(100_000_000);
 
 /// Ensures that each change is announced once. The `update_*` methods record a value and return
@@ -26,7 +26,7 @@ pub struct AnnouncedState {
     config: Option<ConfigVersion>,
     /// Whether the newest configuration includes this node's incarnation.
     is_member: bool,
-    /// The commit index last sent to the store stage, and when it was sent.
+    /// The commit index last sent to the WAL stage, and when it was sent.
     commit: (Index, Nanos),
     /// Whether the apply stage knows the minimum index for local reads.
     are_local_reads_enabled: bool,

@@ -30,7 +30,7 @@ pub struct ApplyFeed {
     pub applied: Index,
     /// The last batch that was sent to the apply stage.
     last_sent: Index,
-    /// The last batch that was requested from the store.
+    /// The last batch that was requested from the WAL stage.
     last_requested: Index,
     /// The last batch that was dropped from memory because the apply stage is far behind.
     last_evicted: Index,
@@ -92,7 +92,7 @@ impl ApplyFeed {
         log: &Log,
         commit: Index,
         apply: &mut Tx<ApplyIn>,
-        store: &mut Tx<WalIn>,
+        wal: &mut Tx<WalIn>,
     ) -> Index {
         self.last_searched = self.last_searched.max(self.last_sent);
         while self.last_searched < commit && !self.is_loading {
@@ -103,7 +103,7 @@ impl ApplyFeed {
                     if self.fetches_in_flight == 0 && !log.is_unknown(index) {
                         self.fetches_in_flight += 1;
                         let bytes = (header.length as usize).next_multiple_of(PAGE);
-                        store.send_or_queue(WalIn::Fetch {
+                        wal.send_or_queue(WalIn::Fetch {
                             request_id: APPLY_REQUEST_ID,
                             from: index,
                             bytes,
@@ -133,7 +133,7 @@ impl ApplyFeed {
     /// Reads up to `limit` bytes ahead of the apply stage, with several reads in flight to keep the
     /// disk busy. Batches that did not arrive because of damage or a truncation are requested again
     /// once no read is in flight.
-    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<WalIn>) {
+    fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, wal: &mut Tx<WalIn>) {
         self.last_requested = if self.fetches_in_flight == 0 {
             self.last_sent
         } else {
@@ -164,7 +164,7 @@ impl ApplyFeed {
             }
             read_ahead_bytes += bytes;
             self.fetches_in_flight += 1;
-            store.send_or_queue(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
+            wal.send_or_queue(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes });
         }
         self.is_at_limit = read_ahead_bytes >= limit;
     }
@@ -177,7 +177,7 @@ impl Order {
         let commit = self.replica.applicable_index();
         feed.is_at_limit = false;
         let last_index =
-            feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.store.0);
+            feed.send_drops(log, commit, &mut self.channels.apply.0, &mut self.channels.wal.0);
         while feed.last_sent < last_index
             && !feed.is_loading
             && self.channels.apply.0.free_slots() > RESERVED_SLOTS
@@ -194,7 +194,7 @@ impl Order {
                     log,
                     commit,
                     self.limits.read_ahead_bytes,
-                    &mut self.channels.store.0,
+                    &mut self.channels.wal.0,
                 );
                 break;
             }

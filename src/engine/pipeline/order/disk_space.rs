@@ -159,7 +159,7 @@ impl Order {
                 transfer_retained_bytes,
                 ..self.limits
             };
-            self.send_to_store(WalIn::LimitFiles(params.files_max()));
+            self.send_to_wal(WalIn::LimitFiles(params.files_max()));
         }
     }
 

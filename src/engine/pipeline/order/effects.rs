@@ -68,7 +68,7 @@ impl Order {
                     if let WalIn::Append { batch, .. } = &request {
                         self.timings.on_appended(now, batch, self.replica.is_leader());
                     }
-                    self.send_to_store(request);
+                    self.send_to_wal(request);
                 }
                 Effect::Committed(_) => {}
                 Effect::BecameLeader { epoch } => self.on_became_leader(now, epoch),
@@ -81,12 +81,12 @@ impl Order {
                 }
                 Effect::ReadFailed { id } => self.reads.on_failed(id),
                 Effect::ReceiveDelta(base) => self.begin_receiving(base),
-                Effect::DeltaPart(bytes) => self.send_to_storage(CheckpointIn::DeltaPart(bytes)),
+                Effect::DeltaPart(bytes) => self.send_to_checkpoint(CheckpointIn::DeltaPart(bytes)),
                 Effect::LoadSnapshot(base) => self.load_received(base),
                 Effect::Rebased { base, obsolete } => self.snapshots.on_rebased(base, obsolete),
                 Effect::RemoveSnapshot(index) => {
                     self.snapshots.remove(index);
-                    self.send_to_storage(CheckpointIn::RemoveRoot(index));
+                    self.send_to_checkpoint(CheckpointIn::RemoveRoot(index));
                 }
                 Effect::DiscardSnapshot(index) => self.discard_received(index),
                 Effect::LookUpKeys { members } => self.send_to_peer(PeerIn::LookUpKeys(members)),
@@ -139,13 +139,13 @@ impl Order {
         }
     }
 
-    /// Sends the commit index to the store stage, at most every 100 ms. The next write to the log
+    /// Sends the commit index to the WAL stage, at most every 100 ms. The next write to the log
     /// persists the index, so that this node knows it after a restart even without a leader.
     fn persist_commit_index(&mut self, now: Nanos) {
         if let Some(commit) = self.replica.persistable_commit()
             && self.announced.update_commit(now, commit)
         {
-            self.send_to_store(WalIn::Committed(commit));
+            self.send_to_wal(WalIn::Committed(commit));
         }
     }
 
@@ -182,7 +182,7 @@ impl Order {
         if self.snapshots.is_due(&self.limits, self.disk_space.volume.unsaved_bytes.read())
             && let Some(newer_than) = self.snapshots.request_checkpoint_once()
         {
-            self.send_to_storage(CheckpointIn::Checkpoint { newer_than });
+            self.send_to_checkpoint(CheckpointIn::Checkpoint { newer_than });
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);
@@ -211,10 +211,10 @@ impl Order {
     /// the superblock.
     pub(super) fn recycle(&mut self, base: Index) {
         while let Some((new_base, obsolete)) = self.snapshots.complete_rebase(base) {
-            self.send_to_store(WalIn::Recycle { below: new_base.index.next() });
+            self.send_to_wal(WalIn::Recycle { below: new_base.index.next() });
             obsolete
                 .into_iter()
-                .for_each(|index| self.send_to_storage(CheckpointIn::RemoveRoot(index)));
+                .for_each(|index| self.send_to_checkpoint(CheckpointIn::RemoveRoot(index)));
         }
     }
 

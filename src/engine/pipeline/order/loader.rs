@@ -1,4 +1,4 @@
-//! Connects the replica and the peers to the storage stage.
+//! Connects the replica and the peers to the checkpoint stage.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use super::Order;
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    /// The id of the current attempt to receive a delta. The storage stage's messages about earlier
+    /// The id of the current attempt to receive a delta. The checkpoint stage's messages about earlier
     /// attempts are dropped.
     attempt_id: u32,
     /// The index of the checkpoint being received.
@@ -24,27 +24,27 @@ pub(super) struct Transfers {
 }
 
 impl Order {
-    pub(super) fn send_to_storage(&mut self, message: CheckpointIn) {
-        self.channels.storage.0.send_or_queue(message);
+    pub(super) fn send_to_checkpoint(&mut self, message: CheckpointIn) {
+        self.channels.checkpoint.0.send_or_queue(message);
     }
 
-    pub(super) fn drain_storage_events(&mut self, now: Nanos) {
-        while let Some(event) = self.channels.storage.1.try_recv() {
+    pub(super) fn drain_checkpoint_events(&mut self, now: Nanos) {
+        while let Some(event) = self.channels.checkpoint.1.try_recv() {
             // The event may refer to a load or a batch that the apply stage has only just reported.
             self.drain_apply_events(now);
-            self.on_storage_event(now, event);
+            self.on_checkpoint_event(now, event);
             self.execute_effects(now);
         }
     }
 
-    fn on_storage_event(&mut self, now: Nanos, event: CheckpointOut) {
+    fn on_checkpoint_event(&mut self, now: Nanos, event: CheckpointOut) {
         match event {
             CheckpointOut::CheckpointStarted { index } => {
                 self.snapshots.on_started(index, self.replica.log().bytes_above(index));
                 self.replica.on_snapshot_started(index);
                 self.execute_effects(now);
                 let is_sole_voter = self.replica.config().majority() == 1;
-                self.send_to_storage(CheckpointIn::CheckpointConfirmed { is_sole_voter });
+                self.send_to_checkpoint(CheckpointIn::CheckpointConfirmed { is_sole_voter });
             }
             CheckpointOut::CheckpointSaved { base, root } => {
                 self.snapshots.add(root);
@@ -60,7 +60,7 @@ impl Order {
                 self.replica.on_snapshot_failed();
                 self.transfer_if_full(now);
             }
-            CheckpointOut::Pacing(pacing) => self.send_to_store(WalIn::Pacing(pacing)),
+            CheckpointOut::Pacing(pacing) => self.send_to_wal(WalIn::Pacing(pacing)),
             CheckpointOut::DiskFull(is_full) => self.disk_space.lacks_checkpoint_space = is_full,
             CheckpointOut::LoadFailed { base, error, has_dropped_state } => {
                 if has_dropped_state {
@@ -98,7 +98,7 @@ impl Order {
         }
         self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
-        self.send_to_storage(CheckpointIn::Load { base, root, kind });
+        self.send_to_checkpoint(CheckpointIn::Load { base, root, kind });
         true
     }
 
@@ -130,7 +130,7 @@ impl Order {
     ) {
         self.replica.on_fetch_progress(now, from, index);
         if let Some(root) = self.snapshots.root(index) {
-            self.send_to_storage(CheckpointIn::SendDeltaPart {
+            self.send_to_checkpoint(CheckpointIn::SendDeltaPart {
                 to: from,
                 root,
                 since,
@@ -142,7 +142,7 @@ impl Order {
     pub(super) fn begin_receiving(&mut self, base: Base) {
         self.transfers.attempt_id += 1;
         self.transfers.receiving = Some(base.index);
-        self.send_to_storage(CheckpointIn::ReceiveDelta {
+        self.send_to_checkpoint(CheckpointIn::ReceiveDelta {
             attempt_id: self.transfers.attempt_id,
             base,
         });
@@ -157,13 +157,13 @@ impl Order {
         self.transfers.receiving = None;
         self.snapshots.add(root.clone());
         self.apply_feed.is_loading = true;
-        self.send_to_storage(CheckpointIn::Load { base, root, kind: LoadKind::Received });
+        self.send_to_checkpoint(CheckpointIn::Load { base, root, kind: LoadKind::Received });
     }
 
     pub(super) fn discard_received(&mut self, index: Index) {
         self.transfers.receiving = None;
         self.snapshots.remove(index);
-        self.send_to_storage(CheckpointIn::DiscardReceived(index));
+        self.send_to_checkpoint(CheckpointIn::DiscardReceived(index));
     }
 
     fn on_receive_event(&mut self, now: Nanos, attempt_id: u32, event: ReceiveEvent) {
@@ -184,7 +184,7 @@ impl Order {
         }
     }
 
-    /// Tells the storage stage about leaves that other threads have found damaged during blocking
+    /// Tells the checkpoint stage about leaves that other threads have found damaged during blocking
     /// reads. Those threads cannot wake that stage, so the order stage, which runs at least once
     /// per heartbeat, polls for their reports.
     pub(super) fn forward_damage_reports(&mut self) {
@@ -193,11 +193,11 @@ impl Order {
             && volume.has_damage_reports.swap(false, Ordering::Acquire)
         {
             let leaves = std::mem::take(&mut volume.damage().reported);
-            self.send_to_storage(CheckpointIn::LeavesDamaged(leaves));
+            self.send_to_checkpoint(CheckpointIn::LeavesDamaged(leaves));
         }
     }
 
-    /// Tells the storage stage what can help with a repair.
+    /// Tells the checkpoint stage what can help with a repair.
     pub(super) fn publish_peer_counts(&self) {
         let peers = self
             .replica

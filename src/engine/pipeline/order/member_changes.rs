@@ -11,7 +11,7 @@ use quorate_base::{
 use quorate_replica::{Msg, PlanProgress, ProposeError};
 
 use super::Order;
-use super::announced::member_infos;
+use super::announcer::member_infos;
 use crate::message::EdgeOut;
 
 /// How long the leader retries a change that fails for a transient reason. For example, a learner

@@ -120,12 +120,12 @@ impl Order {
             if reclaimer.remaining_rounds >= 2 {
                 self.replica.request_new_snapshot();
             }
-            self.send_to_store(WalIn::Reclaim);
+            self.send_to_wal(WalIn::Reclaim);
             self.execute_effects(now);
         }
         // A transfer or a backup may release an old checkpoint after the last round.
         if is_due || self.reclaimer.has_excess || self.disk_space.do_pages_crowd_log() {
-            self.send_to_storage(CheckpointIn::Reclaim);
+            self.send_to_checkpoint(CheckpointIn::Reclaim);
         }
     }
 }

@@ -24,8 +24,8 @@ impl Order {
             Some(self.applied()).filter(|applied| is_large && *applied > self.snapshots.newest());
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {
-            self.send_to_storage(CheckpointIn::Unthrottle);
-            self.send_to_storage(CheckpointIn::Checkpoint { newer_than: index.prev() });
+            self.send_to_checkpoint(CheckpointIn::Unthrottle);
+            self.send_to_checkpoint(CheckpointIn::Checkpoint { newer_than: index.prev() });
         }
         if self.replica.is_leader()
             && let Some(transferee) = self.replica.best_transferee()

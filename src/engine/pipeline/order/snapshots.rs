@@ -22,13 +22,13 @@ pub struct SnapshotTracker {
     roots: BTreeMap<Index, Arc<Root>>,
     /// Checkpoints that the state can be loaded from at startup. The last element is tried first.
     pub load_candidates: Vec<(Base, Arc<Root>, LoadKind)>,
-    /// The cumulative bytes of log, as counted by the store stage.
+    /// The cumulative bytes of log, as counted by the WAL stage.
     log_bytes: u64,
     /// The index of each recent snapshot, and the value of `log_bytes` at that index.
     log_positions: VecDeque<(Index, u64)>,
     /// Leader only: whether a snapshot was proposed and has neither completed nor failed.
     pub is_requested: bool,
-    /// Whether a checkpoint was requested from the storage stage and has not started yet.
+    /// Whether a checkpoint was requested from the checkpoint stage and has not started yet.
     is_checkpoint_requested: bool,
     /// Whether this node's last checkpoint has failed.
     pub has_failed: bool,

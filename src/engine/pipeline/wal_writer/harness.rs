@@ -1,4 +1,4 @@
-//! Runs the store stage on an in-memory disk, for the tests of this crate and of the tools.
+//! Runs the WAL stage on an in-memory disk, for the tests of this crate and of the tools.
 
 use quorate_base::channel::{Rx, Tx, channel};
 use quorate_base::{
@@ -10,13 +10,13 @@ use quorate_wal::{
     Batch, BatchBuilder, ExpectedOwner, OpenedWal, Params, RecoveryReport, flag, format, open,
 };
 
-use super::Store;
+use super::WalWriter;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
-/// A store, its disk, and the other ends of its channels.
+/// A WAL stage, its disk, and the other ends of its channels.
 pub struct Harness {
-    pub store: Store,
+    pub wal: WalWriter,
     pub disk: TestDisk,
     pub tx: Tx<WalIn>,
     pub rx: Rx<WalOut>,
@@ -47,14 +47,14 @@ impl Harness {
         Harness::open(disk, params).0
     }
 
-    /// Starts a store on a new disk of a cluster with three voters.
+    /// Starts a WAL stage on a new disk of a cluster with three voters.
     pub fn format(params: Params) -> Harness {
         Harness::new(new_disk(3, &params), &params)
     }
 
-    /// Restarts the store on the same disk.
+    /// Restarts the WAL stage on the same disk.
     pub fn reopen(self) -> (Harness, RecoveryReport) {
-        Harness::open(self.disk, self.store.log.params())
+        Harness::open(self.disk, self.wal.log.params())
     }
 
     pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, RecoveryReport) {
@@ -64,13 +64,13 @@ impl Harness {
         let chain = last_header.map_or(log.start().chain, |header| header.chain);
         let next_index = log.last_index().next();
         let durable = log.durable();
-        let (tx, store_rx) = channel(64);
-        let (store_tx, rx) = channel(64);
-        let store = Store::new(log, store_rx, store_tx);
+        let (tx, wal_rx) = channel(64);
+        let (wal_tx, rx) = channel(64);
+        let wal = WalWriter::new(log, wal_rx, wal_tx);
         let now = Nanos(1);
         (
             Harness {
-                store,
+                wal,
                 disk,
                 tx,
                 rx,
@@ -86,10 +86,10 @@ impl Harness {
     }
 
     pub fn turn(&mut self) {
-        // Let time pass between two turns, so that an idle store records its durable index on disk.
-        self.store.turn(self.now, &mut self.disk);
+        // Let time pass between two turns, so that an idle WAL stage records its durable index on disk.
+        self.wal.turn(self.now, &mut self.disk);
         self.now = self.now.plus(Nanos::from_millis(10));
-        self.store.turn(self.now, &mut self.disk);
+        self.wal.turn(self.now, &mut self.disk);
         while let Some(out) = self.rx.try_recv() {
             if let WalOut::Durable { up_to, .. } = out {
                 self.durable = up_to;
@@ -139,7 +139,7 @@ impl Harness {
     /// Completes the disk request at position `index` of those in flight, and runs the stage.
     pub fn complete(&mut self, index: usize) {
         let event = self.disk.complete(index);
-        self.store.on_disk(self.now, event, &mut self.disk);
+        self.wal.on_disk(self.now, event, &mut self.disk);
         self.turn();
     }
 
@@ -157,7 +157,7 @@ impl Harness {
     pub fn find_damage(&mut self) -> Vec<Index> {
         self.settle();
         self.outputs.clear();
-        for index in (self.store.log.first_index().0..self.next_index.0).map(Index) {
+        for index in (self.wal.log.first_index().0..self.next_index.0).map(Index) {
             self.execute(WalIn::Fetch { request_id: 1, from: index, bytes: 1 });
         }
         let damaged = |out: &WalOut| {

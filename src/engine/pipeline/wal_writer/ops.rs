@@ -1,4 +1,4 @@
-//! Tracks the store's in-flight disk operations. Each operation is identified by a token, which
+//! Tracks the WAL stage's in-flight disk operations. Each operation is identified by a token, which
 //! consists of its position in `DiskOps::slots` (low 32 bits) and the number of times that position
 //! was used before (high 32 bits). Therefore a stale completion matches no operation.
 

@@ -10,7 +10,7 @@
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
     pub attempt_id: u32,
-    /// The last result of `due_bytes` that was sent to the storage stage.
+    /// The last result of `due_bytes` that was sent to the checkpoint stage.
     pub reported_due_bytes: u64,
     /// The expected size of the checkpoint.
     total_bytes: u64,

@@ -7,7 +7,7 @@ use quorate_base::{Block, Index, PAGE};
 use quorate_wal::message::WalOut;
 use quorate_wal::{Batch, BatchHeader};
 
-use super::Store;
+use super::WalWriter;
 use super::ops::Op;
 
 /// Adjacent batches are read together, up to this size.
@@ -44,7 +44,7 @@ struct Fetch {
     is_retry: bool,
 }
 
-impl Store {
+impl WalWriter {
     pub(super) fn fetch(
         &mut self,
         request_id: u64,

@@ -7,7 +7,7 @@ use quorate_base::ports::Disk;
 use quorate_wal::message::WalOut;
 use quorate_wal::{Batch, Log, PlacementError};
 
-use super::Store;
+use super::WalWriter;
 use super::ops::Op;
 
 /// The maximum number of repairs at a time.
@@ -45,7 +45,7 @@ impl Damage {
     }
 }
 
-impl Store {
+impl WalWriter {
     pub(super) fn can_accept_repair(&self) -> bool {
         let is_at_limit = self.damage.repairs.len() >= REPAIRS_MAX && self.ops.has_repairs();
         !is_at_limit && !self.superblock.is_truncating()

@@ -5,7 +5,7 @@ use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskFault, File};
 use quorate_wal::message::WalOut;
 
-use super::{CREATE_RETRY_INTERVAL, Op, Store};
+use super::{CREATE_RETRY_INTERVAL, Op, WalWriter};
 
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
@@ -19,7 +19,7 @@ pub(super) struct SpaceState {
     has_reported_disk_full: bool,
 }
 
-impl Store {
+impl WalWriter {
     /// Creates the next segment before it is needed, and reports whether the log can take more
     /// writes.
     pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {

@@ -1,4 +1,4 @@
-//! Tests the store stage on an in-memory disk.
+//! Tests the WAL stage on an in-memory disk.
 
 mod commit_index;
 mod queue;
@@ -20,7 +20,7 @@ fn save_base(harness: &Harness, batch: &Batch) -> WalIn {
     WalIn::SaveHardState(HardState { commit: base.index, base, ..harness.hard_state.clone() })
 }
 
-/// The store's latest report of whether the log is full.
+/// The WAL stage's latest report of whether the log is full.
 fn is_log_full(harness: &Harness) -> Option<bool> {
     harness
         .outputs
@@ -31,7 +31,7 @@ fn is_log_full(harness: &Harness) -> Option<bool> {
 
 /// Flips a bit in the body of the batch at `index`.
 fn corrupt_body(harness: &mut Harness, index: Index, offset: usize) {
-    let location = harness.store.log.location(index).unwrap();
+    let location = harness.wal.log.location(index).unwrap();
     harness.disk.files.get_mut(&File::Segment(location.file)).unwrap()
         [location.body_offset() as usize + offset] ^= 1;
 }
@@ -49,7 +49,7 @@ fn appended_batches_survive_a_restart() {
         (30, 0, None)
     );
     assert!(reopened.hard_state.boot > boot);
-    let read_batches = reopened.store.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
+    let read_batches = reopened.wal.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
     assert_eq!(read_batches.len(), 30);
     assert!(read_batches.iter().zip(&written_batches).all(|(a, b)| a.header() == b.header()));
     // The recovered log accepts further appends.
@@ -60,7 +60,7 @@ fn appended_batches_survive_a_restart() {
 
 #[test]
 fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
-    // With three segments, the store creates no new one during the test.
+    // With three segments, the WAL stage creates no new one during the test.
     let params = Params { segments: 3, ..Params::tiny() };
     let mut harness = Harness::format(params);
     harness.append_many(3, 100);
@@ -91,7 +91,7 @@ fn truncation_waits_for_writes_in_flight_and_persists() {
     assert_eq!(harness.durable, Index(3));
     let (mut reopened, report) = harness.reopen();
     assert_eq!((report.present_slots, report.truncation), (3, None));
-    let read_batches = reopened.store.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
+    let read_batches = reopened.wal.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
     assert_eq!(read_batches[2].header(), new_batch.header());
 }
 
@@ -108,10 +108,10 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     assert!(harness.has_output(
         |out| matches!(out, WalOut::HardStateSaved(saved) if *saved == harness.hard_state)
     ));
-    assert!(harness.store.log.first_index() > Index(10), "{:?}", harness.store.log.first_index());
+    assert!(harness.wal.log.first_index() > Index(10), "{:?}", harness.wal.log.first_index());
     let (mut harness, report) = harness.reopen();
     assert_eq!((harness.hard_state.promised, harness.hard_state.base), (Epoch(7), base));
-    assert_eq!((harness.store.log.last_index(), report.unknown_slots.len()), (Index(20), 0));
+    assert_eq!((harness.wal.log.last_index(), report.unknown_slots.len()), (Index(20), 0));
     // A snapshot of another node replaces the log.
     let base = Base { index: Index(90), epoch: Epoch(8), chain: Chain(77), ticks: Nanos(5) };
     let config = Membership::with_voters(3);
@@ -122,7 +122,7 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     assert_eq!(harness.durable, Index(91));
     let (harness, report) = harness.reopen();
     assert_eq!(
-        (harness.hard_state.base, report.present_slots, harness.store.log.last_index()),
+        (harness.hard_state.base, report.present_slots, harness.wal.log.last_index()),
         (base, 1, Index(91))
     );
 }
@@ -135,7 +135,7 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     let mut harness = Harness::format(params);
     let batches = harness.append_many(8, 3000);
     harness.turn();
-    let location = harness.store.log.location(Index(2)).unwrap();
+    let location = harness.wal.log.location(Index(2)).unwrap();
     let is_stuck = |harness: &Harness, index: usize| {
         let body = (File::Segment(location.file), location.body_offset());
         matches!(harness.disk.in_flight[index].1, DiskRequest::Write { file, offset, .. } if (file, offset) == body)
@@ -155,11 +155,11 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     harness.turn();
     complete_others(&mut harness);
     harness.settle();
-    assert_eq!((harness.durable, harness.store.log.first_index()), (Index(16), Index(5)));
+    assert_eq!((harness.durable, harness.wal.log.first_index()), (Index(16), Index(5)));
 }
 
 /// Queues a hard state whose base covers a damaged slot, and then replaces it with one that has a
-/// higher commit index. Checks that the store accepts this commit index, although the damage still
+/// higher commit index. Checks that the WAL stage accepts this commit index, although the damage still
 /// holds back its durable index.
 #[test]
 fn base_past_damage_allows_a_later_commit_index() {
@@ -170,7 +170,7 @@ fn base_past_damage_allows_a_later_commit_index() {
     let mut harness = harness.reopen().0;
     assert_eq!(harness.find_damage(), [Index(5)]);
     let base = Base::from_header(batches[7].header());
-    let hard_state = harness.store.log.superblock().hard_state.clone();
+    let hard_state = harness.wal.log.superblock().hard_state.clone();
     harness.tx.send(WalIn::SaveHardState(HardState { promised: Epoch(7), ..hard_state.clone() }));
     let rebased = HardState { promised: Epoch(7), commit: base.index, base, ..hard_state.clone() };
     harness.tx.send(WalIn::SaveHardState(rebased));
@@ -202,9 +202,9 @@ fn a_failed_write_is_final() {
         }));
         harness.turn();
         let event = harness.disk.fail(index, "input/output error");
-        harness.store.on_disk(harness.now, event, &mut harness.disk);
+        harness.wal.on_disk(harness.now, event, &mut harness.disk);
         harness.settle();
-        assert!(has_failed(&harness) && harness.store.has_failed);
+        assert!(has_failed(&harness) && harness.wal.has_failed);
         assert_eq!(harness.durable, Index(0));
         let output_count = harness.outputs.len();
         harness.append_durably(1, 100);
@@ -231,7 +231,7 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
     );
     harness.append_durably(1, 100); // This batch goes into the spare segment.
     assert_eq!(harness.durable, Index(5));
-    // The store retries every second. Until a retry succeeds, it must not report free space, not
+    // The WAL stage retries every second. Until a retry succeeds, it must not report free space, not
     // even during an attempt.
     harness.outputs.clear();
     for _ in 0..3 {
@@ -310,18 +310,18 @@ fn watermark_is_written_when_idle() {
 /// Checks that a clean shutdown records the last batches as durable. If they are damaged later,
 /// recovery must report the damage instead of truncating them as a torn tail.
 #[test]
-fn closing_the_store_writes_the_watermark() {
+fn closing_the_wal_writes_the_watermark() {
     let params = Params::tiny();
     let mut harness = Harness::format(params);
     harness.append_many(3, 100);
-    harness.store.turn(harness.now, &mut harness.disk);
-    assert!(!harness.store.is_closed());
-    harness.store.close();
-    while !harness.store.is_closed() {
+    harness.wal.turn(harness.now, &mut harness.disk);
+    assert!(!harness.wal.is_closed());
+    harness.wal.close();
+    while !harness.wal.is_closed() {
         let event = harness.disk.complete(0);
-        // The clock does not advance, so the store cannot rely on its usual delay.
-        harness.store.on_disk(harness.now, event, &mut harness.disk);
-        harness.store.turn(harness.now, &mut harness.disk);
+        // The clock does not advance, so the WAL stage cannot rely on its usual delay.
+        harness.wal.on_disk(harness.now, event, &mut harness.disk);
+        harness.wal.turn(harness.now, &mut harness.disk);
     }
     let recovered =
         quorate_wal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
@@ -332,7 +332,7 @@ fn closing_the_store_writes_the_watermark() {
 }
 
 /// Several short epochs may each append a batch before any of them completes a snapshot. Checks
-/// that the store writes these batches even if that takes more segments than the limit allows.
+/// that the WAL stage writes these batches even if that takes more segments than the limit allows.
 #[test]
 fn accepted_appends_may_exceed_the_segment_limit() {
     let params = Params { segments_max: 3, ..Params::tiny() };

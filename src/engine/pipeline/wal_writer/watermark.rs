@@ -1,12 +1,12 @@
 //! Decides when an idle log writes a state frame, which records the durable index (the watermark)
 //! and the commit index.
 //!
-//! The frame of the next batch would record the same indexes, so the store first waits briefly for
+//! The frame of the next batch would record the same indexes, so the WAL stage first waits briefly for
 //! another batch. Otherwise a sequential writer would cause three writes per batch instead of two.
 
 use quorate_base::{Index, Nanos};
 
-/// How long an idle store waits for another batch before it writes a state frame.
+/// How long an idle WAL stage waits for another batch before it writes a state frame.
 const STATE_FRAME_DELAY: Nanos = Nanos(3_000_000);
 
 #[derive(Debug)]

@@ -309,10 +309,10 @@ impl<'a> Node<'a> {
                 |_| spec.runs(Stage::Edge),
                 |socket| socket.try_clone(),
             )?,
-            dir: (spec.runs(Stage::Store) || spec.runs(Stage::Storage)).then(|| self.dir.clone()),
+            dir: (spec.runs(Stage::Wal) || spec.runs(Stage::Checkpoint)).then(|| self.dir.clone()),
             counters: self.counters[index].clone(),
             buffer_count: start::buffer_count(runtime, self.config.loops.len()),
-            busy_poll: if spec.stages == [Stage::Storage] {
+            busy_poll: if spec.stages == [Stage::Checkpoint] {
                 Nanos(0)
             } else {
                 self.config.busy_poll

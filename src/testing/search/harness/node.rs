@@ -38,9 +38,9 @@ const OUTBOUND_GENERATION: u32 = u32::MAX;
 const STAGES: [(Stage, &str); 6] = [
     (Stage::Edge, "edge"),
     (Stage::Order, "order"),
-    (Stage::Store, "store"),
+    (Stage::Wal, "store"),
     (Stage::Peer, "peer"),
-    (Stage::Storage, "storage"),
+    (Stage::Checkpoint, "storage"),
     (Stage::Apply, "apply"),
 ];
 
@@ -294,7 +294,7 @@ impl Node {
         }
         let is_busy = merged_turn.has_more_work
             || self.edge.has_work()
-            || self.core.storage.has_work()
+            || self.core.checkpoint.has_work()
             || self.core.order.has_pending_messages()
             || !(self.ports.completions.is_empty() && self.ports.dials.is_empty())
             || self.ports.sends.iter().any(|(conn, _)| !self.stalled_conns.contains(conn))
@@ -342,7 +342,7 @@ impl Node {
                     }
                 }
             }
-            Stage::Store => {
+            Stage::Wal => {
                 for event in std::mem::take(&mut self.ports.completions) {
                     self.core.stages(None).on_disk(now, event, &mut self.ports);
                 }
@@ -353,7 +353,7 @@ impl Node {
                     self.on_net(NetEvent::Dialled { token, conn, identity: None });
                 }
             }
-            Stage::Order | Stage::Storage | Stage::Apply => {}
+            Stage::Order | Stage::Checkpoint | Stage::Apply => {}
         }
         self.core.stages(Some(&mut self.edge)).retain(&[stage]).run_round(now, &mut self.ports)
     }

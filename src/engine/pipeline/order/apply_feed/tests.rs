@@ -11,7 +11,7 @@ use super::*;
 use crate::order::{OrderChannels, OrderLimits};
 
 /// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns
-/// the receivers of the apply and store stages.
+/// the receivers of the apply and WAL stages.
 fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<WalIn>) {
     let options = Options {
         node_id: NodeId(1),
@@ -36,19 +36,19 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<WalIn>) {
         leftover_snapshots: vec![],
         stateless: false,
     };
-    let (to_store, store) = channel(64);
+    let (to_wal, wal) = channel(64);
     let (to_apply, apply) = channel(16);
     let channels = OrderChannels {
         edges: vec![],
-        store: (to_store, channel(16).1),
+        wal: (to_wal, channel(16).1),
         apply: (to_apply, channel(16).1),
-        storage: (channel(16).0, channel(16).1),
+        checkpoint: (channel(16).0, channel(16).1),
         peer: (channel(16).0, channel(16).1),
         admin_responses: channel(16).0,
         admin_requests: channel(16).1,
     };
     let replica = Replica::new(options, recovered, Nanos(0));
-    (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, store)
+    (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, wal)
 }
 
 /// Checks that the log is read ahead with a bounded number of reads and bytes, and that the batches
@@ -62,14 +62,13 @@ fn log_read_ahead_is_bounded() {
         builder.push(&[0; 400_000], 1);
         log.push(builder.seal(ClusterId(7), Epoch(1), Index(index), prev, 0, 0, Nanos(0)));
     }
-    let (mut order, mut apply, mut store) = order_with_log(&log);
+    let (mut order, mut apply, mut wal) = order_with_log(&log);
     let mut fetches = Vec::new();
     let mut delivered = Vec::new();
     let mut stall_count = 0;
     while delivered.len() < log.len() {
         order.send_committed_batches(Nanos(1));
-        while let Some(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) =
-            store.try_recv()
+        while let Some(WalIn::Fetch { request_id: APPLY_REQUEST_ID, from, bytes }) = wal.try_recv()
         {
             fetches.push((from, bytes));
         }

@@ -45,17 +45,17 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
 /// Checks that the stage requests a turn only when both writes of a batch, its body and its frame,
 /// have completed.
 #[test]
-fn a_partly_written_batch_does_not_wake_the_store() {
+fn a_partly_written_batch_does_not_wake_the_wal() {
     let params = Params { segments: 3, ..Params::tiny() };
     let mut harness = Harness::format(params);
     harness.append_durably(1, 100);
     harness.append(1, 100);
-    assert!(harness.store.has_work());
+    assert!(harness.wal.has_work());
     harness.turn();
-    assert!(!harness.store.has_work());
+    assert!(!harness.wal.has_work());
     for is_last_write in [false, true] {
         let event = harness.disk.complete(0);
-        harness.store.on_disk(harness.now, event, &mut harness.disk);
-        assert_eq!(harness.store.has_work(), is_last_write);
+        harness.wal.on_disk(harness.now, event, &mut harness.disk);
+        assert_eq!(harness.wal.has_work(), is_last_write);
     }
 }

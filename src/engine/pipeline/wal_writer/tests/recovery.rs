@@ -91,7 +91,7 @@ fn startup_reads_only_existing_frames() {
     };
     let mut harness = Harness::format(params);
     harness.append_durably(200, 40_000);
-    let file_count = harness.store.log().segments.len() as u64;
+    let file_count = harness.wal.log().segments.len() as u64;
     harness.disk.bytes_read = 0;
     let (reopened, report) = harness.reopen();
     assert_eq!((file_count, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
@@ -123,7 +123,7 @@ fn a_long_gap_between_frames_does_not_end_the_log() {
             (report.present_slots, report.unknown_slots.len(), report.frames_repaired),
             (150, 0, 20)
         );
-        assert_eq!(reopened.store.log().last_index(), Index(150));
+        assert_eq!(reopened.wal.log().last_index(), Index(150));
     }
 }
 
@@ -155,8 +155,8 @@ impl World {
         harness.continue_after(after, self.log.last().map_or(self.start.chain, Batch::chain));
     }
 
-    /// Truncates the store's log in a new epoch and, like the order stage, waits for the response.
-    fn truncate_store(&mut self, harness: &mut Harness, after: Index) {
+    /// Truncates the WAL stage's log in a new epoch and, like the order stage, waits for the response.
+    fn truncate_wal(&mut self, harness: &mut Harness, after: Index) {
         self.epoch += 1;
         harness.tx.send(WalIn::Truncate { epoch: Epoch(self.epoch), after });
         self.run_until(harness, |out| matches!(out, WalOut::Truncated { .. }));
@@ -199,7 +199,7 @@ impl World {
     fn truncate(&mut self, harness: &mut Harness) {
         let after =
             Index(self.rng.between(self.hard_state.commit.max(self.start.index).0, self.last().0));
-        self.truncate_store(harness, after);
+        self.truncate_wal(harness, after);
         self.truncate_model(harness, after);
         harness.durable = harness.durable.min(after);
     }
@@ -260,7 +260,7 @@ impl World {
     /// would do: repairs or truncates the unknown slots.
     fn reopen(&mut self, disk: TestDisk, corrupted_index: Option<Index>, seed: u64) -> Harness {
         let mut harness = Harness::new(disk, &self.params);
-        let log = harness.store.log();
+        let log = harness.wal.log();
         for index in (log.first_index().0.max(self.start.index.0 + 1)..=self.acked.0).map(Index) {
             let slot = log
                 .slot(index)
@@ -286,7 +286,7 @@ impl World {
         }
         // Truncate the unacknowledged tail from the first unknown slot, as if other members had
         // proved that slot absent.
-        let log = harness.store.log();
+        let log = harness.wal.log();
         let last_intact = log.first_unknown().map_or(log.last_index(), Index::prev);
         let last = log.last_index();
         self.truncate_model(&mut harness, last_intact);
@@ -294,7 +294,7 @@ impl World {
         self.acked = last_intact;
         self.hard_state = harness.hard_state.clone();
         if last_intact < last {
-            self.truncate_store(&mut harness, last_intact);
+            self.truncate_wal(&mut harness, last_intact);
         }
         harness
     }
@@ -335,7 +335,7 @@ fn acknowledged_batches_survive_power_loss() {
                 _ => None,
             });
             let acked_entry =
-                harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
+                harness.wal.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
             let mut disk = harness.disk;
             disk.crash(&mut rng, crash_model);
             let mut corrupted_index = None;
@@ -427,8 +427,8 @@ fn truncated_batches_do_not_reappear() {
     let slot = quorate_wal::layout::STATE_SLOTS as usize + 3;
     disk.files.get_mut(&File::Segment(0)).unwrap()[slot * PAGE + 9] ^= 1;
     let (harness, report) = Harness::open(disk, &params);
-    assert_eq!((harness.store.log().last_index(), report.unknown_slots.len()), (Index(3), 0));
-    assert_eq!(harness.store.log().slot(Index(3)).unwrap().header, Some(*new_batch.header()));
+    assert_eq!((harness.wal.log().last_index(), report.unknown_slots.len()), (Index(3), 0));
+    assert_eq!(harness.wal.log().slot(Index(3)).unwrap().header, Some(*new_batch.header()));
 }
 
 /// Recomputes the checksum of a frame or of a copy of the superblock.

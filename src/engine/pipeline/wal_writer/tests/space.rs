@@ -6,9 +6,8 @@ use super::*;
 fn log_space_is_counted_in_slots_and_pages() {
     let params = Params::tiny(); // Each 64 KiB segment holds four slots or ten pages.
     let mut harness = Harness::format(params);
-    let space = |harness: &Harness| {
-        (harness.store.log().used_bytes(), harness.store.log().free_bytes(true))
-    };
+    let space =
+        |harness: &Harness| (harness.wal.log().used_bytes(), harness.wal.log().free_bytes(true));
     let (used_bytes, free_bytes) = space(&harness);
     harness.append_durably(1, 100);
     let slot_bytes = 16 << 10;
@@ -24,7 +23,7 @@ fn log_space_is_counted_in_slots_and_pages() {
         (used_bytes + page_bytes, free_bytes - page_bytes),
         "seven pages and one"
     );
-    assert!(harness.store.log().free_bytes(false) < harness.store.log().free_bytes(true));
+    assert!(harness.wal.log().free_bytes(false) < harness.wal.log().free_bytes(true));
 }
 
 /// The log that is kept below the base for lagging members must not count as growth after a
@@ -35,11 +34,11 @@ fn log_below_the_base_does_not_trigger_a_snapshot() {
     let mut harness = Harness::format(params);
     let batches = harness.append_many(20, 100);
     harness.settle();
-    let used_before = harness.store.log().used_bytes();
+    let used_before = harness.wal.log().used_bytes();
     harness.execute(save_base(&harness, &batches[17]));
     let reopened = harness.reopen().0;
     assert_eq!(used_before, 5 * params.segment_bytes);
-    assert_eq!(reopened.store.log().used_bytes(), params.segment_bytes);
+    assert_eq!(reopened.wal.log().used_bytes(), params.segment_bytes);
 }
 
 /// Checks that appends are slowed down enough for the log not to fill up while a checkpoint is
@@ -106,8 +105,8 @@ fn append_during_checkpoint(initial_batches: usize) {
 fn a_lost_header_below_the_base_does_not_stop_recycling() {
     let mut harness = Harness::format(Params::tiny());
     let batches = harness.append_durably(14, 100);
-    harness.store.log.entries[3].slot.header = None; // This is the last batch of the first segment.
+    harness.wal.log.entries[3].slot.header = None; // This is the last batch of the first segment.
     harness.execute(save_base(&harness, &batches[12]));
     harness.execute(WalIn::Recycle { below: Index(14) });
-    assert_eq!(harness.store.log().first_index(), Index(13));
+    assert_eq!(harness.wal.log().first_index(), Index(13));
 }

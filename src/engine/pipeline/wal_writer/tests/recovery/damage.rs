@@ -144,7 +144,7 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
         let (mut reopened, report) = harness.reopen();
         assert_eq!((report.present_slots, report.bad_frames), (20, 0), "seed {seed}");
         let read_batches =
-            reopened.store.log().read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
+            reopened.wal.log().read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
         assert!(read_batches.iter().zip(&batches).all(|(a, b)| a.header() == b.header()));
     }
 }
